@@ -20,7 +20,14 @@ pub fn outside_runtime<T: Send>(call: impl FnOnce() -> T + Send) -> T {
 /// completes even if the future is dropped.
 #[doc(hidden)]
 pub async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
-    let (sender, result) = tokio::sync::oneshot::channel();
-    let thread = thread::spawn(move || drop(sender.send(call())));
-    result.await.unwrap_or_else(|_| resume_unwind(thread.join().expect_err("only a panic sends no result")))
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let thread = thread::spawn(move || {
+        // Sending fails only if the future was dropped.
+        let _ = sender.send(call());
+    });
+    let Ok(result) = receiver.await else {
+        let panic = thread.join().expect_err("only a panic sends no result");
+        resume_unwind(panic)
+    };
+    result
 }

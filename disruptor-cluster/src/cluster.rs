@@ -71,7 +71,7 @@ impl Cluster {
     }
 
     /// Returns the Raft backend, and fails on NATS. `action` completes "cannot …" in the error.
-    fn raft(&self, action: &'static str) -> Result<&Embedded, Error> {
+    fn require_raft(&self, action: &'static str) -> Result<&Embedded, Error> {
         let Backend::Raft(raft) = &self.0 else {
             let remedy = "move the cluster to Raft with `disruptor cluster migrate`";
             return Err(Error::Refused { action, reason: "the cluster runs on NATS".to_owned(), remedy });
@@ -135,8 +135,10 @@ impl Cluster {
         }
     }
 
-    /// Records that whatever this node has stored about the pipelines agrees with `list`. From then on, the
-    /// list isn't [authoritative](List::is_authoritative) until the node sees another recovery.
+    /// Records that whatever this node has stored about the pipelines agrees with `list`.
+    ///
+    /// After a recovery on Raft, the list can be [authoritative](List::is_authoritative): it overrides what
+    /// this node has stored. This call ends that state, until the node sees another recovery.
     pub fn note_reconciled(&self, list: &List) {
         if let Backend::Raft(raft) = &self.0 {
             raft.note_reconciled(list);
@@ -245,7 +247,7 @@ impl Cluster {
         name: &str,
         id: u64,
     ) -> impl Future<Output = Result<Sequence, Error>> + Send + use<> {
-        let reading = self.raft("read linearizably").map(|raft| raft.read_index(Key::new(name, id)));
+        let reading = self.require_raft("read linearizably").map(|raft| raft.read_index(Key::new(name, id)));
         async move { reading?.await }
     }
 
@@ -259,7 +261,7 @@ impl Cluster {
     /// Returns [`Error::Unavailable`] if no majority confirms this node as the leader within 2 s, and
     /// [`Error::Refused`] on NATS.
     pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
-        self.raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
+        self.require_raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
     }
 
     /// On NATS, returns the epoch of the last record in a stream's log. Each new leader begins a higher
@@ -283,7 +285,7 @@ impl Cluster {
     /// # Errors
     /// As [`recover_without`](Self::recover_without).
     pub fn recover(&self) -> Result<Vec<Recovered>, Error> {
-        self.raft("recover the cluster")?.recover(None)
+        self.require_raft("recover the cluster")?.recover(None)
     }
 
     /// Recovers after a majority of the nodes is lost for good. **Events that only the lost nodes had are
@@ -297,7 +299,7 @@ impl Cluster {
     /// best, or if the chosen replica can't lead. Repeating the call is harmless. Returns [`Error::Refused`]
     /// on NATS.
     pub fn recover_without(&self, lost: &[String]) -> Result<Vec<Recovered>, Error> {
-        self.raft("recover the cluster")?.recover(Some(lost))
+        self.require_raft("recover the cluster")?.recover(Some(lost))
     }
 
     /// Returns what a recovery would do, and changes nothing. Without `lost`, it finds the lost nodes as
@@ -306,7 +308,7 @@ impl Cluster {
     /// # Errors
     /// As [`recover_without`](Self::recover_without).
     pub fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {
-        self.raft("recover the cluster")?.plan_recovery(lost)
+        self.require_raft("recover the cluster")?.plan_recovery(lost)
     }
 
     /// Removes a node that is lost for good from the voters, which makes the cluster smaller. Returns false
@@ -318,7 +320,7 @@ impl Cluster {
     /// Returns [`Error::Unavailable`] if the node is running or the list has no leader, and
     /// [`Error::Refused`] on NATS.
     pub fn remove_voter(&self, node: &str) -> Result<bool, Error> {
-        self.raft("remove the server")?.remove_voter(node)
+        self.require_raft("remove the server")?.remove_voter(node)
     }
 
     /// On Raft, returns the state of this node's replica of the list of pipelines.
@@ -330,9 +332,9 @@ impl Cluster {
     /// On Raft, begins a check of this node's replica of the list of pipelines. The replica repairs itself if
     /// the check finds damage.
     ///
-    /// The list is stored in a stream. The replica's other files are checked in the background, but to check
-    /// that stream, the caller must run the returned `Scrub`. Returns `None` on NATS, or while the replica is
-    /// closed.
+    /// The replica consists of a stream, which stores the list, and of other files. The caller must run the
+    /// returned `Scrub` to check the stream. The other files are checked in the background. Returns `None` on
+    /// NATS, or while the replica is closed.
     #[must_use]
     pub fn scrub_list(&self) -> Option<disruptor_engine::Scrub> {
         if let Backend::Raft(raft) = &self.0 { raft.scrub_list() } else { None }
@@ -347,18 +349,18 @@ impl Cluster {
         if let Backend::Raft(raft) = &self.0 { raft.check_leave() } else { Ok(()) }
     }
 
-    /// Like [`check_leave`](Self::check_leave), but safe even if other nodes leave at the same time. Once
-    /// this call has succeeded, the other nodes count this one as gone when they check whether they may
-    /// leave.
+    /// On Raft, marks this node as leaving, and [checks](Self::check_leave) that the other nodes could
+    /// continue without it. Other nodes count a marked node as gone when they check whether they may leave,
+    /// so this call is safe even if several nodes leave at the same time.
     ///
     /// # Errors
-    /// As [`check_leave`](Self::check_leave). The node then stays.
+    /// As [`check_leave`](Self::check_leave). The mark is then taken back, and the node stays.
     pub fn begin_leave(&self) -> Result<(), Error> {
         if let Backend::Raft(raft) = &self.0 { raft.begin_leave() } else { Ok(()) }
     }
 
     /// Gives up this node's vote on the list of pipelines, for good. Call this after each stream has been
-    /// [left](Replication::leave). Returns false on timeout.
+    /// [left](Replication::leave). Returns false on timeout. On NATS, this does nothing, and returns true.
     #[must_use]
     pub fn leave(&self, limit: Duration) -> bool {
         if let Backend::Raft(raft) = &self.0 { raft.leave(limit) } else { true }
@@ -382,9 +384,8 @@ impl Replication {
         consistency: Consistency,
         host: impl Host,
     ) -> Result<Self, Error> {
-        // Raft ignores `consistency`, because it always commits by a majority. On NATS, the replica's thread
-        // gets a clone of `cluster`, which keeps the connection alive until the replica's files are closed.
         let started = match &cluster.0 {
+            // Raft ignores `consistency`, because it always commits by a majority.
             Backend::Raft(raft) => raft.replicate(Key::new(name, id), directory, options, Box::new(host)),
             Backend::Nats(nats) => {
                 let replica = ReplicaSettings {
@@ -394,6 +395,8 @@ impl Replication {
                     options,
                     consistency,
                 };
+                // The replica's thread gets a clone of `cluster`, which keeps the connection alive until the
+                // replica's files are closed.
                 nats::replicate(nats, Arc::<Cluster>::clone(cluster), replica, Box::new(host))?
             }
         };

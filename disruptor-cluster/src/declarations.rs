@@ -31,7 +31,7 @@ impl Cluster {
                 return Ok(known.into());
             }
             let new = Listing::new(definition);
-            // `put_listing` returns false if the slot has changed meanwhile. Then read the slot again.
+            // `put_listing` returns false if the name's entry has changed meanwhile. Then try again.
             if self.put_listing(name, &new, &slot)? {
                 return Ok((&new).into());
             }
@@ -50,7 +50,7 @@ impl Cluster {
                 reason: "it isn't declared".to_owned(),
             })?;
             let new = known.changed_to(definition);
-            // `put_listing` returns false if the slot has changed meanwhile. Then read the slot again.
+            // `put_listing` returns false if the name's entry has changed meanwhile. Then try again.
             if self.put_listing(name, &new, &slot)? {
                 return Ok((&new).into());
             }
@@ -64,7 +64,7 @@ impl Cluster {
     pub fn withdraw(&self, name: &str) -> Result<bool, Error> {
         let slot = self.slot_of(name)?;
         let Some(known) = slot.listing() else { return Ok(false) };
-        // The tombstone names the id, so it can't delete a pipeline that was declared again meanwhile.
+        // The name may have been declared again meanwhile. That pipeline has another id, so this spares it.
         self.put_tombstone(name, known.id)?;
         Ok(true)
     }
@@ -74,10 +74,15 @@ impl Cluster {
     /// # Errors
     /// Fails like [`list`](Self::list).
     pub fn declarations(&self) -> Result<BTreeMap<String, Declaration>, Error> {
-        // Vacant and deleted names have no listing, and are left out.
-        let declared = |(name, slot): (String, Slot)| Some((name, slot.listing()?.into()));
-        let only_name = None;
-        Ok(self.list(only_name)?.slots.into_iter().filter_map(declared).collect())
+        let whole_list = self.list(None)?;
+        let mut declarations = BTreeMap::<String, Declaration>::new();
+        for (name, slot) in whole_list.slots {
+            // Vacant and deleted names have no listing.
+            if let Some(listing) = slot.listing() {
+                declarations.insert(name, listing.into());
+            }
+        }
+        Ok(declarations)
     }
 
     /// Whether a pipeline was declared and then deleted. Returns false if NATS has lost its data since the

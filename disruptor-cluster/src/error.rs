@@ -173,10 +173,8 @@ pub(crate) const SNAPSHOT_NOTE_PREFIX: &str = "_note-snapshot-";
 /// Names the owner of a saved state, for an error message. A service's snapshot is stored under an internal
 /// consumer name that users don't know, so its owner is called "the service".
 fn describe_owner(consumer: &str) -> String {
-    match consumer.starts_with(SNAPSHOT_NOTE_PREFIX) {
-        true => "the service".to_owned(),
-        false => format!("consumer `{consumer}`"),
-    }
+    let is_service = consumer.starts_with(SNAPSHOT_NOTE_PREFIX);
+    if is_service { "the service".to_owned() } else { format!("consumer `{consumer}`") }
 }
 
 impl Error {

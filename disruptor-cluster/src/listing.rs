@@ -30,20 +30,20 @@ impl Listing {
     /// Returns the listing of a new pipeline.
     #[must_use]
     pub fn new(definition: &str) -> Self {
-        // The id is random, but never 0. With Raft, the list of pipelines itself has that id.
         let blank = Self {
+            // The id is never 0, because with Raft, the list of pipelines itself has the id 0.
             id: fastrand::u64(1..),
             definition: String::new(),
             changed_micros: 0,
             has_events: false,
             fingerprints: BTreeSet::new(),
         };
-        // This also sets the time of the change.
+        // `changed_to` fills in `definition` and `changed_micros`.
         blank.changed_to(definition)
     }
 
-    /// Returns a listing for a replica that has no stored listing. The definition ranks as the oldest, and
-    /// the pipeline is assumed to have events.
+    /// Returns a listing for a replica that has no stored listing. Its time of change is 0, so the definition
+    /// ranks as the oldest. The pipeline is assumed to have events.
     #[must_use]
     pub fn of_replica(id: u64, definition: &str) -> Self {
         let definition = definition.to_owned();

@@ -67,6 +67,7 @@ impl Attributes {
     #[doc(hidden)]
     #[must_use]
     pub fn remove_content_type(stored: &str) -> Option<String> {
+        // An event stores its attributes and its correlation id in one string.
         let (encoded, correlation) = split(stored);
         let kept = encode_without(encoded.unwrap_or_default(), Self::CONTENT_TYPE);
         if kept.is_empty() {
@@ -76,8 +77,8 @@ impl Attributes {
         Some(join(&kept, correlation))
     }
 
-    /// Returns the attributes as one string, with `SEPARATOR` and `name=value` for each, but without
-    /// `PREFIX`. Returns `None` if there are no attributes.
+    /// Returns the attributes as one string, or `None` if there are none. Each attribute is written as
+    /// `SEPARATOR` followed by `name=value`. The string lacks the `PREFIX` of the stored form.
     pub(crate) fn encoded(&self) -> Option<&str> {
         if self.0.is_empty() { None } else { Some(&self.0) }
     }

@@ -57,19 +57,20 @@ struct Found {
 const MAX_REPAIRS: usize = 100;
 
 impl Findings {
-    /// Records damage, unless definite damage is known already. An earlier report of a file that a crash may
-    /// merely have torn is replaced.
+    /// Records `damage`. Only one `Damage` is kept. If there is an earlier one, it stays, unless it
+    /// `may_be_torn`: a crash may merely have left that file half written.
     pub(crate) fn report(&self, damage: Damage) {
         let mut found = lock(&self.0);
-        // Count every report, so that `conclude` can tell whether one came while a scrub ran.
+        // A check of all files (a scrub) uses this count to notice reports that arrive while it runs.
         found.reports += 1;
-        if found.damage.as_ref().is_none_or(|known| known.may_be_torn) {
+        let has_definite_damage = found.damage.as_ref().is_some_and(|earlier| !earlier.may_be_torn);
+        if !has_definite_damage {
             found.damage = Some(damage);
         }
     }
 
     /// Reports the error if its cause is damage, and ignores any other error.
-    pub(crate) fn notice(&self, error: &Error) {
+    pub(crate) fn report_if_damage(&self, error: &Error) {
         if let Some(damage) = error.damage() {
             self.report(damage);
         }
@@ -79,19 +80,21 @@ impl Findings {
         lock(&self.0).damage.clone()
     }
 
-    /// Returns how often damage was reported. A scrub notes this at its start, and passes it to `conclude`.
+    /// Returns how often damage was reported. A scrub notes this at its start, for `record_scrub`.
     pub(crate) fn reports(&self) -> u64 {
         lock(&self.0).reports
     }
 
-    /// Records the result of a scrub. Damage that it has found replaces the known damage. A scrub that has
-    /// found nothing clears the known damage, unless there was a new report while it ran: that report may
-    /// concern a file that the scrub had already read.
-    pub(crate) fn conclude(&self, reports_at_start: u64, damage: Option<Damage>) {
+    /// Replaces the known damage with the result of a scrub, which is a check of the stream's files.
+    /// `reports_at_start` is the number of reports when the scrub began.
+    pub(crate) fn record_scrub(&self, reports_at_start: u64, damage: Option<Damage>) {
         let mut found = lock(&self.0);
-        if damage.is_some() || found.reports == reports_at_start {
-            found.damage = damage;
+        let was_reported_during_scrub = found.reports != reports_at_start;
+        if damage.is_none() && was_reported_during_scrub {
+            // Keep the report, which may concern a file that the scrub had already read.
+            return;
         }
+        found.damage = damage;
     }
 
     /// Clears the known damage if a crash could have caused it. Definite damage stays.

@@ -92,20 +92,17 @@ impl Consumer {
     /// Panics in the same cases as [`reject`](Self::reject).
     pub fn give_up(&mut self, reason: impl Into<String>) -> Result<(), Error> {
         let reason = reason.into();
-        // `named` is what the stream stores for this consumer. That includes its *exceptions*: the outcomes
-        // of the events that it has rejected or given up on.
-        let LastEvent { named, sequence, stored } = self.last();
+        let LastEvent { named, sequence, stored } = self.last_event();
         let outcome = Outcome::Dead(cut_reason(&reason).to_owned());
-        // Reserve the exception's memory first, so that a full budget fails before the letter is written.
-        self.make_room(named, &outcome)?;
+        // Reserve the memory first, so that a full budget fails before the letter or the outcome is stored.
+        self.reserve_outcome_memory(named, &outcome)?;
         let letters = DeadLetters::of(&self.core)?;
-        // Only a check: fail if the stream has been closed, and another owner has opened its directory since.
-        self.core.consumers.fence.guard(|| Ok(()))?;
-        // Write outside `guard`. This write blocks while the disk is full, and inside `guard` it would keep
-        // the stream from closing. The dead-letter stream is protected by its own lock.
+        // Fail if another owner may have opened the stream's directory. Don't run `add` inside `fence.guard`:
+        // `add` can block on a full disk, and the guard would then keep the stream from closing. The
+        // dead-letter stream is protected by its own lock.
+        self.core.consumers.fence.check_still_owner()?;
         letters.add(&named.name, [Failed { sequence, reason: &reason, stored }])?;
-        // Crash tests can stop here, with the dead letter stored but not the exception.
-        files::point("dead.added");
+        files::crash_point("dead.added");
         named.add_exception(sequence, outcome)
     }
 }
@@ -113,27 +110,26 @@ impl Consumer {
 impl DeadLetters {
     /// Returns the dead letters of a stream, opening them on the first call.
     pub(crate) fn of(core: &StreamCore) -> Result<Self, Error> {
-        let mut open = lock(&core.dead);
-        if let Some(stream) = open.clone() {
+        let mut cached = lock(&core.dead);
+        if let Some(stream) = cached.clone() {
             return Ok(Self { stream });
         }
         let options = stream_options(core);
         // `guard` fails if the stream has been closed, and another owner has opened its directory since.
         let opened = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)));
-        // If the error is damage to a file, `noticed` records it for the stream. It returns the same error.
-        let stream = opened.map_err(|error| core.noticed(error))?;
-        *open = Some(stream.clone());
+        let stream = opened.map_err(|error| core.record_if_damage(error))?;
+        *cached = Some(stream.clone());
         Ok(Self { stream })
     }
 
-    /// Like `of`, but returns `None` if the stream has never had a dead letter. This avoids opening the
-    /// dead-letter stream, which starts threads.
+    /// Returns the dead letters of a stream, or `None` if it has never had one. In that case, this avoids
+    /// opening a dead-letter stream, which would start threads.
     pub(crate) fn existing(core: &StreamCore) -> Result<Option<Self>, Error> {
         if core.directory.join(DIRECTORY).is_dir() { Self::of(core).map(Some) } else { Ok(None) }
     }
 
-    /// Adds events durably, with shared syncs. A failure that is reported again, as can happen after a crash,
-    /// isn't added twice.
+    /// Adds a dead letter for each event that `consumer` has failed to handle, and waits until all are
+    /// durable. A letter that is added again, as can happen after a crash, is stored only once.
     pub(crate) fn add<'a>(
         &self,
         consumer: &str,
@@ -142,23 +138,24 @@ impl DeadLetters {
         self.check_budget()?;
         let mut publisher = self.stream.publisher();
         let mut receipts = Vec::new();
+        // Publish all letters before waiting for any, so that they share their syncs.
         for letter in letters {
             let payload = encode(consumer, letter);
             // The stream drops a message whose id it already has. The id includes a checksum, because a
             // sequence alone doesn't name an event: after an event is lost, another one gets its sequence.
             let id = format!("{consumer}/{}/{:08x}", letter.sequence, crc32c::crc32c(&payload));
             let message = Message::new(&payload).id(&id);
-            receipts.push(publisher.publish(message).map_err(|error| self.failed(&error))?);
+            receipts.push(publisher.publish(message).map_err(|error| self.write_error(&error))?);
         }
         for receipt in &receipts {
-            self.wait(receipt)?;
+            self.wait_for_commit(receipt)?;
         }
         Ok(())
     }
 
-    /// Fails if the memory budget has no room for more dead letters (`Use::Outcomes`). The memory itself is
-    /// reserved by the server, for its index of the dead letters. So this only reserves one byte as a test,
-    /// and frees it again.
+    /// Fails if the memory budget has no room for more dead letters, which count as `Use::Outcomes`. This
+    /// only tests whether one byte can be reserved. The server reserves the real memory, for its index of
+    /// the dead letters.
     fn check_budget(&self) -> Result<(), Error> {
         let probe = self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?;
         drop(probe);
@@ -172,9 +169,10 @@ impl DeadLetters {
             path: self.stream.directory().to_owned(),
             reason: "a replicated dead letter can't be read",
         };
-        // The message keeps the letter's id, by which the stream recognises a duplicate. A message has no
-        // sequence, so the 0 is only a placeholder.
-        self.publish(Event::decode(0, stored).ok_or_else(damaged)?.message())
+        let unused_sequence = 0;
+        let letter = Event::decode(unused_sequence, stored).ok_or_else(damaged)?;
+        // The message keeps the letter's id, by which the stream recognises a duplicate.
+        self.publish(letter.message())
     }
 
     /// Returns the dead letters starting at number `from`, in their stored format, up to about `max_bytes`.
@@ -205,21 +203,21 @@ impl DeadLetters {
 
     /// Publishes one dead letter, waits for its commit, and returns its number.
     fn publish(&self, message: Message<'_>) -> Result<Sequence, Error> {
-        let receipt = self.stream.publisher().publish(message).map_err(|error| self.failed(&error))?;
-        self.wait(&receipt)
+        let receipt = self.stream.publisher().publish(message).map_err(|error| self.write_error(&error))?;
+        self.wait_for_commit(&receipt)
     }
 
-    /// Waits until a dead letter is committed, and returns its number. Fails instead of waiting if the
-    /// journal of the dead letters is broken: that journal is repaired only after the stream has closed,
-    /// which a waiting consumer would prevent.
-    fn wait(&self, receipt: &Receipt) -> Result<Sequence, Error> {
+    /// Waits until a dead letter is committed, and returns its number. If the journal of the dead letters is
+    /// broken, this fails at once. Waiting for a repair would deadlock: the repair needs the consumer's
+    /// stream to close, and a waiting consumer keeps it from closing.
+    fn wait_for_commit(&self, receipt: &Receipt) -> Result<Sequence, Error> {
         receipt.wait_unless_broken().map_err(|error| match self.stream.unavailable() {
-            Some(reason) => self.failed(&std::io::Error::other(reason)),
-            None => self.failed(&error),
+            Some(reason) => self.write_error(&std::io::Error::other(reason)),
+            None => self.write_error(&error),
         })
     }
 
-    fn failed(&self, error: &dyn std::error::Error) -> Error {
+    fn write_error(&self, error: &dyn std::error::Error) -> Error {
         Error::io("add a dead letter to", self.stream.directory())(std::io::Error::other(error.to_string()))
     }
 
@@ -286,8 +284,9 @@ impl DeadLetters {
 
 /// Returns the options for the stream that holds the dead letters of `core`.
 fn stream_options(core: &StreamCore) -> Options {
-    // A dead letter holds a whole event, and also the consumer's name and the reason.
-    let max_letter_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(4 << 20);
+    const MIN_SIZE_LIMIT: usize = 4 << 20;
+    // A dead letter consists of a head, with the consumer's name and the reason, and the whole event.
+    let max_letter_bytes = core.options.max_event.saturating_add(MAX_HEAD_BYTES).max(MIN_SIZE_LIMIT);
     // Dead letters are few and rarely read. So use a small queue (`ring`), and keep few recent events in
     // memory (`window`).
     let options = Options::new()
@@ -296,8 +295,8 @@ fn stream_options(core: &StreamCore) -> Options {
         .max_event(max_letter_bytes)
         .memory(core.options.memory.clone())
         .segment_size(segment_bytes(max_letter_bytes));
-    // The stream is nested in the directory of `core`, whose lock protects it too. It reports damaged files
-    // to the `findings` of `core`.
+    // The dead-letter stream is nested in the directory of `core`, so the lock on that directory protects
+    // both streams. Both also report damaged files to the same `findings`.
     let findings = Some(Arc::clone(core.findings()));
     Options { idle: core.options.idle.clone(), is_nested: true, findings, ..options }
 }
@@ -306,8 +305,10 @@ fn stream_options(core: &StreamCore) -> Options {
 fn segment_bytes(max_letter_bytes: usize) -> u64 {
     const MIB: u64 = 1 << 20;
     const GIB: u64 = 1 << 30;
-    let rounded_up = (max_letter_bytes as u64).min(GIB).next_multiple_of(MIB);
-    (rounded_up + MIB).clamp(16 * MIB, GIB)
+    // Capping first keeps the rounding from overflowing.
+    let letter_bytes = (max_letter_bytes as u64).min(GIB);
+    let with_spare = letter_bytes.next_multiple_of(MIB) + MIB;
+    with_spare.clamp(16 * MIB, GIB)
 }
 
 /// Returns the payload of a dead letter, which `split` takes apart.

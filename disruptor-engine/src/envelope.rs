@@ -26,7 +26,11 @@ use crate::attributes::{self, Attributes};
 use crate::fields::Fields;
 use crate::idempotency::{IdempotencyKey, Mark};
 
-const VERSION: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
+
+/// Where the flags and the time are in a stored event.
+const FLAGS_OFFSET: usize = 1;
+const TIME_OFFSET: usize = 2;
 
 /// The maximum length of a string in an envelope, in bytes.
 const MAX_STRING_BYTES: usize = u16::MAX as usize;
@@ -103,7 +107,7 @@ impl<'a> Message<'a> {
         match attributes::split(correlation) {
             // An ordinary id.
             (None, correlation) => Self { correlation, ..self },
-            // A reserved text, as from `Event::stored_correlation`: it restores the attributes too.
+            // An id with the reserved prefix, as `Event::stored_correlation` returns. It contains attributes.
             (attributes @ Some(_), correlation) => Self { attributes, correlation, ..self },
         }
     }
@@ -139,11 +143,12 @@ impl<'a> Message<'a> {
     /// payload, key, kind, correlation id, causation and attributes, but not the id or the time. It is never
     /// stored.
     pub(crate) fn digest(&self) -> u64 {
-        // Leave out the attributes if the only one is the content type. Earlier releases didn't store that,
-        // and a request that is retried after an upgrade must still match its events.
-        let has_other_attribute =
-            |encoded: &&str| attributes::pairs(encoded).any(|(name, _)| name != Attributes::CONTENT_TYPE);
-        let counted_attributes = self.attributes.filter(has_other_attribute);
+        // Leave out the attributes if the only one is the content type. Earlier releases didn't store the
+        // content type, and a request that is retried after an upgrade must still match its stored events.
+        let has_other_attribute = self.attributes.is_some_and(|encoded| {
+            attributes::pairs(encoded).any(|(name, _)| name != Attributes::CONTENT_TYPE)
+        });
+        let counted_attributes = if has_other_attribute { self.attributes } else { None };
         let texts = [self.key, self.kind, self.correlation, self.causation, counted_attributes];
         let mut digest = XxHash64::oneshot(0, self.payload);
         // Each hash seeds the next. Adding the field's number tells apart equal texts in different fields.
@@ -155,15 +160,14 @@ impl<'a> Message<'a> {
         digest
     }
 
-    /// Returns the message's `Mark`, if it was published with an idempotency key. A mark says how to parse
-    /// the id, and whether more events follow under that key. It is stored as a reserved value of `version`,
-    /// and counts only in a message with an id.
+    /// Returns the metadata of the message's idempotency key, or `None` if it was published without one. Such
+    /// a key is stored in `id`. Its metadata, the `Mark`, is stored as a reserved value of `version`.
     fn mark(&self) -> Option<Mark> {
         if self.id.is_some() { Mark::from_version(self.version?) } else { None }
     }
 
-    /// Clears `version` if it would be read as a `Mark`, the metadata of an idempotency key. That is so if
-    /// the message has an id, and the version is one of the reserved values.
+    /// In a message with an id, some values of `version` are reserved: they encode a `Mark`, the metadata of
+    /// an idempotency key. This clears `version` if it holds such a mark.
     pub(crate) fn without_mark(self) -> Self {
         if self.mark().is_some() { Self { version: None, ..self } } else { self }
     }
@@ -195,9 +199,9 @@ impl<'a> Message<'a> {
     #[inline(always)]
     fn encode_plain(&self, time: u64, into: &mut Vec<u8>) {
         let mut head = [0; PLAIN_BYTES];
-        head[0] = VERSION;
-        head[1] = flag_if(self.is_json, JSON) | flag_if(self.version.is_some(), EVENT_VERSION);
-        head[2..].copy_from_slice(&time.to_le_bytes());
+        head[0] = FORMAT_VERSION;
+        head[FLAGS_OFFSET] = flag_if(self.is_json, JSON) | flag_if(self.version.is_some(), EVENT_VERSION);
+        head[TIME_OFFSET..].copy_from_slice(&time.to_le_bytes());
         into.extend_from_slice(&head);
         if let Some(version) = self.version {
             into.extend_from_slice(&version.to_le_bytes());
@@ -218,7 +222,7 @@ impl<'a> Message<'a> {
         check_length(correlation_name, correlation)?;
         check_length("causation", self.causation)?;
 
-        into.extend([VERSION, self.flags()]);
+        into.extend([FORMAT_VERSION, self.flags()]);
         into.extend(time.to_le_bytes());
         put_text(into, self.key);
         put_text(into, self.id);
@@ -239,11 +243,12 @@ impl<'a> Message<'a> {
     #[inline(always)]
     fn flags(&self) -> u8 {
         // The attributes are stored in the field of the correlation id.
+        let has_correlation_field = self.correlation.is_some() || self.attributes.is_some();
         flag_if(self.key.is_some(), KEY)
             | flag_if(self.id.is_some(), ID)
             | flag_if(self.kind.is_some(), KIND)
             | flag_if(self.version.is_some(), EVENT_VERSION)
-            | flag_if(self.correlation.is_some() || self.attributes.is_some(), CORRELATION)
+            | flag_if(has_correlation_field, CORRELATION)
             | flag_if(self.causation.is_some(), CAUSATION)
             | flag_if(self.due.is_some(), DUE)
             | flag_if(self.is_json, JSON)
@@ -284,17 +289,17 @@ const PLAIN_BYTES: usize = 10;
 
 impl<'a> Event<'a> {
     /// Decodes an event from its bytes in the journal, for tools. Returns `None` if it is damaged or has an
-    /// unknown version.
+    /// unknown format version.
     #[inline]
     #[must_use]
     pub fn decode(sequence: Sequence, stored: &'a [u8]) -> Option<Self> {
         let (head, rest) = stored.split_at_checked(PLAIN_BYTES)?;
-        let (format_version, flags) = (head[0], head[1]);
+        let (format_version, flags) = (head[0], head[FLAGS_OFFSET]);
         let payload = match (format_version, flags) {
-            // The first two arms are shortcuts that avoid parsing. Here, the event has no optional field.
-            (VERSION, 0) | (VERSION, JSON) => rest,
-            // The only field is the payload's version, which isn't the format's `VERSION`. Skip its 4 bytes.
-            (VERSION, EVENT_VERSION) => rest.get(size_of::<u32>()..)?,
+            // A shortcut for an event without optional fields.
+            (FORMAT_VERSION, 0) | (FORMAT_VERSION, JSON) => rest,
+            // A shortcut for an event whose only optional field is the payload's version, a `u32`.
+            (FORMAT_VERSION, EVENT_VERSION) => rest.get(size_of::<u32>()..)?,
             _ => Fields(stored).message()?.payload,
         };
         Some(Self { sequence, stored, payload, is_json: flags & JSON != 0 })
@@ -318,8 +323,8 @@ impl<'a> Event<'a> {
     #[must_use]
     #[inline]
     pub fn has_fields(&self) -> bool {
-        // Byte 1 has the flags. Each flag except `JSON` stands for a field.
-        self.stored[1] & !JSON != 0
+        // Each flag except `JSON` stands for a field.
+        self.stored[FLAGS_OFFSET] & !JSON != 0
     }
 
     /// Returns the time at which the event happened. The default is the time at which it was published.
@@ -332,21 +337,20 @@ impl<'a> Event<'a> {
     #[must_use]
     #[inline]
     pub fn time_nanos(&self) -> u64 {
-        // The time follows two bytes: the format's version, and the flags. `decode` has checked the length,
-        // so the 0 is never used.
-        self.stored[2..].first_chunk().map_or(0, |time| u64::from_le_bytes(*time))
+        // `decode` has checked the length, so the 0 is never used.
+        self.stored[TIME_OFFSET..].first_chunk().map_or(0, |time| u64::from_le_bytes(*time))
     }
 
     /// Parses the whole envelope, or returns `None` at once if the event lacks the field with this flag.
     #[inline(always)]
-    fn message_with(&self, flag: u8) -> Option<Message<'a>> {
-        if self.stored[1] & flag == 0 { None } else { Some(self.message()) }
+    fn message_if_has(&self, flag: u8) -> Option<Message<'a>> {
+        if self.stored[FLAGS_OFFSET] & flag == 0 { None } else { Some(self.message()) }
     }
 
     /// Returns the text field with this flag, if the event has it.
     #[inline]
     fn text(&self, flag: u8) -> Option<&'a str> {
-        let flags = self.stored[1];
+        let flags = self.stored[FLAGS_OFFSET];
         if flags & flag == 0 {
             return None;
         }
@@ -383,23 +387,23 @@ impl<'a> Event<'a> {
     /// Whether the event has a kind. This is faster than [`kind`](Self::kind).
     #[inline]
     pub(crate) fn has_kind(&self) -> bool {
-        self.stored[1] & KIND != 0
+        self.stored[FLAGS_OFFSET] & KIND != 0
     }
 
     /// Returns the version of the payload's format.
     #[must_use]
     pub fn version(&self) -> Option<u32> {
-        self.message_with(EVENT_VERSION)?.version
+        self.message_if_has(EVENT_VERSION)?.version
     }
 
-    /// Returns the version, if that is the event's only flag. So an event with another field gives `None`,
-    /// and so does one that is marked as JSON. This is faster than [`version`](Self::version).
+    /// Returns the version if the event has no other optional field, and isn't marked as JSON. Otherwise
+    /// returns `None`. This is faster than [`version`](Self::version).
     #[doc(hidden)]
     #[must_use]
     #[inline]
     pub fn only_version(&self) -> Option<u32> {
         let first_field = self.stored[PLAIN_BYTES..].first_chunk()?;
-        let flags = self.stored[1];
+        let flags = self.stored[FLAGS_OFFSET];
         if flags != EVENT_VERSION {
             return None;
         }
@@ -409,7 +413,7 @@ impl<'a> Event<'a> {
     /// Returns the correlation id, such as the id of a request.
     #[must_use]
     pub fn correlation(&self) -> Option<&'a str> {
-        self.message_with(CORRELATION)?.correlation
+        self.message_if_has(CORRELATION)?.correlation
     }
 
     /// Returns the event that caused this one.
@@ -422,7 +426,7 @@ impl<'a> Event<'a> {
     /// added.
     pub fn attributes(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
         // The attributes are stored in the field of the correlation id.
-        let encoded = self.message_with(CORRELATION).and_then(|message| message.attributes);
+        let encoded = self.message_if_has(CORRELATION).and_then(|message| message.attributes);
         encoded.into_iter().flat_map(attributes::pairs)
     }
 
@@ -448,7 +452,7 @@ impl<'a> Event<'a> {
     /// without a key, because consumers never receive it.
     #[inline]
     pub(crate) fn key_of(stored: &[u8]) -> Option<&[u8]> {
-        let flags = *stored.get(1)?;
+        let flags = *stored.get(FLAGS_OFFSET)?;
         if flags & KEY == 0 || Self::is_timer(stored) {
             return None;
         }
@@ -459,8 +463,7 @@ impl<'a> Event<'a> {
     /// Returns the time of a stored event in nanoseconds, or `None` for a timer.
     #[inline]
     pub(crate) fn time_of(stored: &[u8]) -> Option<u64> {
-        // The time follows two bytes: the format's version, and the flags.
-        let time = stored.get(2..)?.first_chunk()?;
+        let time = stored.get(TIME_OFFSET..)?.first_chunk()?;
         if Self::is_timer(stored) {
             return None;
         }
@@ -470,19 +473,19 @@ impl<'a> Event<'a> {
     /// Changes the time of a stored event.
     #[inline]
     pub(crate) fn set_time(stored: &mut [u8], nanos: u64) {
-        stored[2..PLAIN_BYTES].copy_from_slice(&nanos.to_le_bytes());
+        stored[TIME_OFFSET..PLAIN_BYTES].copy_from_slice(&nanos.to_le_bytes());
     }
 
     /// Whether a stored event is a timer, whose event is published later.
     #[inline]
     pub(crate) fn is_timer(stored: &[u8]) -> bool {
-        stored.get(1).is_some_and(|flags| flags & DUE != 0)
+        stored.get(FLAGS_OFFSET).is_some_and(|flags| flags & DUE != 0)
     }
 
     /// Whether a stored event is a timer or has an id. A standby has to remember such events, so that it can
     /// fire the timers and recognise repeated ids once it leads.
     pub(crate) fn is_timer_or_has_id(stored: &[u8]) -> bool {
-        stored.get(1).is_some_and(|flags| flags & (DUE | ID) != 0)
+        stored.get(FLAGS_OFFSET).is_some_and(|flags| flags & (DUE | ID) != 0)
     }
 
     /// Returns the time at which a timer will publish the event. Consumers don't receive events that still
@@ -495,14 +498,18 @@ impl<'a> Event<'a> {
     pub fn message(&self) -> Message<'a> {
         let message = Fields(self.stored).message().expect("`decode` has checked it");
         // Take the payload and `is_json` from `self`, because `with_payload` or `with_json` may have replaced
-        // the stored ones. A mark belongs to the event's idempotency key, and must not appear as its version.
-        Message { payload: self.payload, is_json: self.is_json, ..message }.without_mark()
+        // the stored ones.
+        let message = Message { payload: self.payload, is_json: self.is_json, ..message };
+        // If the event has an idempotency key, `version` holds internal metadata (a *mark*) rather than a
+        // real version. Hide that from the user.
+        message.without_mark()
     }
 
     /// Returns the idempotency key with which the event was published, or `None` if the event has only a
     /// plain message id.
     pub(crate) fn idempotency_key(&self) -> Option<IdempotencyKey<'a>> {
-        // `self.message()` won't do, because it removes the mark, which says how to parse the id.
+        // The key is encoded in `id`, and the message's *mark* says how to decode it. Don't use
+        // `self.message()` here, because that removes the mark.
         let message = Fields(self.stored).message()?;
         IdempotencyKey::of_stored(message.id?, message.mark()?)
     }
@@ -562,7 +569,7 @@ fn put_text(into: &mut Vec<u8>, text: Option<&str>) {
     }
 }
 
-/// Returns a time as it is stored.
+/// Returns a time as it is stored: in nanoseconds since 1970.
 pub(crate) fn nanos(time: SystemTime) -> u64 {
     // Times before 1970 or after 2554 are out of range, and are clamped.
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
@@ -577,7 +584,7 @@ impl<'a> Fields<'a> {
     /// Reads a whole event. Returns `None` if a field is damaged, or if the format is unknown.
     fn message(mut self) -> Option<Message<'a>> {
         let [format_version, flags] = self.array()?;
-        if format_version != VERSION {
+        if format_version != FORMAT_VERSION {
             return None;
         }
         let has = |flag: u8| flags & flag != 0;

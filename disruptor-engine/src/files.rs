@@ -47,22 +47,30 @@ mod disk {
 }
 
 /// Names a step at which a test may kill the process.
-pub(crate) fn point(_step: &str) {
+pub(crate) fn crash_point(_step: &str) {
     #[cfg(feature = "faults")]
     disruptor_crash::point(_step);
 }
 
-/// Creates a directory durably, together with any parents that don't exist. Syncing a file doesn't make the
-/// names above it survive a power failure.
+/// Creates a directory and any missing parents, and syncs each one's entry in its parent. Otherwise a power
+/// failure could lose the directory, even if the files in it were synced.
 ///
-/// If the directory already exists and is empty, its name is synced again, because the call that created it
-/// may have ended before its sync.
+/// If the directory already exists and is empty, its entry is synced too. An earlier call may have created
+/// the directory, and then been interrupted before the sync.
 ///
 /// # Errors
 /// Returns the OS error.
 pub fn create_directories(path: &Path) -> io::Result<()> {
+    create_directories_except(path, Path::new(""))
+}
+
+/// Like [`create_directories`], but never creates `ancestor`, which someone else may have removed on purpose.
+///
+/// # Errors
+/// Returns the OS error, also if `path` is inside `ancestor`, and `ancestor` is missing.
+pub fn create_directories_except(path: &Path, ancestor: &Path) -> io::Result<()> {
     // The parent of a relative path such as `data` is the empty path, which ends the recursion.
-    if path.as_os_str().is_empty() {
+    if path.as_os_str().is_empty() || path == ancestor {
         return Ok(());
     }
     if path.is_dir() {
@@ -70,7 +78,7 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
         return if is_empty { sync_name_if_possible(path) } else { Ok(()) };
     }
     if let Some(parent) = path.parent() {
-        create_directories(parent)?;
+        create_directories_except(parent, ancestor)?;
     }
     if let Err(error) = disk::create_directory(path) {
         let was_created_meanwhile = error.kind() == ErrorKind::AlreadyExists && path.is_dir();
@@ -81,8 +89,8 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
     sync_name_if_possible(path)
 }
 
-/// Makes a directory's name durable with [`sync_parent`], but ignores the errors which mean that this process
-/// can never sync the parent.
+/// Syncs the parent of `directory`, so that `directory` survives a power failure. If this process can never
+/// sync that parent, the error is ignored.
 fn sync_name_if_possible(directory: &Path) -> io::Result<()> {
     let Err(error) = sync_parent(directory) else { return Ok(()) };
     match error.kind() {
@@ -134,7 +142,7 @@ pub fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::Result<
     rewrite(path, contents, Some(mode))
 }
 
-/// Like `replace`, but writes a checksum before the contents. [`read`] verifies that checksum.
+/// Like `replace`, but writes a checksum before the contents. [`read_checksummed`] verifies it.
 pub(crate) fn replace_checksummed(path: &Path, contents: &[u8]) -> Result<(), Error> {
     let bytes = [&crc32c::crc32c(contents).to_le_bytes(), contents].concat();
     replace(path, &bytes).map_err(Error::io("write", path))
@@ -145,21 +153,21 @@ pub(crate) fn replace_checksummed(path: &Path, contents: &[u8]) -> Result<(), Er
 fn rewrite(path: &Path, contents: &[u8], mode: Option<u32>) -> io::Result<()> {
     let unfinished = path.with_extension("unfinished");
     if let Some(mode) = mode {
-        // Create the file anew, because one that a crash has left may have wider permissions. If that file
-        // can't be removed, `create_new` fails. `disk::create` below opens the new file again, and keeps its
-        // permissions.
+        // A crash may have left a temporary file with wider permissions, so remove it. If it is still there
+        // afterwards, `create_new` fails.
         let _ = fs::remove_file(&unfinished);
+        // Only create the file. `disk::create` below opens it again, and keeps its permissions.
         File::options().write(true).create_new(true).mode(mode).open(&unfinished)?;
     }
     let file = disk::create(&unfinished)?;
-    // Remove a partly written file, because on a full disk it would use up the last free space.
     if let Err(error) = write_synced(&file, contents) {
+        // Remove the partly written file, because on a full disk it would use up the last free space.
         let _ = fs::remove_file(&unfinished);
         return Err(error);
     }
-    point("replace.before");
+    crash_point("replace.before");
     disk::rename(&unfinished, path)?;
-    point("replace.renamed");
+    crash_point("replace.renamed");
     sync_parent(path)
 }
 
@@ -193,18 +201,21 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns the OS error.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    // A bare file name has the empty path as its parent, which stands for the current directory.
-    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    disk::sync_directory(directory.unwrap_or(Path::new(".")))
+    let directory = match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        // A bare file name has the empty path as its parent, which stands for the current directory.
+        _ => Path::new("."),
+    };
+    disk::sync_directory(directory)
 }
 
 /// Returns the contents that [`replace_checksummed`] has written, or `None` if there is no such file.
-pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
+pub(crate) fn read_checksummed(path: &Path) -> Result<Option<Vec<u8>>, Error> {
     let mut bytes = match fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(Error::io("read", path))?,
     };
-    check(path, &bytes)?;
+    check_checksum(path, &bytes)?;
     // Remove the checksum.
     bytes.drain(..4);
     Ok(Some(bytes))
@@ -212,7 +223,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, Error> {
 
 /// Checks the bytes of a file that [`replace_checksummed`] has written: the first four must be the checksum
 /// of the rest.
-pub(crate) fn check(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+pub(crate) fn check_checksum(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     if bytes.len() < 4 || bytes[..4] != crc32c::crc32c(&bytes[4..]).to_le_bytes() {
         return Err(Error::Damaged { path: path.to_owned(), reason: "its checksum is wrong" });
     }
@@ -223,7 +234,7 @@ pub(crate) fn check(path: &Path, bytes: &[u8]) -> Result<(), Error> {
 /// memory. Returns the size of the contents after the checksum.
 ///
 /// A missing file gives 0 if it was never written, and `Error::Lost` if it was (see [`check_not_lost`]).
-pub(crate) fn verify(path: &Path) -> Result<u64, Error> {
+pub(crate) fn verify_checksummed(path: &Path) -> Result<u64, Error> {
     const READ_BYTES: usize = 256 << 10;
     let file = match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return check_not_lost(path).map(|()| 0),
@@ -267,7 +278,8 @@ pub fn add_witness(path: &Path) {
     }
 }
 
-/// Removes a file's witness. Call this before the file is removed or renamed, or the file counts as lost.
+/// Removes a file's witness: the empty file beside it, which shows that it was written. Call this before you
+/// remove or rename the file. Otherwise the file counts as lost.
 ///
 /// # Errors
 /// Returns the OS error.
@@ -278,14 +290,16 @@ pub fn remove_witness(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Checks that a file still exists if it was written earlier. Its `witness`, an empty file beside it, shows
-/// that it was.
+/// Fails if a file was written earlier, but is missing now. An empty file beside it, its `witness`, shows
+/// that the file was written.
 ///
 /// # Errors
 /// Returns [`Error::Lost`] if it is missing.
 pub fn check_not_lost(path: &Path) -> Result<(), Error> {
     let witness = witness(path);
-    if witness.exists() && path.try_exists().is_ok_and(|exists| !exists) {
+    let was_written = witness.exists();
+    // Only `Ok(false)` proves that the file is missing. After an error, it may still be there.
+    if was_written && matches!(path.try_exists(), Ok(false)) {
         return Err(Error::Lost { path: path.to_owned(), reason: "is missing", witness });
     }
     Ok(())
@@ -303,8 +317,8 @@ pub fn seal(text: &[u8]) -> Vec<u8> {
         sealed.push(b'\n');
     }
     let checksum = crc32c::crc32c(&sealed);
-    // One character for each bit, the lowest first: a tab for 1, and a space for 0.
-    sealed.extend((0..32).map(|bit| if checksum >> bit & 1 == 1 { b'\t' } else { b' ' }));
+    let bits_lowest_first = (0..u32::BITS).map(|bit| (checksum >> bit) & 1);
+    sealed.extend(bits_lowest_first.map(|bit| if bit == 1 { b'\t' } else { b' ' }));
     sealed.push(b'\n');
     sealed
 }
@@ -313,11 +327,12 @@ pub fn seal(text: &[u8]) -> Vec<u8> {
 /// checksum is returned as it is.
 ///
 /// # Errors
-/// Returns [`ErrorKind::InvalidData`] if the text doesn't match its seal, or else the OS error.
+/// Returns [`ErrorKind::InvalidData`] if the text doesn't match its checksum, or else the OS error.
 pub fn read_sealed(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = fs::read(path)?;
     let Some(text) = strip_seal(&bytes) else { return Ok(bytes) };
-    if seal(text) != bytes {
+    let checksum_matches = seal(text) == bytes;
+    if !checksum_matches {
         let reason =
             "it is damaged, or was edited: if its contents are right, remove its last line, which is blank";
         return Err(io::Error::new(ErrorKind::InvalidData, reason));
@@ -340,13 +355,14 @@ pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(Error::io("open", path))?,
     };
-    let checksum_bytes = 4;
+    let offset_after_checksum = 4;
     let mut bytes = [0; 8];
-    match file.read_exact_at(&mut bytes, checksum_bytes) {
+    match file.read_exact_at(&mut bytes, offset_after_checksum) {
         // The file is too short, and so is damaged. Return 0, and leave it to the code that reads the whole
         // file to report the damage.
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(Some(0)),
-        read => read.map(|()| Some(Sequence::from_le_bytes(bytes))).map_err(Error::io("read", path)),
+        Err(error) => Err(Error::io("read", path)(error)),
+        Ok(()) => Ok(Some(Sequence::from_le_bytes(bytes))),
     }
 }
 
@@ -363,6 +379,20 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+
+    #[test]
+    fn a_removed_ancestor_is_not_created_again() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let pipeline = scratch.path().join("orders");
+        let inner = pipeline.join("files/archive");
+        let error = create_directories_except(&inner, &pipeline).expect_err("the ancestor is missing");
+        assert_eq!(error.kind(), ErrorKind::NotFound);
+        assert!(!pipeline.exists());
+
+        fs::create_dir(&pipeline).expect("created");
+        create_directories_except(&inner, &pipeline).expect("created");
+        assert!(inner.is_dir());
+    }
 
     #[test]
     fn no_changed_bit_gives_sealed_json_another_value() {

@@ -38,9 +38,11 @@ pub struct AlertLimits {
 }
 
 impl Default for AlertLimits {
-    /// Returns the default limits. An agent is reported if it spends 10 seconds on one message, or has a
-    /// backlog of more than 10 seconds of work for half a minute. It is also reported after three restarts or
-    /// 60 failures within a minute. Latency has no limit.
+    /// Returns the default limits. Latency has no limit. An agent is reported if it:
+    ///
+    /// - spends 10 seconds on one message,
+    /// - has a backlog of more than 10 seconds of work for half a minute, or
+    /// - has three restarts or 60 failures within a minute.
     fn default() -> Self {
         Self {
             busy_for: LONG_STALL,
@@ -62,7 +64,7 @@ impl AlertLimits {
     /// Sets how long an agent may spend on one message before a server's alert becomes critical. The default
     /// is a minute.
     ///
-    /// If the limit `busy_for` is longer, it is lowered to this time too.
+    /// This also lowers the limit `busy_for` to `critical_after`, if that limit is longer.
     pub fn critical_after(self, critical_after: Duration) -> Self {
         Self { critical_after, busy_for: self.busy_for.min(critical_after), ..self }
     }
@@ -207,9 +209,9 @@ pub struct Tracker {
     /// The time since which events have been waiting while the position hasn't moved.
     stalled_since: Option<Instant>,
     /// The highest event that the consumer has started to handle while at this position.
-    furthest: Option<u64>,
+    highest_begun_event: Option<u64>,
     /// The consumer's number of failures before it reached this position.
-    errors_before: u64,
+    errors_before_position: u64,
 }
 
 impl Tracker {
@@ -217,13 +219,15 @@ impl Tracker {
     #[must_use]
     pub fn new(reading: Reading, now: Instant) -> Self {
         let last = Sample { time: now, reading };
-        let stalled_since = if reading.waiting > 0 && !reading.is_paused { Some(now) } else { None };
+        // The clock for a stall runs whenever there is work to do. The next progress resets it.
+        let has_work = reading.waiting > 0 && !reading.is_paused;
+        let stalled_since = if has_work { Some(now) } else { None };
         Self {
             last,
             samples: [last].into(),
             stalled_since,
-            furthest: reading.current,
-            errors_before: reading.errors,
+            highest_begun_event: reading.current,
+            errors_before_position: reading.errors,
         }
     }
 
@@ -239,11 +243,15 @@ impl Tracker {
         }
         self.track_stall(&reading, now);
         self.last = Sample { time: now, reading };
-        if self.samples.back().is_none_or(|sample| now - sample.time >= SAMPLE_INTERVAL) {
+        let is_sample_due = self.samples.back().is_none_or(|newest| now - newest.time >= SAMPLE_INTERVAL);
+        if is_sample_due {
             self.samples.push_back(self.last);
         }
-        // One sample from before the window stays, so that the samples cover all of it.
-        while self.samples.get(1).is_some_and(|sample| now - sample.time >= FAILURE_WINDOW) {
+        // Drop the samples that are older than `FAILURE_WINDOW`, except the newest of them. With that one,
+        // the samples still cover the whole window.
+        while let Some(second_oldest) = self.samples.get(1)
+            && now - second_oldest.time >= FAILURE_WINDOW
+        {
             self.samples.pop_front();
         }
     }
@@ -254,12 +262,12 @@ impl Tracker {
             // The position has moved. End the stall, and reset what is tracked for each position.
             self.forget_errors_of_long_stall(reading, now);
             self.stalled_since = None;
-            self.furthest = None;
-            self.errors_before = reading.errors;
+            self.highest_begun_event = None;
+            self.errors_before_position = reading.errors;
         }
         if self.has_advanced_within_position(reading) {
             self.stalled_since = None;
-            self.furthest = reading.current;
+            self.highest_begun_event = reading.current;
         }
         if reading.waiting == 0 {
             self.stalled_since = None;
@@ -273,20 +281,22 @@ impl Tracker {
     /// already reported as a stall, and must not be reported again as too many errors.
     fn forget_errors_of_long_stall(&mut self, reading: &Reading, now: Instant) {
         if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
-            // What counts is the increase since the oldest sample, so this restarts the count at zero.
+            // Recent errors are the current total minus the oldest sample's total. Raising every sample to
+            // the current total makes that difference zero.
             for sample in &mut self.samples {
                 sample.reading.errors = reading.errors;
             }
         }
     }
 
-    /// Whether the consumer has gone on to a further event without a failure at this position. During a long
-    /// batch or a replay, that is its only progress.
+    /// Whether the consumer has made progress although its position stands still, as during a long batch or
+    /// a replay. It must have begun a later event than before, and had no failure since the position moved.
     fn has_advanced_within_position(&self, reading: &Reading) -> bool {
-        // The current event also changes during retries, but that isn't progress.
-        let has_failed = reading.errors != self.errors_before;
+        // After a failure, retries also change the `current` event, which isn't progress.
+        let has_failed = reading.errors != self.errors_before_position;
         // `None` is less than any event.
-        reading.current > self.furthest && !has_failed
+        let has_begun_later_event = reading.current > self.highest_begun_event;
+        has_begun_later_event && !has_failed
     }
 
     /// Returns the limits that the last reading exceeds, the worst first.
@@ -294,33 +304,35 @@ impl Tracker {
     pub fn violations(&self, limits: &AlertLimits) -> Vec<Violation> {
         let reading = self.last.reading;
         // Restarts and errors are counted since the oldest sample, which is up to about a minute old.
-        let first = self.samples[0].reading;
+        let oldest = self.samples[0].reading;
         if reading.is_halted {
             return vec![Violation { reason: AlertReason::Halted, is_critical: true, duration: None }];
         }
-        let standstill = self.standstill(limits.busy_for).map(|(reason, duration)| Violation {
-            reason,
-            is_critical: duration >= limits.critical_after,
-            duration: Some(duration),
-        });
-        let is_behind = match limits.lag {
-            Some(max_lag) => reading.lag > max_lag,
-            // There is a trend only if the backlog has been too large for the last half minute.
-            None => self.trend().is_some(),
-        };
+        let mut violations = Vec::new();
+        if let Some((reason, duration)) = self.standstill(limits.busy_for) {
+            let is_critical = duration >= limits.critical_after;
+            violations.push(Violation { reason, is_critical, duration: Some(duration) });
+        }
         let warnings = [
-            (AlertReason::Behind, is_behind),
-            (AlertReason::Failing, reading.restarts - first.restarts >= limits.restarts as u64),
-            (AlertReason::Errors, reading.errors - first.errors >= limits.errors as u64),
+            (AlertReason::Behind, self.is_behind(limits)),
+            (AlertReason::Failing, reading.restarts - oldest.restarts >= limits.restarts as u64),
+            (AlertReason::Errors, reading.errors - oldest.errors >= limits.errors as u64),
             (AlertReason::Slow, reading.latency.is_some_and(|latency| latency > limits.latency)),
         ];
-        let mut violations = Vec::from_iter(standstill);
         for (reason, is_exceeded) in warnings {
             if is_exceeded {
                 violations.push(Violation { reason, is_critical: false, duration: None });
             }
         }
         violations
+    }
+
+    fn is_behind(&self, limits: &AlertLimits) -> bool {
+        match limits.lag {
+            Some(max_lag) => self.last.reading.lag > max_lag,
+            // `trend` returns `Some` only if the backlog has been too large for the last half minute.
+            None => self.trend().is_some(),
+        }
     }
 
     /// Returns why and for how long the consumer has stood still, if that has lasted at least for `limit`.

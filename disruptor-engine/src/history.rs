@@ -35,9 +35,9 @@ use crate::stream::StreamCore;
 use crate::{Error, Stream, id_notes};
 
 /// Whether a consumer's position or saved state includes events from `end` on. A group may save the latest
-/// changes to its state in a separate note, so that note counts too.
+/// changes to its state separately (`changes_of`), so those count too.
 pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> bool {
-    named.position() > Some(end)
+    named.position().is_some_and(|position| position > end)
         || named.has_state_beyond(end)
         || consumers.changes_of(named).is_some_and(|changes| changes.has_state_beyond(end))
 }
@@ -45,26 +45,28 @@ pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> b
 /// Rolls a consumer back after the stream has lost its newest events. `events` is the range that remains.
 pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
     if named.is_group() {
-        // `cut` rolls back the position and the outcomes, but leaves a group's saved state as it is. So first
-        // limit that state, and the leases that the group has given out, to the remaining events.
-        saved::seal(consumers, named, events.end)?;
+        // `cut` doesn't change a group's saved state and leases, so roll those back first.
+        saved::roll_back(consumers, named, events.end)?;
         named.cut(events)
     } else if named.is_note() && is_ahead(consumers, named, events.end) {
-        // A note keeps its value. `cut` would move the value aside, like any snapshot that is ahead.
+        // This consumer only holds a *note*: a value that is stored as its snapshot. The value must survive,
+        // but `cut` would set aside a snapshot that is ahead of the events.
         move_note_back(named, events.end)
     } else {
         named.cut(events)
     }
 }
 
-/// Saves a note's value again, with the sequence `end`. A note is replicated only once the stream has reached
-/// the sequence that is saved with it, so a note beyond the end would be held back.
+/// Rolls back a *note*: a value that is stored, with a sequence, as a consumer's snapshot. Replication holds
+/// the note back until the stream has reached that sequence. So this lowers the sequence to `end`, the
+/// stream's new end.
 fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
     // A damaged note is reported when it is read.
     if let Ok(Some((_, value))) = note.load_snapshot() {
-        // An id note lists events' ids, by which the stream drops duplicates. Remove the ids of the lost
-        // events, or the stream would drop these events when they are sent again.
-        let value = if id_notes::is_id_note(&note.name) { id_notes::cut(&value, end) } else { value };
+        // Some notes list event ids. Drop the ids of the lost events, or those events would count as
+        // duplicates when they are sent again.
+        let has_event_ids = id_notes::is_id_note(&note.name);
+        let value = if has_event_ids { id_notes::keep_below(&value, end) } else { value };
         note.save_snapshot(end, &value)?;
     }
     Ok(())
@@ -79,48 +81,49 @@ fn reported_name(named: &Named) -> String {
 }
 
 impl StreamCore {
-    /// Rolls back the timers and the consumers that are ahead of the events of a stream that was just opened.
-    /// A standby gets its missing events back from the leader, so its consumers stay ahead until it leads.
-    pub(crate) fn open_history(self: &Arc<Self>) -> Result<(), Error> {
+    /// Rolls back the timers and the consumers of a stream that was just opened, in case it has lost its
+    /// newest events. A standby gets such events back from the leader, so its consumers stay as they are
+    /// until it leads.
+    pub(crate) fn roll_back_after_opening(self: &Arc<Self>) -> Result<(), Error> {
         let end = self.synced();
-        // The file of timers covers the events below `saved()`. If some of those are lost, drop their timers.
-        if self.timers.saved() > end {
-            self.timers.cut(end)?;
+        if self.timers.covered_end() > end {
+            self.timers.roll_back_and_save(end)?;
         }
-        assert!(self.timers.saved() <= end, "the file of timers covers no sequence that a new event can get");
-        if self.is_standby() { Ok(()) } else { self.adopt_history(end) }
+        let covered_end = self.timers.covered_end();
+        assert!(covered_end <= end, "the file of timers covers no sequence that a new event can get");
+        if self.is_standby() { Ok(()) } else { self.roll_back_consumers(end) }
     }
 
-    /// Limits the consumers and the groups' earlier leases to the events below `end`, the end of the stream's
-    /// events. If a consumer can't be rolled back, the others still are, and the first error is returned.
-    pub(crate) fn adopt_history(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
+    /// Makes the consumers and groups forget the events from `end` on, which the stream may have had and
+    /// lost. If a consumer can't be rolled back, the others still are, and the first error is returned.
+    pub(crate) fn roll_back_consumers(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
         let mut result = Ok(());
-        // Rewrite each torn file of a consumer from its readable copy, although that copy might lack the last
-        // save. This replica is about to lead, so no other replica can supply that save any more.
+        // If a crash has torn a consumer's file, the file may lack its last save. This stream is about to
+        // lead, so no other replica can supply that save any more.
         self.consumers.accept_torn_files();
         for named in self.consumers.all() {
-            let has_open_reader = named.is_read();
-            if has_open_reader {
-                // The reader has got its events from this open stream, so there is nothing to roll back.
+            if named.is_running() {
+                // A running consumer got its events from this open stream, and needs no rollback.
                 continue;
             }
-            let limited = if is_ahead(&self.consumers, &named, end) {
+            let rolled_back = if is_ahead(&self.consumers, &named, end) {
                 let first = self.first_sequence()?;
-                self.limit_consumer_ahead(&named, first..end)
+                self.roll_back_ahead(&named, first..end)
             } else {
-                // Even this consumer can have outcomes or leases for lost events.
-                self.limit_consumer_not_ahead(&named, end)
+                // Even this consumer may refer to lost events: it may have rejected them, or leased them out.
+                self.roll_back_not_ahead(&named, end)
             };
-            result = result.and(limited);
+            result = result.and(rolled_back);
         }
         result
     }
 
     /// Rolls back a consumer that is ahead of the remaining `events`, and lists it for `Stream::rolled_back`.
-    /// A failure is returned even for a group, because a consumer whose files stay ahead could skip events
-    /// after a restart.
-    fn limit_consumer_ahead(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
+    /// Every failure is returned, because a consumer or group whose files stay ahead could skip events after
+    /// a restart.
+    fn roll_back_ahead(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
         let rolled_back = self.unload_and_roll_back(named, events);
+        // A note isn't a real consumer, but a value that is stored like one, so it isn't listed.
         if !named.is_note() {
             let name = reported_name(named);
             lock(&self.consumers.rolled_back).push(name);
@@ -128,9 +131,9 @@ impl StreamCore {
         rolled_back
     }
 
-    /// Rolls back a consumer whose position and state aren't beyond `end`. It may still hold outcomes for the
-    /// lost events or, if it is a group, leases on them.
-    fn limit_consumer_not_ahead(self: &Arc<Self>, named: &Named, end: Sequence) -> Result<(), Error> {
+    /// Rolls back a consumer whose position and state aren't beyond `end`. It may still refer to lost events:
+    /// it may have recorded them as rejected or dead-lettered, and a group may have leases on them.
+    fn roll_back_not_ahead(self: &Arc<Self>, named: &Named, end: Sequence) -> Result<(), Error> {
         let rolled_back = self.unload_and_roll_back(named, 0..end);
         // Ignore a group's failure, so that a full disk doesn't keep the stream from opening.
         if named.is_group() { Ok(()) } else { rolled_back }
@@ -139,16 +142,15 @@ impl StreamCore {
     /// Rolls a consumer of an open stream back to the remaining `events`.
     fn unload_and_roll_back(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
         let end = events.end;
-        // `replace` first unloads a group, which could otherwise overwrite the changed files.
-        let rolled_back = group::replace(self, &named.name, || roll_back(&self.consumers, named, events));
+        let rolled_back =
+            group::with_group_unloaded(self, &named.name, || roll_back(&self.consumers, named, events));
         if named.is_group() {
             if rolled_back.is_err() {
                 // The files couldn't be changed, so roll the group back in memory. Its next save stores the
                 // result. The error is still returned: the callers decide whether it matters.
-                group::seal_in_memory(self, named, end);
+                group::roll_back_in_memory(self, named, end);
             }
-            // Tell the replication code that the group has changed.
-            self.notes.announce();
+            self.notes.announce_save();
         }
         rolled_back
     }

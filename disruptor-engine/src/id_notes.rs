@@ -20,8 +20,8 @@ pub(crate) struct PlainId {
     pub(crate) id: Arc<str>,
 }
 
-/// Returns the name of the note with this number. It is a consumer's name, because a note is stored as the
-/// snapshot of a named consumer.
+/// Returns the name of the consumer that stores the note with this number. A *note* is a value that is stored
+/// as a consumer's snapshot.
 pub(crate) fn name(number: usize) -> String {
     format!("{NAME_PREFIX}{number}")
 }
@@ -30,11 +30,13 @@ pub(crate) fn is_id_note(consumer: &str) -> bool {
     consumer.starts_with(NAME_PREFIX)
 }
 
-/// Returns the number of the note that holds the id of the event `sequence`. Each note takes a range of
+/// Returns the number of the note that holds the id of the event `sequence`. The stream remembers the ids of
+/// its last `id_window` events, spread over `NOTES` stored values called notes. Each note takes a range of
 /// consecutive sequences, and after the last note, the first one is used again.
 pub(crate) fn number_of(sequence: Sequence, id_window: Sequence) -> usize {
-    // A window usually begins in the middle of one range and ends in the middle of another. So it must fit
-    // into `NOTES - 1` ranges, or its newest ids would share a note with its oldest.
+    // The remembered events usually begin and end in the middle of a range, so they touch one extra range.
+    // They must therefore fit into `NOTES - 1` ranges, or the newest ids would share a note with the oldest.
+    // The `+ 1` makes up for the division, which rounds down.
     let events_per_note = id_window / (NOTES as Sequence - 1) + 1;
     (sequence / events_per_note) as usize % NOTES
 }
@@ -50,8 +52,8 @@ pub(crate) fn encode<'a>(ids: impl IntoIterator<Item = &'a PlainId>) -> Vec<u8> 
     bytes
 }
 
-/// Returns the entries of a note. The note's checksum was checked when it was loaded, so this reports no
-/// damage, and just stops at the first entry that it can't parse.
+/// Returns the ids that `encode` has stored in `bytes`. The checksum of `bytes` was verified when they were
+/// loaded, so this reports no damage, and just stops at the first entry that it can't parse.
 pub(crate) fn decode(mut bytes: &[u8]) -> Vec<PlainId> {
     let mut ids = Vec::new();
     while let Some(id) = take_entry(&mut bytes) {
@@ -70,6 +72,6 @@ fn take_entry(bytes: &mut &[u8]) -> Option<PlainId> {
 }
 
 /// Returns a copy of a note that has only the ids of the events below `end`.
-pub(crate) fn cut(note: &[u8], end: Sequence) -> Vec<u8> {
+pub(crate) fn keep_below(note: &[u8], end: Sequence) -> Vec<u8> {
     encode(decode(note).iter().filter(|id| id.sequence < end))
 }

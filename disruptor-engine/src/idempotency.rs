@@ -15,7 +15,7 @@ pub struct IdempotencyKey<'a> {
     pub(crate) key: &'a str,
     pub(crate) part: Option<u32>,
     /// The index of the first event in its request.
-    pub(crate) first: u32,
+    pub(crate) first_index: u32,
     pub(crate) next: Next,
 }
 
@@ -53,7 +53,7 @@ impl Position {
 impl<'a> IdempotencyKey<'a> {
     /// Creates the key of a request that is published in one call.
     pub fn new(key: &'a str) -> Self {
-        Self { key, part: None, first: 0, next: Next::End }
+        Self { key, part: None, first_index: 0, next: Next::End }
     }
 
     /// Marks the request as one of several that share the key. Parts are numbered from 0.
@@ -63,7 +63,7 @@ impl<'a> IdempotencyKey<'a> {
 
     /// Declares that earlier calls have already published this many events of the request.
     pub fn after(self, events: u32) -> Self {
-        Self { first: events, ..self }
+        Self { first_index: events, ..self }
     }
 
     /// Declares whether more events follow the last event of this call. The default is [`Next::End`].
@@ -71,25 +71,28 @@ impl<'a> IdempotencyKey<'a> {
         Self { next, ..self }
     }
 
-    /// Returns the key for one event. `self` is the key for `events` events that are published together, and
-    /// `index` says which of them. Only the last event keeps `self.next`, because another event follows each
-    /// of the others.
-    pub(crate) fn of_event(self, index: usize, events: usize) -> Self {
-        let next = if index + 1 < events { Next::Event } else { self.next };
-        Self { first: self.first.saturating_add(index as u32), next, ..self }
+    /// Returns the key of a single event. `self` is the key of a batch of `event_count` events, and `index`
+    /// is the event's place in that batch.
+    pub(crate) fn of_event(self, index: usize, event_count: usize) -> Self {
+        let is_last = index + 1 >= event_count;
+        // `next` says what follows the event. `self.next` says that for the last event of the batch.
+        let next = if is_last { self.next } else { Next::Event };
+        // A request may have several batches, so this batch needn't begin at index 0.
+        let index_in_request = self.first_index.saturating_add(index as u32);
+        Self { first_index: index_in_request, next, ..self }
     }
 
     pub(crate) fn position(self) -> Position {
-        Position { part: self.part.unwrap_or(0), index: self.first }
+        Position { part: self.part.unwrap_or(0), index: self.first_index }
     }
 
-    /// Returns the id of the event with the index `self.first`: `KEY`, `KEY/INDEX`, `KEY-PART` or
-    /// `KEY-PART/INDEX`. An index of 0 is left out. An id that isn't just the key is built in `buffer`.
+    /// Returns the id of this key's first event: `KEY`, `KEY/INDEX`, `KEY-PART` or `KEY-PART/INDEX`. An index
+    /// of 0 is left out. An id that isn't just the key is built in `buffer`.
     pub(crate) fn id<'b>(self, buffer: &'b mut String) -> &'b str
     where
         'a: 'b,
     {
-        if self.part.is_none() && self.first == 0 {
+        if self.part.is_none() && self.first_index == 0 {
             return self.key;
         }
         buffer.clear();
@@ -98,33 +101,32 @@ impl<'a> IdempotencyKey<'a> {
         if let Some(part) = self.part {
             let _ = write!(buffer, "-{part}");
         }
-        if self.first > 0 {
-            let _ = write!(buffer, "/{}", self.first);
+        if self.first_index > 0 {
+            let _ = write!(buffer, "/{}", self.first_index);
         }
         buffer
     }
 
-    /// Returns the bits that are stored with the event with the index `self.first`: whether its id has a part
+    /// Returns the bits that are stored with an event beside its id. They say whether the id includes a part
     /// and an index, and what follows the event.
     pub(crate) fn mark(self) -> Mark {
         let has_part = if self.part.is_some() { HAS_PART } else { 0 };
-        let has_index = if self.first > 0 { HAS_INDEX } else { 0 };
-        // `MARKS` identifies the value as a mark, and leaves four bits free. `next` takes the lowest two.
-        Mark(MARKS | has_part | has_index | self.next as u32)
+        let has_index = if self.first_index > 0 { HAS_INDEX } else { 0 };
+        Mark(MARK_PATTERN | has_part | has_index | self.next as u32)
     }
 
-    /// Rebuilds an event's key from the results of [`id`](Self::id) and [`mark`](Self::mark). Returns `None`
-    /// if the id lacks a number that the mark announces.
+    /// Rebuilds an event's key from what was stored with it: its [`id`](Self::id), and its
+    /// [`mark`](Self::mark), whose bits say which suffixes the id has. Returns `None` if the id lacks one of
+    /// those suffixes.
     pub(crate) fn of_stored(id: &'a str, Mark(bits): Mark) -> Option<Self> {
-        // The two lowest bits hold the discriminant of `Next`.
-        let next = [Next::Unknown, Next::Event, Next::Part, Next::End][bits as usize & 3];
-        let mut stored = Self { key: id, part: None, first: 0, next };
-        // Strip the suffixes of `KEY-PART/INDEX` from the right: the index, and then the part. In the key of
-        // a single event, `first` is that event's index.
+        let next_by_discriminant = [Next::Unknown, Next::Event, Next::Part, Next::End];
+        let next = next_by_discriminant[(bits & NEXT_BITS) as usize];
+        let mut stored = Self { key: id, part: None, first_index: 0, next };
+        // Strip the suffixes of `KEY-PART/INDEX` from the right: the index, and then the part.
         if bits & HAS_INDEX != 0 {
             let (rest, index) = split_number(stored.key, '/')?;
             stored.key = rest;
-            stored.first = index;
+            stored.first_index = index;
         }
         if bits & HAS_PART != 0 {
             let (rest, part) = split_number(stored.key, '-')?;
@@ -147,15 +149,19 @@ pub(crate) fn split_number(id: &str, separator: char) -> Option<(&str, u32)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark(u32);
 
-const MARKS: u32 = 0xD15A_17E0;
+/// Identifies a mark. Its lowest four bits are free for the metadata.
+const MARK_PATTERN: u32 = 0xD15A_17E0;
 const HAS_PART: u32 = 8;
 const HAS_INDEX: u32 = 4;
+/// The bits that hold the discriminant of `Next`.
+const NEXT_BITS: u32 = 3;
 
 impl Mark {
     /// Returns the mark that an envelope's `version` encodes, or `None` for an ordinary version.
     pub(crate) fn from_version(version: u32) -> Option<Self> {
-        // A mark is `MARKS` with any value in its lowest four bits.
-        (version & !0xF == MARKS).then_some(Self(version))
+        let metadata_bits = HAS_PART | HAS_INDEX | NEXT_BITS;
+        let is_mark = version & !metadata_bits == MARK_PATTERN;
+        is_mark.then_some(Self(version))
     }
 
     pub(crate) fn to_version(self) -> u32 {
@@ -174,10 +180,10 @@ mod tests {
         fn the_id_and_the_mark_give_the_key_back(
             key in "[a1/-]{1,6}",
             part in prop::option::of(0..3u32),
-            first in 0..3u32,
+            first_index in 0..3u32,
             next in prop::sample::select(&[Next::Unknown, Next::Event, Next::Part, Next::End][..]),
         ) {
-            let key = IdempotencyKey { key: &key, part, first, next };
+            let key = IdempotencyKey { key: &key, part, first_index, next };
             let mark = Mark::from_version(key.mark().to_version()).expect("a mark");
             let mut buffer = String::new();
             prop_assert_eq!(IdempotencyKey::of_stored(key.id(&mut buffer), mark), Some(key));

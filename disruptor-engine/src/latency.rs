@@ -37,8 +37,10 @@ impl Eq for LatencyHistogram {}
 
 impl Default for LatencyHistogram {
     fn default() -> Self {
+        let significant_digits = 2;
         // The histogram starts at 2 KiB, and grows with the highest recorded latency.
-        Self { nanos: Arc::new(Histogram::new(2).expect("two digits are valid")), sum: Duration::ZERO }
+        let nanos = Histogram::new(significant_digits).expect("two digits are valid");
+        Self { nanos: Arc::new(nanos), sum: Duration::ZERO }
     }
 }
 
@@ -55,7 +57,9 @@ impl LatencyHistogram {
         Arc::make_mut(&mut self.nanos)
             .record_n(latency.as_nanos() as u64, events)
             .expect("the histogram grows");
-        self.sum = self.sum.saturating_add(latency.saturating_mul(events.try_into().unwrap_or(u32::MAX)));
+        let capped_events = u32::try_from(events).unwrap_or(u32::MAX);
+        let total_latency = latency.saturating_mul(capped_events);
+        self.sum = self.sum.saturating_add(total_latency);
     }
 
     /// Returns the number of measured events.
@@ -74,7 +78,8 @@ impl LatencyHistogram {
     /// the number of events whose latency was within its bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
         // The bounds are 10, 25 and 50 µs, then 100, 250 and 500 µs, and so on.
-        let bounds = (3..10).flat_map(|power| [10, 25, 50].map(|step| step * 10_u64.pow(power)));
+        let units_in_nanos = (3..=9).map(|power| 10_u64.pow(power));
+        let bounds = units_in_nanos.flat_map(|unit| [10 * unit, 25 * unit, 50 * unit]);
         bounds.map(|nanos| (Duration::from_nanos(nanos), self.nanos.count_between(0, nanos)))
     }
 
@@ -82,12 +87,13 @@ impl LatencyHistogram {
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let mut nanos = Histogram::clone(&self.nanos);
-        // A subtraction fails if `earlier` has more than `self`, which means that the measurements have
-        // restarted.
-        match (nanos.subtract(&*earlier.nanos), self.sum.checked_sub(earlier.sum)) {
-            (Ok(()), Some(sum)) => Self { nanos: Arc::new(nanos), sum },
-            _ => self.clone(),
+        // The subtraction fails if `earlier` has more samples in some bucket.
+        let subtraction = nanos.subtract(&*earlier.nanos);
+        let has_restarted = subtraction.is_err() || self.sum < earlier.sum;
+        if has_restarted {
+            return self.clone();
         }
+        Self { nanos: Arc::new(nanos), sum: self.sum - earlier.sum }
     }
 
     /// Returns the percentiles, or `None` if nothing was measured.

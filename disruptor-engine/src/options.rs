@@ -101,16 +101,16 @@ impl Options {
         Self { leave_free: bytes, ..self }
     }
 
-    /// Tells a [standby](Self::standby) that its leader has removed the events below this sequence. Groups,
-    /// and consumers without a saved state, then no longer keep retention from removing them here. Use this
-    /// if the standby's disk is too full to replicate the progress of those consumers.
+    /// Tells a [standby](Self::standby) that its leader has removed the events below this sequence. Retention
+    /// may then remove them here too, even if a group or a consumer without a saved state hasn't handled
+    /// them. Use this if the standby's disk is too full to replicate the progress of those consumers.
     pub fn release_before(self, sequence: Sequence) -> Self {
         Self { released: sequence, ..self }
     }
 
-    /// Leaves retention to the replica that [leads](crate::Stream::lead), so that all replicas keep the same
-    /// events. The decision is a [note](crate::Stream::save_note), and takes effect once its replication is
-    /// [confirmed](crate::replica::NoteWatch::confirm).
+    /// Lets the replica that [leads](crate::Stream::lead) decide which events to remove, so that all replicas
+    /// keep the same events. The leader saves each decision as a [note](crate::Stream::save_note). A decision
+    /// takes effect once the note's replication is [confirmed](crate::replica::NoteWatch::confirm).
     pub fn share_retention(self) -> Self {
         Self { shares_retention: true, ..self }
     }
@@ -138,8 +138,9 @@ impl Options {
         Self { window: bytes, ..self }
     }
 
-    /// Counts the stream's queue, window and ids against a [memory budget](crate::memory). While the budget
-    /// is exhausted, the window shrinks, and publishers wait as if the queue were full.
+    /// Counts the stream's queue, its [window](Self::window) of recent events, and the ids that it remembers
+    /// against a [memory budget](crate::memory). While the budget is exhausted, the window shrinks, and
+    /// publishers wait as if the queue were full.
     pub fn memory(self, account: Account) -> Self {
         Self { memory: account, ..self }
     }
@@ -151,8 +152,9 @@ impl Options {
     }
 
     /// Saves the ids that begin with this prefix, so that the stream still knows them after retention has
-    /// removed their events. They count for as long as they are in the [id window](Self::id_window), unless
-    /// the disk is nearly full, or the [memory budget](Self::memory) is full.
+    /// removed their events. The stream knows such an id for as long as it is in the [id
+    /// window](Self::id_window), unless the disk is nearly full, or the [memory budget](Self::memory) is
+    /// full.
     ///
     /// This is for publishers that send their last events again after a crash, however late. Unless retention
     /// is [shared](Self::share_retention), ids may be saved up to a minute after their events are removed, so
@@ -207,9 +209,9 @@ impl Options {
     /// Opens the stream as a [standby](Self::standby) that relies on an external log, such as Raft's.
     ///
     /// That log makes the events durable and commits them, through a
-    /// [`WriteAhead`](crate::replica::WriteAhead). The position of the named consumer shows how far the
-    /// events are committed. The journal gets the events later, so a [`Reader`](crate::Reader) sees them
-    /// later, too.
+    /// [`WriteAhead`](crate::replica::WriteAhead). `consumer` names the consumer whose position shows how far
+    /// the events are committed. The journal gets the events only after that log, so a
+    /// [`Reader`](crate::Reader) sees them with a delay.
     pub fn write_ahead(self, consumer: impl Into<String>) -> Self {
         // Publishers wait for the external log, and not for the journal's syncs, so `fallocate_in_bulk` suits
         // this stream.
@@ -261,6 +263,7 @@ impl Options {
     pub(crate) fn idle_policy(&self) -> Option<&IdlePolicy> {
         let blocks = matches!(self.wait, WaitStrategy::Blocking | WaitStrategy::LiteBlocking);
         let is_replicated = self.is_standby || self.commit_after.is_some();
-        if blocks && (!is_replicated || self.has_write_ahead) { self.idle.as_ref() } else { None }
+        let replication_allows_idle = !is_replicated || self.has_write_ahead;
+        if blocks && replication_allows_idle { self.idle.as_ref() } else { None }
     }
 }

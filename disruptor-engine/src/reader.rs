@@ -33,7 +33,7 @@ use crate::{ConsumeError, Error};
 pub struct Reader {
     follow: Follow,
     /// The event that was read last.
-    stored: Vec<u8>,
+    event_bytes: Vec<u8>,
 }
 
 impl Reader {
@@ -44,7 +44,7 @@ impl Reader {
     /// can't be read.
     pub fn open(directory: impl AsRef<Path>, from: Sequence) -> Result<Self, ConsumeError> {
         let follow = Follow::open(directory.as_ref().join("journal"), from)?;
-        Ok(Self { follow, stored: Vec::new() })
+        Ok(Self { follow, event_bytes: Vec::new() })
     }
 
     /// Returns a [note](crate::Stream::save_note) of the stream in this directory.
@@ -73,11 +73,12 @@ impl Reader {
         loop {
             if let Some(sequence) = self.copy_next_event()? {
                 let event =
-                    Event::decode(sequence, &self.stored).ok_or(ConsumeError::Envelope { sequence })?;
+                    Event::decode(sequence, &self.event_bytes).ok_or(ConsumeError::Envelope { sequence })?;
                 return Ok(Some(event));
             }
-            // Wait for the journal to grow. It may grow by only a timer, a scheduled message that readers
-            // skip until it is published. The loop then waits again, so all waits share the one limit.
+            // Wait for the journal to grow. The new record may be a timer (a scheduled message), which
+            // `copy_next_event` skips. So the loop may wait several times, and `limit` is for all waits
+            // together.
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
             let has_more = self.follow.wait(limit.saturating_sub(waited))?;
             if !has_more {
@@ -86,15 +87,15 @@ impl Reader {
         }
     }
 
-    /// Copies the next event into `stored`, and returns its sequence. Returns `None` if the journal has no
-    /// further event yet. It skips timers, which are scheduled messages: each is published as an event of its
-    /// own when it is due.
+    /// Copies the next event into `event_bytes`, and returns its sequence. Returns `None` if the journal has
+    /// no further event yet. It skips timers, which are scheduled messages: each is published as an event of
+    /// its own when it is due.
     #[inline]
     fn copy_next_event(&mut self) -> Result<Option<Sequence>, ConsumeError> {
         while let Some(event) = self.follow.next_event()? {
             if !Event::is_timer(event.bytes) {
-                self.stored.clear();
-                self.stored.extend_from_slice(event.bytes);
+                self.event_bytes.clear();
+                self.event_bytes.extend_from_slice(event.bytes);
                 return Ok(Some(event.sequence));
             }
         }

@@ -40,7 +40,8 @@ pub struct Scrub {
     core: Weak<StreamCore>,
     /// The parts that are left, the next one last.
     parts: Vec<Part>,
-    events: Option<Events>,
+    /// Set while a part that consists of events is being read.
+    cursor: Option<EventCursor>,
     /// How often damage had been reported when the pass began.
     reports_at_start: u64,
 }
@@ -54,9 +55,9 @@ enum Part {
 }
 
 #[derive(Debug)]
-struct Events {
-    left: Range<Sequence>,
-    follow: Option<Follow>,
+struct EventCursor {
+    unread: Range<Sequence>,
+    reader: Option<Follow>,
 }
 
 /// What a [step](Scrub::step) has read.
@@ -94,19 +95,18 @@ impl Scrub {
         // Parts are taken from the end, so the consumers' files are read first, and the events last.
         let mut parts = vec![Part::Events, Part::DeadLetters, Part::Timers];
         parts.extend(core.consumers.all().iter().map(|named| Part::Consumer(named.name.clone())));
-        Self { core: Arc::downgrade(core), parts, events: None, reports_at_start: core.findings().reports() }
+        Self { core: Arc::downgrade(core), parts, cursor: None, reports_at_start: core.findings().reports() }
     }
 
     /// Continues a pass whose stream has been closed and opened again.
     pub fn resume(&mut self, stream: &Stream) {
         self.core = Arc::downgrade(stream.core());
-        // A clean pass clears the known damage only if the stream's count of damage reports still equals
-        // `reports_at_start`. The reopened stream counts from 0. Use 0 and not its current count, because a
-        // report since the reopening may be about a part that this pass has already read.
+        // The reopened stream counts its reports of damage from 0. This pass must not clear any of them,
+        // because they may be about files that it has already read.
         self.reports_at_start = 0;
         // The reader belongs to the old journal. The next step opens a new one at the same event.
-        if let Some(events) = &mut self.events {
-            events.follow = None;
+        if let Some(cursor) = &mut self.cursor {
+            cursor.reader = None;
         }
     }
 
@@ -120,7 +120,7 @@ impl Scrub {
     /// Returns [`Error::Fenced`] once the stream is closed.
     pub fn step(&mut self) -> Result<Option<Scrubbed>, Error> {
         let core = self.core.upgrade().filter(|core| !core.is_closed()).ok_or(Error::Fenced)?;
-        let stepped = self.read(&core);
+        let stepped = self.read_next_part(&core);
         // Another writer may be changing the files of a closed stream, so the result proves nothing.
         if core.is_closed() {
             return Err(Error::Fenced);
@@ -134,20 +134,20 @@ impl Scrub {
         match stepped {
             // The pass goes on.
             Ok(Some(_)) => {}
-            // The pass is complete, and no step has failed. But no step fails for a consumer's file that was
-            // torn when the stream opened, so report such a file now. If there is none, `conclude` clears the
-            // known damage, unless there was a new report meanwhile.
-            Ok(None) => core.findings().conclude(self.reports_at_start, core.consumers.torn_file()),
+            // The pass is complete. But the steps ignore a consumer's file that was
+            // already torn when the stream opened, so report such a file now.
+            Ok(None) => core.findings().record_scrub(self.reports_at_start, core.consumers.torn_damage()),
             Err(error) => {
                 if let Some(damage) = error.damage() {
-                    core.findings().conclude(self.reports_at_start, Some(damage));
+                    core.findings().record_scrub(self.reports_at_start, Some(damage));
                 }
             }
         }
     }
 
-    /// Reads the next part, or its next events. Returns `None` if no part is left.
-    fn read(&mut self, core: &StreamCore) -> Result<Option<Scrubbed>, Error> {
+    /// Does one step of the pass: reads the next of the remaining `parts`, or only a portion if that part
+    /// consists of events. Returns `None` if no part is left.
+    fn read_next_part(&mut self, core: &StreamCore) -> Result<Option<Scrubbed>, Error> {
         let Some(part) = self.parts.last() else { return Ok(None) };
         let scrubbed = match part {
             Part::Consumer(name) => Scrubbed::without_events(core.consumers.scrub(name)?),
@@ -160,11 +160,10 @@ impl Scrub {
             Part::DeadLetters => Scrubbed::without_events(self.read_dead_letters(core)?),
             Part::Events => self.read_events(core)?,
         };
-        // Events and dead letters may take several steps, and `self.events` holds what is left of them. Any
-        // other part takes one step.
-        let needs_more_steps = self.events.as_ref().is_some_and(|events| !events.left.is_empty());
+        // Only events and dead letters have a cursor. Any other part takes one step.
+        let needs_more_steps = self.cursor.as_ref().is_some_and(|cursor| !cursor.unread.is_empty());
         if !needs_more_steps {
-            self.events = None;
+            self.cursor = None;
             self.parts.pop();
         }
         Ok(Some(scrubbed))
@@ -177,68 +176,69 @@ impl Scrub {
         Ok(scrubbed.bytes)
     }
 
-    /// Reads the next events of `core`, which is the scrubbed stream or the stream of its dead letters. The
-    /// first call for each decides which events the pass covers.
+    /// Reads the next events of `core`, which is either the scrubbed stream or the stream of its dead
+    /// letters. The first call for a stream fixes the range of events that the pass covers there.
     fn read_events(&mut self, core: &StreamCore) -> Result<Scrubbed, Error> {
         let tail = core.tail();
-        let events = match &mut self.events {
-            Some(events) => {
+        let cursor = match &mut self.cursor {
+            Some(cursor) => {
                 // The stream may have been opened again since the last step, and may now be shorter.
                 // `durable` is the end of the events in the journal's files.
-                events.left.end = events.left.end.min(tail.durable());
-                events
+                cursor.unread.end = cursor.unread.end.min(tail.durable());
+                cursor
             }
-            not_begun => not_begun.insert(Events::all(core, &tail)?),
+            not_begun => not_begun.insert(EventCursor::all(core, &tail)?),
         };
-        match events.read(&tail) {
+        match cursor.read(&tail) {
             Ok(scrubbed) => Ok(scrubbed),
             // This needn't be damage: a scrub doesn't hold retention back, so retention may have removed the
-            // events. Try again from the oldest retained event.
-            Err(_) => events.read_retained(core, &tail),
+            // events.
+            Err(_) => cursor.skip_removed_and_read(core, &tail),
         }
     }
 }
 
-impl Events {
+impl EventCursor {
     /// Selects all events that are retained, committed and in the journal's files.
     fn all(core: &StreamCore, tail: &Tail) -> Result<Self, Error> {
         let end = tail.durable().min(core.signal.committed());
-        Ok(Self { left: core.first_sequence()?..end, follow: None })
+        Ok(Self { unread: core.first_sequence()?..end, reader: None })
     }
 
-    /// Like `read`, but skips the events that retention has removed.
-    fn read_retained(&mut self, core: &StreamCore, tail: &Tail) -> Result<Scrubbed, Error> {
+    /// Skips the `unread` events that retention has removed, and reads the next ones.
+    fn skip_removed_and_read(&mut self, core: &StreamCore, tail: &Tail) -> Result<Scrubbed, Error> {
         loop {
-            self.left.start = self.left.start.max(core.first_sequence()?);
-            if self.left.is_empty() {
+            self.unread.start = self.unread.start.max(core.first_sequence()?);
+            if self.unread.is_empty() {
                 return Ok(Scrubbed::default());
             }
             let error = match self.read(tail) {
                 Ok(scrubbed) => return Ok(scrubbed),
                 Err(error) => error,
             };
-            // If retention has removed these events too in the meantime, skip them and try again.
-            let is_still_retained = core.first_sequence()? <= self.left.start;
+            // Retention may have removed more events during the read. The loop then skips those too. If the
+            // events are still retained, the error is real.
+            let is_still_retained = core.first_sequence()? <= self.unread.start;
             if is_still_retained {
                 return Err(error.into());
             }
         }
     }
 
-    /// Reads about [`STEP_BYTES`] of the remaining events. After an error, the same events remain.
+    /// Reads about [`STEP_BYTES`] of the `unread` events. After an error, the same events stay unread.
     fn read(&mut self, tail: &Tail) -> Result<Scrubbed, disruptor_journal::Error> {
         // The reader is kept for the next step, unless it fails.
-        let mut follow = match self.follow.take() {
-            Some(follow) => follow,
-            None => tail.scrub(self.left.start)?,
+        let mut reader = match self.reader.take() {
+            Some(reader) => reader,
+            None => tail.scrub(self.unread.start)?,
         };
-        let mut scrubbed = Scrubbed { events: self.left.start..self.left.start, ..Scrubbed::default() };
-        while scrubbed.events.end < self.left.end && scrubbed.bytes < STEP_BYTES {
-            let Some(event) = follow.next_event()? else { break };
+        let mut scrubbed = Scrubbed { events: self.unread.start..self.unread.start, ..Scrubbed::default() };
+        while scrubbed.events.end < self.unread.end && scrubbed.bytes < STEP_BYTES {
+            let Some(event) = reader.next_event()? else { break };
             scrubbed.add(event.bytes);
         }
-        self.left.start = scrubbed.events.end;
-        self.follow = Some(follow);
+        self.unread.start = scrubbed.events.end;
+        self.reader = Some(reader);
         Ok(scrubbed)
     }
 }

@@ -29,13 +29,13 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Measures the disk of a stream with this directory and this `leave_free`. Returns `None` if the OS can't
-    /// tell.
+    /// Measures the space on the disk that holds a stream's `directory`. `leave_free` is how many bytes the
+    /// stream's events must leave free as a reserve. Returns `None` if the OS can't tell.
     #[must_use]
     pub fn measure(directory: &Path, leave_free: u64) -> Option<Self> {
         let system = rustix::fs::statvfs(directory).ok().filter(|system| system.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
-        // On a small disk, the reserve is at most a 32nd of the disk.
+        // Limit the reserve to a 32nd of the disk, which matters on a small disk.
         let reserve_bytes = leave_free.min(bytes(system.f_blocks) / 32);
         Some(Self { free_bytes: bytes(system.f_bavail), reserve_bytes })
     }
@@ -108,19 +108,21 @@ impl LimitUse {
     /// Measures every limit that the OS reports. The result is empty if the process can't open a file.
     #[must_use]
     pub fn measure() -> Vec<Self> {
+        [Limit::Files, Limit::Threads, Limit::Mappings].into_iter().filter_map(Self::measure_one).collect()
+    }
+
+    /// Measures how much of one limit the process uses. Returns `None` if the OS doesn't report it.
+    fn measure_one(limit: Limit) -> Option<Self> {
         // `/proc` has a directory entry for each open file and each thread, and a line for each mapping.
-        let entries = |path| fs::read_dir(path).ok().map(Iterator::count);
-        let measure = |limit: Limit| {
-            let used = match limit {
-                Limit::Files => entries("/proc/self/fd")?,
-                Limit::Threads => entries("/proc/self/task")?,
-                Limit::Mappings => {
-                    fs::read("/proc/self/maps").ok()?.iter().filter(|it| **it == b'\n').count()
-                }
-            };
-            Some(Self { limit, used, max: limit.value()? })
+        let used = match limit {
+            Limit::Files => fs::read_dir("/proc/self/fd").ok()?.count(),
+            Limit::Threads => fs::read_dir("/proc/self/task").ok()?.count(),
+            Limit::Mappings => {
+                let maps = fs::read("/proc/self/maps").ok()?;
+                maps.iter().filter(|byte| **byte == b'\n').count()
+            }
         };
-        [Limit::Files, Limit::Threads, Limit::Mappings].into_iter().filter_map(measure).collect()
+        Some(Self { limit, used, max: limit.value()? })
     }
 }
 

@@ -36,8 +36,7 @@ pub(crate) struct App {
     settings: RwLock<Arc<Policy>>,
     reloads: watch::Sender<()>,
     acceptor: RwLock<Acceptor>,
-    /// Whether each request is logged.
-    logs: bool,
+    logs_requests: bool,
     pub(crate) counters: Counters,
     pub(crate) started: Instant,
     pub(crate) clients: Clients,
@@ -89,7 +88,7 @@ impl Deref for Policy {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Responses by the first digit of their status.
-    pub(crate) answers: [AtomicU64; 6],
+    pub(crate) responses_by_class: [AtomicU64; 6],
     pub(crate) refused_connections: AtomicU64,
     /// Requests and connections that were refused because the memory budget was exhausted.
     pub(crate) refused_for_memory: AtomicU64,
@@ -98,8 +97,10 @@ pub(crate) struct Counters {
 impl Counters {
     /// Counts responses with this status.
     pub(crate) fn count_answers(&self, status: u16, count: u64) {
+        // A status above 599 counts as 5xx.
+        let first_digit = usize::from(status / 100).min(5);
         // Relaxed: the counter guards no other data.
-        self.answers[usize::from(status / 100).min(5)].fetch_add(count, Ordering::Relaxed);
+        self.responses_by_class[first_digit].fetch_add(count, Ordering::Relaxed);
     }
 }
 
@@ -110,14 +111,14 @@ impl App {
         observer: Arc<Observer>,
         settings: Policy,
         acceptor: Acceptor,
-        logs: bool,
+        logs_requests: bool,
     ) -> Self {
         // A stage's error must not reveal the names of other pipelines to a token with a limited scope.
         pipelines.kinds().hide_names(settings.has_scopes());
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let max_filtering_readers = 2 * cores;
         Self {
-            filtering: Arc::new(Semaphore::new(
-                2 * std::thread::available_parallelism().map_or(1, usize::from),
-            )),
+            filtering: Arc::new(Semaphore::new(max_filtering_readers)),
             memory: pipelines.kinds().memory().clone(),
             pipelines,
             cluster,
@@ -125,7 +126,7 @@ impl App {
             editing: Mutex::default(),
             connections: Connections::default(),
             acceptor: RwLock::new(acceptor),
-            logs,
+            logs_requests,
             settings: RwLock::new(Arc::new(settings)),
             reloads: watch::Sender::new(()),
             counters: Counters::default(),
@@ -149,9 +150,8 @@ impl App {
         self.acceptor.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Whether requests are logged.
-    pub(crate) fn logs(&self) -> bool {
-        self.logs
+    pub(crate) fn logs_requests(&self) -> bool {
+        self.logs_requests
     }
 
     /// Applies new settings to subsequent requests, and a new certificate to subsequent connections.
@@ -163,6 +163,7 @@ impl App {
         // Reset the connections to other servers, so that the next forwarded request reads the CA
         // certificates again.
         self.connections.reset();
+        // Wake the tasks that wait for a reload.
         self.reloads.send_replace(());
     }
 
@@ -183,7 +184,7 @@ impl App {
 
     /// Ends all open event streams, and makes every connection close after its current request.
     pub(crate) fn stop(&self) {
-        // Clients can't reconnect to a stopping server, so their sessions must not time out meanwhile.
+        // Clients can't reconnect to a stopping server, so keep their sessions from timing out.
         for service in self.pipelines.kinds().services.all() {
             service.backend.hold_sessions();
         }

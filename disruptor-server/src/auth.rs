@@ -124,8 +124,8 @@ impl Grant {
         self.issuer || self.role == Role::Admin
     }
 
-    /// Returns the grant for a request with a user's ticket that this token has issued. The grant covers only
-    /// `service`, has at most the role `write`, and can't issue tickets for users.
+    /// Returns the grant for an end user who presents a ticket. `self` is the grant of the ticket's issuer.
+    /// The user's grant covers only `service`, has at most the role `write`, and can't issue user tickets.
     pub(crate) fn for_user(&self, user: &str, service: &str, expiry: SystemTime) -> Self {
         let pipelines = Some(vec![service.to_owned()]);
         let user = Some((Caller::user(user), expiry));

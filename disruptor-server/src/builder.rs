@@ -32,7 +32,7 @@ pub struct Builder {
     pub(crate) cluster: Option<ClusterSettings>,
     pub(crate) cluster_options: ClusterOptions,
     /// Whether `--node` was given without `--cluster`, so that peers or the configuration must name a cluster.
-    pub(crate) needs_cluster: bool,
+    pub(crate) is_node_given_without_cluster: bool,
     pub(crate) logs: bool,
     pub(crate) traces: Option<String>,
     pub(crate) stop_within: Duration,
@@ -53,7 +53,7 @@ impl Default for Builder {
             embedded: Embedded::default(),
             cluster: None,
             cluster_options: ClusterOptions::default(),
-            needs_cluster: false,
+            is_node_given_without_cluster: false,
             logs: false,
             traces: None,
             stop_within: Duration::from_secs(30),
@@ -93,8 +93,8 @@ impl Builder {
         self
     }
 
-    /// Like [`definition`](Self::definition), but takes the frozen `Definition` type that programs written
-    /// against an earlier release use.
+    /// Adds a pipeline, like [`definition`](Self::definition). This method is for programs that were written
+    /// against an earlier release: it takes that release's `Definition` type, which never gains new fields.
     pub fn pipeline(self, definition: crate::released::Definition) -> Self {
         self.definition(definition.into())
     }

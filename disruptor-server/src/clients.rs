@@ -23,10 +23,10 @@ impl Clients {
             // constant.
             let now = Instant::now();
             clients.retain(|_, client| {
-                // The map holds one reference, and any other belongs to a connection. An entry without a
-                // connection stays until its second ends, or reconnecting could reset the rate limit.
+                // The map holds one reference, and any other belongs to a connection.
                 let has_connection = Arc::strong_count(client) > 1;
-                has_connection || client.has_called_at(now)
+                // Keep a recent caller too. Otherwise it could reset its rate limit by reconnecting.
+                has_connection || client.has_called_this_second(now)
             });
             let kept = clients.len();
             clients.reserve(kept);
@@ -66,8 +66,8 @@ impl Client {
 
     /// Whether the client's last request was counted in the same second as `now`, so that its count still
     /// matters for the rate limit.
-    fn has_called_at(&self, now: Instant) -> bool {
-        // Relaxed: as in `allow`.
+    fn has_called_this_second(&self, now: Instant) -> bool {
+        // Relaxed: a request that is counted for the wrong second does no harm.
         self.second.load(Ordering::Relaxed) == self.second_of(now)
     }
 
@@ -81,7 +81,8 @@ impl Client {
             self.requests.store(0, Ordering::Relaxed);
         }
         let earlier_requests = self.requests.fetch_add(requests, Ordering::Relaxed);
-        per_second.saturating_sub(earlier_requests).min(requests)
+        let remaining_quota = per_second.saturating_sub(earlier_requests);
+        remaining_quota.min(requests)
     }
 
     /// Returns when this client's next second begins, in which its rate limit allows requests again.

@@ -88,10 +88,11 @@ impl Config {
         Ok(Self { pipelines: vec![definition], ..Self::default() })
     }
 
-    /// Validates a configuration, and applies its allowlist to `kinds`. The error lists all problems, each
-    /// with its line in the file.
+    /// Reads a configuration from `document`, validates it, and applies its allowlist to `kinds`. The
+    /// document may use the keys of BadBatch, another server. The error lists all problems, each with its
+    /// line in the file.
     fn read(mut document: Document, kinds: &mut StageKinds) -> Result<Self, Error> {
-        // Check this first, because the translation replaces BadBatch's keys with this server's.
+        // Check this first, because `translate_badbatch` replaces BadBatch's keys with this server's.
         let has_badbatch_defaults = badbatch::has_defaults(&document);
         for warning in translate_badbatch(&mut document)? {
             log(format_args!("warning: {warning}"));
@@ -110,24 +111,29 @@ impl Config {
         if problems.is_empty() { Ok(config) } else { Err(document.place_all(problems).into()) }
     }
 
-    /// Applies the allowlist to `kinds`, and returns all problems of the configuration. Each problem is
-    /// located by a JSON pointer into the file, such as `/server/memory`.
+    /// Applies the allowlist `allow` to `kinds`, and returns all problems of the configuration. Each problem
+    /// is located by a JSON pointer into the file, such as `/server/memory`.
     fn permit_and_check(&self, allow: &Allowed, kinds: &mut StageKinds) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
-        add(crate::memory::check(self.options.memory).into_iter().collect(), "/server/memory");
+        if let Some(problem) = crate::memory::check(self.options.memory) {
+            add(vec![problem], "/server/memory");
+        }
         add(crate::auth::check_scopes(&self.options.grants), "/server/tokens");
         add(crate::tickets::check_secret(self.options.ticket_secret.as_ref()), "/server/ticket_secret");
         if self.pipelines.is_empty() {
-            // Invalid defaults normally show up in the file's pipelines. This file has none, so check the
-            // defaults for clients' pipelines on a made-up one.
-            let new = Definition::new("new").with_defaults(&self.options.defaults);
-            add(crate::pipeline::own_problems(&new), "/defaults");
+            // The defaults are normally checked as part of the file's pipelines, but this file has none.
+            // Pipelines that clients create get `options.defaults`, so check those defaults on a dummy
+            // pipeline.
+            let dummy = Definition::new("new").with_defaults(&self.options.defaults);
+            add(crate::pipeline::own_problems(&dummy), "/defaults");
         }
         // This must come before the pipelines are checked, because they are checked against the allowlist.
-        add(kinds.permit(allow).err().unwrap_or_default(), "/allow");
+        if let Err(found) = kinds.permit(allow) {
+            add(found, "/allow");
+        }
         problems.extend(check_pipelines(&self.pipelines, kinds));
         problems
     }

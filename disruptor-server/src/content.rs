@@ -47,7 +47,7 @@ fn has_foreign_charset(media: &str) -> bool {
 
 /// Whether an event has any attribute besides its content type. A CloudEvent that was published in binary
 /// mode, with `ce-` headers, has such attributes.
-pub(crate) fn has_attributes(event: &Event<'_>) -> bool {
+pub(crate) fn has_attributes_besides_content_type(event: &Event<'_>) -> bool {
     event.attributes().any(|(name, _)| name != Attributes::CONTENT_TYPE)
 }
 
@@ -79,7 +79,8 @@ pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     Some(if event.is_json() { type_of_json(declared) } else { declared })
 }
 
-/// Returns the media type of data that is known to be JSON, and was declared with this type.
+/// Returns the media type to report for data that is known to be JSON. `declared` is the type that the
+/// publisher gave it, and is kept if it is a JSON type.
 fn type_of_json(declared: &str) -> &str {
     if !declares_json(declared) {
         return JSON;
@@ -95,28 +96,26 @@ fn is_unreliable(media: &str) -> bool {
     declares_json(media) || essence(media).eq_ignore_ascii_case(FORM)
 }
 
-/// Whether an event's data may be JSON although another type is declared. `fetch` and `sendBeacon` label even
-/// JSON as `text/plain`.
+/// Whether an event's data may be JSON although another type is declared. In browsers, `fetch` and
+/// `sendBeacon` label even JSON as `text/plain`.
 fn may_be_mislabelled_json(event: &Event<'_>) -> bool {
     let looks_like_json = matches!(event.payload().trim_ascii_start(), [b'{' | b'[', ..]);
     // The sender of an event with attributes, such as a CloudEvent, has chosen its type on purpose.
-    looks_like_json && !has_attributes(event)
+    looks_like_json && !has_attributes_besides_content_type(event)
 }
 
 impl<'a> Data<'a> {
     /// Classifies bytes of an unknown type. They are JSON if they are one value on one line. JSON is shown
     /// unchanged, so a line break in it would split a line of NDJSON.
     pub(crate) fn guess(bytes: &'a [u8]) -> Self {
-        match str::from_utf8(bytes) {
-            Err(_) => Self::Binary(bytes),
-            Ok(text) if text.contains(['\n', '\r']) || serde_json::from_str::<IgnoredAny>(text).is_err() => {
-                Self::Text(text)
-            }
-            Ok(_) => Self::Json(bytes),
-        }
+        let Ok(text) = str::from_utf8(bytes) else { return Self::Binary(bytes) };
+        let is_one_line = !text.contains(['\n', '\r']);
+        let is_json = is_one_line && serde_json::from_str::<IgnoredAny>(text).is_ok();
+        if is_json { Self::Json(bytes) } else { Self::Text(text) }
     }
 
-    /// Classifies the data of an event that isn't marked as JSON.
+    /// Classifies the data of an event whose `is_json` flag isn't set. The data may still turn out to be
+    /// JSON.
     #[cold]
     pub(crate) fn of_unmarked(event: &Event<'a>) -> Self {
         let bytes = event.payload();
@@ -124,9 +123,10 @@ impl<'a> Data<'a> {
         if is_unreliable(media) {
             return Self::guess(bytes);
         }
-        // Text in another charset can be read as UTF-8 only if it is ASCII. UTF-16 may also consist of ASCII
-        // bytes, but is recognized by its zero bytes.
-        if has_foreign_charset(media) && (!bytes.is_ascii() || bytes.contains(&0)) {
+        // Text in a charset other than UTF-8 can be shown as text only if it is plain ASCII. Zero bytes are
+        // excluded, because UTF-16 text can pass `is_ascii` too, and its zero bytes give it away.
+        let is_ascii_text = || bytes.is_ascii() && !bytes.contains(&0);
+        if has_foreign_charset(media) && !is_ascii_text() {
             return Self::Binary(bytes);
         }
         if may_be_mislabelled_json(event) {

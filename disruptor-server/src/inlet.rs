@@ -132,8 +132,9 @@ impl Inlet {
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Sequence, InletError> {
         let _turn = self.turns.take().ok_or(InletError::Busy)?;
-        // After a crash, the caller may publish these events again. The stream recognizes duplicates by the
-        // ids of its stored events, so retention must keep them until the caller has stored its position.
+        // If the caller crashes before it has stored its position, it publishes these events again. The
+        // stream detects such duplicates by the ids of its stored events. So keep retention from removing
+        // these events for `RESEND_TIME`, which gives the caller time to store its position.
         self.publisher.hold_retention(RESEND_TIME);
         let published = self.publisher.publish_batch(messages);
         // Free the publisher's buffers and its reference to the queue. The inlet may be unused for a long

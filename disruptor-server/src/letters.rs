@@ -36,7 +36,7 @@ use crate::util::lock;
 /// The number of notes across which the lines are sharded by event. Each change rewrites a whole note.
 const NOTES: usize = 64;
 
-/// The approximate memory that [`Known`] needs for each open dead letter, and for each settled dead letter.
+/// The approximate memory that [`Settlements`] needs for each open dead letter, and for each settled one.
 const OPEN_LETTER_BYTES: usize = 256;
 const SETTLED_LETTER_BYTES: usize = 160;
 
@@ -116,11 +116,11 @@ impl Settlement {
     }
 }
 
-/// The settled letters of a pipeline.
+/// Reads a pipeline's settlements from its stream on demand, and keeps them in memory.
 #[derive(Debug)]
-pub(crate) struct Settled {
+pub(crate) struct SettlementCache {
     stream: Stream,
-    known: Mutex<Option<Known>>,
+    settlements: Mutex<Option<Settlements>>,
 }
 
 /// Values by scope and event.
@@ -128,7 +128,7 @@ type ByEvent<T> = BTreeMap<String, BTreeMap<Subject, T>>;
 
 /// The settlements that have been read so far.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct Settlements {
     notes: Vec<Note>,
     /// The time of the first event that failed with each sequence.
     first_times: BTreeMap<Sequence, u64>,
@@ -138,8 +138,8 @@ pub(crate) struct Known {
     open_numbers: BTreeSet<Sequence>,
     /// The last summary.
     summary: Option<Summary>,
-    /// The number of the first dead letter that hasn't been read yet.
-    next: Sequence,
+    /// How many dead letters have been read. Their numbers start at 0, so this is the next one's number.
+    read_count: Sequence,
     memory: Option<Reservation>,
 }
 
@@ -163,25 +163,24 @@ fn note_name(index: usize) -> String {
     format!("settled-{index}")
 }
 
-/// Appends a settlement to the text of a note: `SCOPE EVENT SEQUENCE` if the event was sent again, or `SCOPE
-/// EVENT -` if it was dismissed. If the event's time is known, a line `@TIME` comes first.
+/// Appends a line to `text` that records how a dead letter of the event `subject` was settled: resent or
+/// dismissed. If the event's time is known, a line `@TIME` comes first.
 fn write_line(text: &mut String, scope: &str, subject: Subject, settlement: Settlement) {
-    let Subject { sequence: event, time } = subject;
+    let Subject { sequence, time } = subject;
     if let Some(time) = time {
         let _ = writeln!(text, "@{time}");
     }
     let _ = match settlement {
-        Settlement::Sent(sequence) => writeln!(text, "{scope} {event} {sequence}"),
-        Settlement::Dismissed => writeln!(text, "{scope} {event} -"),
+        Settlement::Sent(resent_as) => writeln!(text, "{scope} {sequence} {resent_as}"),
+        Settlement::Dismissed => writeln!(text, "{scope} {sequence} -"),
     };
 }
 
-/// Returns the scope, the event's sequence and the settlement in a line of a note, or `None` if the line
-/// holds anything else.
+/// Parses a line of the form `SCOPE SEQUENCE SETTLEMENT`. Returns `None` for any other line.
 fn parse_settlement_line(line: &str) -> Option<(&str, Sequence, Settlement)> {
     let words: Vec<&str> = line.split(' ').collect();
-    let [scope, event, settlement] = words[..] else { return None };
-    Some((scope, event.parse().ok()?, Settlement::parse(settlement)?))
+    let [scope, sequence, settlement] = words[..] else { return None };
+    Some((scope, sequence.parse().ok()?, Settlement::parse(settlement)?))
 }
 
 /// Returns the time in a line `@TIME` of a note, or `None` if the line holds anything else.
@@ -196,14 +195,16 @@ fn covers(scope: &str, letter_scope: &str) -> bool {
 }
 
 impl Note {
-    /// Saves the note with these new lines. Their settlements must already be in `self.settlements`.
-    fn save(&mut self, stream: &Stream, index: usize, lines: &str) -> io::Result<()> {
+    /// Appends `new_lines` to this note's text, `self.stored`, and saves the text in the stream. `index` is
+    /// this note's number. Each new settlement must be both in `new_lines` and in `self.settlements`.
+    fn save(&mut self, stream: &Stream, index: usize, new_lines: &str) -> io::Result<()> {
         if self.has_unsaved_from_file {
-            // `stored` may also lack the settlements from an earlier version's file, so write all lines anew.
+            // Some settlements were imported from a file that an earlier release wrote, and may be missing in
+            // `stored`. So rebuild the whole text from `self.settlements`, which covers `new_lines` too.
             self.stored = self.all_lines().into_bytes();
             self.has_unsaved_from_file = false;
         } else {
-            self.stored.extend(lines.as_bytes());
+            self.stored.extend(new_lines.as_bytes());
         }
         stream.save_note(&note_name(index), &self.stored).map_err(io::Error::other)
     }
@@ -236,59 +237,63 @@ impl OldFile {
         Ok(Self { by_number, written_at_latest })
     }
 
-    /// Returns the dead letter's number and the settlement in a line, which must end with its newline.
+    /// Parses a line of the form `NUMBER SETTLEMENT\n`, where `NUMBER` is the number of a dead letter.
     fn parse_line(line: &str) -> Option<(Sequence, Settlement)> {
-        // A crash may have truncated a line. That line's dead letter then counts as open, but resending it
-        // doesn't publish a duplicate.
+        // Ignore a line without a newline, which a crash has cut short. Its dead letter then counts as not
+        // settled. That is harmless, because resending the letter doesn't publish a duplicate.
         let complete = line.strip_suffix('\n')?;
         let (number, settlement) = complete.split_once(' ')?;
         Some((number.parse().ok()?, Settlement::parse(settlement)?))
     }
 
-    /// Returns what the file says was done about a dead letter, if anything.
+    /// Returns the settlement that this file records for a dead letter, if any.
     fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         if letter.time > self.written_at_latest {
-            // The letter is newer than the file, so the file can't mean this letter. Its number may still be
-            // in the file, if the replica was replaced since and its letters got new numbers.
+            // The letter is newer than the file, so any entry with its number is about another letter. That
+            // can happen because dead letters get new numbers when a replica is replaced.
             return None;
         }
         self.by_number.get(&letter.number).copied()
     }
 }
 
-impl Known {
-    /// Returns the settlements in the file `settled`, which earlier versions wrote, or an empty set if there
-    /// is no such file. The file names letters by number, so this reads all `letters` to find their stages
-    /// and events. The notes aren't read here.
+impl Settlements {
+    /// Loads only the settlements from the file at `path`, in which earlier releases stored them. If the file
+    /// doesn't exist, the result has no settlements.
     fn from_file(path: &Path, letters: &DeadLetters) -> io::Result<Self> {
-        let mut known = Self { notes: vec![Note::default(); NOTES], ..Self::default() };
+        let mut settlements = Self { notes: vec![Note::default(); NOTES], ..Self::default() };
         let mut file = match std::fs::File::open(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(known),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(settlements),
             file => file?,
         };
         let old_file = OldFile::read(&mut file)?;
-        letters.read(0, |letter| known.add_from_file(&old_file, letter)).map_err(io::Error::other)?;
-        Ok(known)
+        // The file has only the number of each dead letter. Read all letters to get their stages and events.
+        letters.read(0, |letter| settlements.add_from_file(&old_file, letter)).map_err(io::Error::other)?;
+        Ok(settlements)
     }
 
-    /// Records in memory the file's settlement for this dead letter, if it has one, with the letter's stage
-    /// as its scope. The next save of the event's note then includes the settlement.
+    /// If `old_file` has a settlement for `letter`, records that settlement in memory. Also flags the note
+    /// that the settlement belongs in, so that the note's next `save` writes it to the stream.
     fn add_from_file(&mut self, old_file: &OldFile, letter: &DeadLetter<'_>) {
         let Some(settlement) = old_file.find(letter) else { return };
         let sequence = letter.event.sequence;
-        self.add(letter.consumer, Subject { sequence, time: None }, settlement);
+        let stage_scope = letter.consumer;
+        self.add(stage_scope, Subject { sequence, time: None }, settlement);
         self.notes[note_index(sequence)].has_unsaved_from_file = true;
     }
 
-    /// Returns what was done about a letter, if anything. If several settlements apply, the order is: a
-    /// resend of this letter, then a settlement of its event for all stages, and then a dismissal of this
-    /// letter.
+    /// Returns what was done about a letter, if anything. If several settlements apply, the first of these
+    /// wins:
+    ///
+    /// 1. A resend of this letter.
+    /// 2. A settlement of its event for all stages.
+    /// 3. A dismissal of this letter.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         let own = self.find_own(letter);
         if matches!(own, Some(Settlement::Sent(_))) {
             return own;
         }
-        self.find_in(ALL_STAGES, letter).or(own)
+        self.find_in_scope(ALL_STAGES, letter).or(own)
     }
 
     /// Returns the numbers of the letters that aren't settled.
@@ -296,45 +301,53 @@ impl Known {
         &self.open_numbers
     }
 
-    /// Like `find`, but looks only at the settlements for this letter or its stage, and not at those for all
-    /// stages.
+    /// Returns the settlement that was recorded for this dead letter or for its stage. Unlike `find`, this
+    /// ignores a settlement that was recorded for all stages.
     pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
-        // Try the scope `STAGE/HASH`, and then the scope `STAGE`, which earlier versions wrote.
-        self.find_in(&scope(letter), letter).or_else(|| self.find_in(letter.consumer, letter))
+        // A settlement is stored under a *scope*, which says which of an event's dead letters it covers.
+        // `scope(letter)` covers only this letter. Earlier releases used the name of the stage as the scope.
+        let stage_scope = letter.consumer;
+        self.find_in_scope(&scope(letter), letter).or_else(|| self.find_in_scope(stage_scope, letter))
     }
 
-    /// Returns the settlement that one scope has for a letter's event.
-    fn find_in(&self, scope: &str, letter: &DeadLetter<'_>) -> Option<Settlement> {
+    /// Returns the settlement that was recorded under `scope` for the event of `letter`.
+    fn find_in_scope(&self, scope: &str, letter: &DeadLetter<'_>) -> Option<Settlement> {
         let EventId { sequence, time } = EventId::of(letter);
-        let events = self.notes[note_index(sequence)].settlements.get(scope)?;
-        if let Some(settlement) = events.get(&Subject { sequence, time: Some(time) }) {
+        let settlements = self.notes[note_index(sequence)].settlements.get(scope)?;
+        if let Some(settlement) = settlements.get(&Subject { sequence, time: Some(time) }) {
             return Some(*settlement);
         }
-        // A line without a time is about the first event that failed with its sequence.
-        let is_first = self.first_times.get(&sequence) == Some(&time);
-        if is_first { events.get(&Subject { sequence, time: None }).copied() } else { None }
+        // A failover can reuse a sequence, so `time` tells events apart. Earlier releases stored settlements
+        // without a time. Those apply only to the first event that was dead-lettered with this sequence.
+        let is_first_event = self.first_times.get(&sequence) == Some(&time);
+        if is_first_event { settlements.get(&Subject { sequence, time: None }).copied() } else { None }
     }
 
     /// Records a settlement in memory, and removes the letters that it covers from the open letters.
     fn add(&mut self, scope: &str, subject: Subject, settlement: Settlement) {
         let note = &mut self.notes[note_index(subject.sequence)];
-        let events = note.settlements.entry(scope.to_owned()).or_default();
-        // A resend replaces any earlier settlement, but a dismissal replaces none: a dismissed dead letter
-        // can still be resent, but a resent one can't be dismissed.
-        let comes_too_late = settlement == Settlement::Dismissed && events.contains_key(&subject);
-        if !comes_too_late {
-            events.insert(subject, settlement);
+        let settlements = note.settlements.entry(scope.to_owned()).or_default();
+        // A dismissed dead letter can still be resent, but a resent letter can't be dismissed.
+        let is_resend = matches!(settlement, Settlement::Sent(_));
+        if is_resend || !settlements.contains_key(&subject) {
+            settlements.insert(subject, settlement);
         }
         self.remove_open_letters(scope, subject);
     }
 
-    /// Takes the letters of the event `subject` out of `open` and `open_numbers`, if `scope` covers them.
+    /// Removes from the open (unsettled) dead letters those that belong to the event `subject`, and that
+    /// `scope` covers.
     fn remove_open_letters(&mut self, scope: &str, subject: Subject) {
         let Subject { sequence, time } = subject;
-        // A line without a time is about the first event that failed with its sequence.
-        let time = time.or(self.first_times.get(&sequence).copied());
+        // A failover can reuse a sequence, so `time` tells events apart. Earlier releases stored settlements
+        // without a time. Those apply only to the first event that was dead-lettered with this sequence.
+        let first_time = self.first_times.get(&sequence).copied();
+        let event_time = time.or(first_time);
         let Some(open) = self.open.get_mut(&sequence) else { return };
-        let is_settled = |letter: &mut OpenLetter| covers(scope, &letter.scope) && time == Some(letter.time);
+        let is_settled = |letter: &mut OpenLetter| {
+            let is_same_event = event_time == Some(letter.time);
+            covers(scope, &letter.scope) && is_same_event
+        };
         for letter in open.extract_if(.., is_settled) {
             self.open_numbers.remove(&letter.number);
         }
@@ -352,16 +365,17 @@ impl Known {
     /// Records the settlements of each note that has changed in the stream since it was last read.
     fn read_changed_notes(&mut self, stream: &Stream) -> io::Result<()> {
         for index in 0..NOTES {
-            let version = Some(stream.note_version(&note_name(index)));
-            if version == self.notes[index].version {
+            let version = stream.note_version(&note_name(index));
+            if self.notes[index].version == Some(version) {
                 continue;
             }
             let stored = stream.note(&note_name(index)).map_err(io::Error::other)?.unwrap_or_default();
             // A note usually changes only by having lines appended. In that case, parse only the new lines.
-            let new = stored.strip_prefix(&self.notes[index].stored[..]).unwrap_or(&stored);
-            self.add_lines(&String::from_utf8_lossy(new));
+            let already_parsed = self.notes[index].stored.as_slice();
+            let unparsed = stored.strip_prefix(already_parsed).unwrap_or(&stored);
+            self.add_lines(&String::from_utf8_lossy(unparsed));
             self.notes[index].stored = stored;
-            self.notes[index].version = version;
+            self.notes[index].version = Some(version);
         }
         Ok(())
     }
@@ -379,15 +393,16 @@ impl Known {
         }
     }
 
-    /// Reads the dead letters from `next` on, and records those that aren't settled as open.
+    /// Reads the new dead letters, and adds those without a settlement to the open letters.
     fn read_new_letters(&mut self, letters: &DeadLetters) -> io::Result<()> {
-        if self.next == letters.len() as Sequence {
+        if self.read_count == letters.len() as Sequence {
             return Ok(());
         }
-        let read = letters.read(self.next, |letter| {
-            self.next = letter.number + 1;
+        let read = letters.read(self.read_count, |letter| {
+            self.read_count = letter.number + 1;
             let EventId { sequence, time } = EventId::of(letter);
-            // Record the time before calling `find`, which needs it to match a line without a time.
+            // Update `first_times` before calling `find`. `find` needs it for the settlements of earlier
+            // releases, which lack the event's time.
             self.first_times.entry(sequence).or_insert(time);
             if self.find(letter).is_none() {
                 let open = OpenLetter { scope: scope(letter), time, number: letter.number };
@@ -398,12 +413,11 @@ impl Known {
         read.map_err(io::Error::other)
     }
 
-    /// Charges the dead letters that have been read to the stream's memory budget. The stages and groups stop
-    /// adding dead letters once this has exhausted the budget.
+    /// Counts the memory that this cache uses for dead letters against the stream's budget. Once the budget
+    /// is exhausted, the stages and groups stop adding dead letters.
     fn charge_memory(&mut self, stream: &Stream) {
         let open = self.open_numbers.len();
-        // Letters are numbered from 0, so `next` is also how many have been read.
-        let settled = self.next as usize - open;
+        let settled = self.read_count as usize - open;
         let memory = self.memory.get_or_insert_with(|| stream.memory().empty(Use::Outcomes));
         memory.resize(open * OPEN_LETTER_BYTES + settled * SETTLED_LETTER_BYTES);
     }
@@ -448,34 +462,39 @@ fn read_letter<T>(
     found.ok_or_else(|| io::Error::other(format!("the dead letter {number} is missing")))
 }
 
-impl Settled {
+impl SettlementCache {
     pub(crate) fn new(stream: &Stream) -> Self {
-        Self { stream: stream.clone(), known: Mutex::default() }
+        Self { stream: stream.clone(), settlements: Mutex::default() }
     }
 
-    /// Locks the settlements, brings them up to date, and charges their memory to the stream's budget. If
-    /// none are cached, this begins with the file `settled` of an earlier version. The guard always holds
-    /// `Some`.
-    fn current(&self, letters: &DeadLetters) -> io::Result<MutexGuard<'_, Option<Known>>> {
-        let mut guard = lock(&self.known);
-        let known = match &mut *guard {
-            Some(known) => known,
-            unloaded => {
+    /// Locks the cached settlements, brings them up to date, and charges their memory to the stream's budget.
+    /// The returned guard always holds `Some`.
+    fn lock_and_refresh(&self, letters: &DeadLetters) -> io::Result<MutexGuard<'_, Option<Settlements>>> {
+        let mut guard = lock(&self.settlements);
+        let settlements = match &mut *guard {
+            Some(settlements) => settlements,
+            empty_cache => {
+                // Begin with the settlements that an earlier version has stored in a file.
                 let path = self.stream.directory().with_file_name("settled");
-                unloaded.insert(Known::from_file(&path, letters)?)
+                empty_cache.insert(Settlements::from_file(&path, letters)?)
             }
         };
-        known.refresh(&self.stream, letters)?;
-        known.charge_memory(&self.stream);
+        settlements.refresh(&self.stream, letters)?;
+        settlements.charge_memory(&self.stream);
         Ok(guard)
     }
 
     /// Calls `read` with the current settlements.
-    pub(crate) fn read<T>(&self, letters: &DeadLetters, read: impl FnOnce(&Known) -> T) -> io::Result<T> {
-        Ok(read(self.current(letters)?.as_ref().expect("it was just read")))
+    pub(crate) fn with_current<T>(
+        &self,
+        letters: &DeadLetters,
+        read: impl FnOnce(&Settlements) -> T,
+    ) -> io::Result<T> {
+        Ok(read(self.lock_and_refresh(letters)?.as_ref().expect("it was just read")))
     }
 
-    /// Records a settlement for an event's dead letters in these scopes, and saves it in the stream's notes.
+    /// Records that dead letters of `event` were resent or dismissed, and saves that in the stream. Each of
+    /// the `scopes` selects one of the event's dead letters, or several.
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,
@@ -483,16 +502,16 @@ impl Settled {
         event: EventId,
         settlement: Settlement,
     ) -> io::Result<()> {
-        let mut guard = self.current(letters)?;
-        let known = guard.as_mut().expect("it was just read");
+        let mut guard = self.lock_and_refresh(letters)?;
+        let settlements = guard.as_mut().expect("it was just read");
         let index = note_index(event.sequence);
         let subject = Subject { sequence: event.sequence, time: Some(event.time) };
         let mut lines = String::new();
         for scope in scopes {
-            known.add(scope, subject, settlement);
+            settlements.add(scope, subject, settlement);
             write_line(&mut lines, scope, subject, settlement);
         }
-        let saved = known.notes[index].save(&self.stream, index, &lines);
+        let saved = settlements.notes[index].save(&self.stream, index, &lines);
         if saved.is_err() {
             // The cache has a settlement that wasn't saved. Drop the cache, so that the next call reloads it
             // from the stream.
@@ -501,19 +520,22 @@ impl Settled {
         saved
     }
 
-    /// Copies the settlements from an earlier version's file into the notes. Only a leader can write notes.
-    pub(crate) fn share_file(&self) -> io::Result<()> {
+    /// Copies the settlements that an earlier release has stored in a local file into the stream's *notes*,
+    /// which are small replicated values. Only a leader can write notes.
+    pub(crate) fn copy_old_file_to_notes(&self) -> io::Result<()> {
         let Some(letters) = dead_letters(&self.stream).map_err(io::Error::other)? else { return Ok(()) };
-        let mut guard = self.current(&letters)?;
-        let known = guard.as_mut().expect("it was just read");
-        for (index, note) in known.notes.iter_mut().enumerate() {
-            // `current` has loaded the file and marked the notes that get settlements from it. `save` writes
-            // such a note in full, so it needs no new lines.
-            if note.has_unsaved_from_file
-                && let Err(error) = note.save(&self.stream, index, "")
-            {
-                // `save` clears the mark even if it fails. Drop the cache, so that the next call reads the
-                // file again, and marks the note again.
+        let mut guard = self.lock_and_refresh(&letters)?;
+        let settlements = guard.as_mut().expect("it was just read");
+        for (index, note) in settlements.notes.iter_mut().enumerate() {
+            // `lock_and_refresh` reads the old file when it fills the cache, and flags the affected notes.
+            if !note.has_unsaved_from_file {
+                continue;
+            }
+            // While the flag is set, `save` writes all of the note's settlements.
+            let no_new_lines = "";
+            if let Err(error) = note.save(&self.stream, index, no_new_lines) {
+                // `save` clears the flag even if it fails. Drop the cache, so that the next call reads the
+                // old file again and restores the flag.
                 *guard = None;
                 return Err(error);
             }
@@ -531,9 +553,9 @@ impl Settled {
             Ok(None) | Err(Error::Journal(disruptor_journal::Error::Locked { .. })) => return Ok(None),
             Err(error) => return Err(io::Error::other(error)),
         };
-        let mut guard = self.current(&letters)?;
-        let known = guard.as_mut().expect("it was just read");
-        known.summarize(&letters)
+        let mut guard = self.lock_and_refresh(&letters)?;
+        let settlements = guard.as_mut().expect("it was just read");
+        settlements.summarize(&letters)
     }
 }
 
@@ -561,9 +583,13 @@ mod tests {
         (stream, letters)
     }
 
-    fn all(settled: &Settled, letters: &DeadLetters) -> [Option<Settlement>; 4] {
-        let find = |known: &Known, number| letters.get(number, |letter| known.find(letter)).expect("read")?;
-        settled.read(letters, |known| [0, 1, 2, 3].map(|number| find(known, number))).expect("read")
+    fn all(cache: &SettlementCache, letters: &DeadLetters) -> [Option<Settlement>; 4] {
+        let find = |settlements: &Settlements, number| {
+            letters.get(number, |letter| settlements.find(letter)).expect("read")?
+        };
+        cache
+            .with_current(letters, |settlements| [0, 1, 2, 3].map(|number| find(settlements, number)))
+            .expect("read")
     }
 
     #[test]
@@ -572,17 +598,17 @@ mod tests {
         let (stream, letters) = stream_with_letters(scratch.path());
         let file = scratch.path().join("settled");
         std::fs::write(&file, "0 41\n2 -\n1 4").expect("written");
-        let settled = Settled::new(&stream);
+        let cache = SettlementCache::new(&stream);
         let event = letters.get(3, EventId::of).expect("read").expect("a letter");
-        settled.settle(&letters, &["notify"], event, Settlement::Sent(42)).expect("saved");
-        settled.settle(&letters, &["notify"], event, Settlement::Dismissed).expect("saved");
+        cache.settle(&letters, &["notify"], event, Settlement::Sent(42)).expect("saved");
+        cache.settle(&letters, &["notify"], event, Settlement::Dismissed).expect("saved");
         let expected =
             [Some(Settlement::Sent(41)), None, Some(Settlement::Dismissed), Some(Settlement::Sent(42))];
-        assert_eq!(all(&settled, &letters), expected);
-        assert_eq!(settled.open_letters().expect("read").map(|open| open.count), Some(1));
-        settled.share_file().expect("saved");
+        assert_eq!(all(&cache, &letters), expected);
+        assert_eq!(cache.open_letters().expect("read").map(|open| open.count), Some(1));
+        cache.copy_old_file_to_notes().expect("saved");
         std::fs::remove_file(file).expect("removed");
-        assert_eq!(all(&Settled::new(&stream), &letters), expected);
+        assert_eq!(all(&SettlementCache::new(&stream), &letters), expected);
     }
 
     #[test]
@@ -601,7 +627,9 @@ mod tests {
         consumer.next().expect("an event");
         consumer.give_up("no").expect("a letter");
         let letters = stream.dead_letters().expect("opened");
-        let open = Settled::new(&stream).read(&letters, |known| known.open_numbers().clone()).expect("read");
+        let open = SettlementCache::new(&stream)
+            .with_current(&letters, |settlements| settlements.open_numbers().clone())
+            .expect("read");
         assert_eq!(open, [0, 1, 2, 4].into());
     }
 
@@ -613,6 +641,6 @@ mod tests {
         std::fs::write(&path, "0 41\n").expect("written");
         let file = std::fs::File::options().write(true).open(path).expect("opened");
         file.set_modified(UNIX_EPOCH).expect("changed");
-        assert_eq!(all(&Settled::new(&stream), &letters), [None; 4]);
+        assert_eq!(all(&SettlementCache::new(&stream), &letters), [None; 4]);
     }
 }

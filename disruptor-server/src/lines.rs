@@ -7,7 +7,7 @@ use disruptor_engine::{Attributes, Event, Sequence};
 use disruptor_service::__private::WriteJson;
 use serde_json::value::RawValue;
 
-use crate::content::{Data, content_type, has_attributes};
+use crate::content::{Data, content_type, has_attributes_besides_content_type};
 
 /// The framing around an event's JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,9 +101,9 @@ impl Writer {
         if self.frame == Frame::ServerSent {
             put(into, &[b"id: ", digits, b"\ndata: "]);
         } else if self.frame == Frame::Array {
-            // Every event but the array's first gets a comma. This compares sequences, because the first
-            // event may be written again: a reader can free the buffer of a partly sent event, and later
-            // needs the same bytes to send the rest.
+            // A comma precedes every event but the array's first. That event is recognized by its sequence,
+            // because it may be written twice, and must get the same bytes. This happens if the caller frees
+            // the buffer of a partly sent event, and writes the event again to send the rest.
             let first = *self.first.get_or_insert(sequence);
             if sequence != first {
                 into.extend_from_slice(b",");
@@ -137,15 +137,15 @@ fn put(into: &mut BytesMut, parts: &[&[u8]]) {
     }
 }
 
-/// Returns an event's data in the form in which it is shown. Data that isn't marked as JSON is converted to
-/// JSON by `convert`, into the buffer `converted`, or shown in base64 if that fails. Without `convert`, the
-/// media type and the bytes decide whether it is shown as JSON, as a string or in base64.
+/// Returns an event's data in the form in which clients see it: as JSON, as text or as binary data. `convert`
+/// is an optional function that turns other data into JSON, which it writes to the buffer `converted`.
 #[inline]
 fn data_of<'a>(event: &'a Event<'_>, convert: Option<WriteJson>, converted: &'a mut Vec<u8>) -> Data<'a> {
     converted.clear();
     if event.is_json() {
         return Data::Json(event.payload());
     }
+    // Without `convert`, the media type and the bytes decide the form.
     let Some(convert) = convert else { return Data::of_unmarked(event) };
     match convert(event.payload(), converted) {
         Ok(()) => Data::Json(converted.as_slice()),
@@ -192,8 +192,7 @@ fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
     if let Some(version) = event.version() {
         put(into, &[b",\"version\":", version.to_string().as_bytes()]);
     }
-    // This is false if the only attribute is the media type, which `content_type` above already shows.
-    if has_attributes(event) {
+    if has_attributes_besides_content_type(event) {
         write_attributes(event, media, into);
     }
 }

@@ -25,7 +25,7 @@ pub struct Local {
     pipelines: Vec<Pipeline>,
     is_interrupted: Arc<AtomicBool>,
     /// The number of events at the last check, if all pipelines were idle at that check.
-    quiet_at: Option<u64>,
+    events_when_quiet: Option<u64>,
 }
 
 impl Local {
@@ -35,7 +35,7 @@ impl Local {
     /// # Errors
     /// Returns an [`Error`] if the file is invalid, or if a pipeline can't start.
     pub fn start(file: &Path, data: &Path) -> Result<Self, Error> {
-        let mut kinds = StageKinds::default().local();
+        let mut kinds = StageKinds::default().for_run_command();
         let mut definitions = Config::open_any(file, &mut kinds)?.pipelines;
         read_stdin_by_default(&mut definitions);
         let first_name = definitions.first().map(|definition| definition.name.clone());
@@ -43,10 +43,12 @@ impl Local {
         // caller.
         let is_interrupted = disruptor_cluster::outside_runtime(watch_signals).map_err(Error::Start)?;
         let mut pipelines = start_pipelines(definitions, data, &kinds)?;
-        // `start_pipelines` has reordered the pipelines. Move the file's first pipeline back to the front:
-        // only its key is `false`, which sorts first.
-        pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first_name.as_ref());
-        Ok(Self { pipelines, is_interrupted, quiet_at: None })
+        // `start_pipelines` has reordered the pipelines. Move the file's first pipeline back to the front.
+        pipelines.sort_by_key(|pipeline| {
+            let is_first_in_file = Some(&pipeline.spec().name) == first_name.as_ref();
+            if is_first_in_file { 0_u8 } else { 1 }
+        });
+        Ok(Self { pipelines, is_interrupted, events_when_quiet: None })
     }
 
     /// Returns the pipelines. The first element is the first pipeline in the file.
@@ -68,15 +70,16 @@ impl Local {
         let mut events = 0;
         for pipeline in &self.pipelines {
             let status = pipeline.report();
-            let has_ended = |state| matches!(state, InputState::Ended | InputState::Failed);
-            is_quiet &= status.inputs.iter().all(|input| has_ended(input.state()));
-            is_quiet &= status.stages.iter().all(|stage| stage.lag == 0);
+            let is_final = |state| matches!(state, InputState::Ended | InputState::Failed);
+            let have_inputs_ended = status.inputs.iter().all(|input| is_final(input.state()));
+            let have_stages_caught_up = status.stages.iter().all(|stage| stage.lag == 0);
+            is_quiet &= have_inputs_ended && have_stages_caught_up;
             events += status.events;
         }
-        // Require two consecutive idle checks with the same number of events. During a single check, one
-        // pipeline may publish to another pipeline that was already found idle.
-        let was_quiet = self.quiet_at == Some(events);
-        self.quiet_at = if is_quiet { Some(events) } else { None };
+        // Require two consecutive quiet checks with the same number of events. During a single check, one
+        // pipeline may publish to another pipeline that was already found quiet.
+        let was_quiet = self.events_when_quiet == Some(events);
+        self.events_when_quiet = if is_quiet { Some(events) } else { None };
         is_quiet && was_quiet
     }
 }
@@ -100,9 +103,9 @@ fn start_pipelines(
 ) -> Result<Vec<Pipeline>, Error> {
     let mut pipelines = Vec::new();
     while !waiting.is_empty() {
-        // Take a pipeline whose targets have all started. Validation has ruled out cycles, so there always is
-        // one.
-        let next = waiting.iter().position(|definition| !publishes_to_any(definition, &waiting)).unwrap_or(0);
+        let have_targets_started = |definition: &Definition| !publishes_to_any(definition, &waiting);
+        // Validation has ruled out cycles, so the search always succeeds.
+        let next = waiting.iter().position(have_targets_started).unwrap_or(0);
         let mut definition = waiting.remove(next);
         definition.retention.get_or_insert(Retention::Size(DEFAULT_KEEP_BYTES));
         let directory = data.join(&definition.name);

@@ -32,8 +32,8 @@ impl Connections {
         *lock(&self.0) = None;
     }
 
-    /// Returns the pool, and creates it on first use or after `reset`. Only then is `ca_file` read. Fails if
-    /// its certificates can't be used.
+    /// Returns the connection pool, and creates it on first use or after `reset`. `ca_file` is read only when
+    /// the pool is created. Fails if the certificates in that file can't be used.
     pub(crate) fn pool(&self, ca_file: Option<&Path>) -> Result<Pool, String> {
         let mut cached = lock(&self.0);
         if let Some(pool) = &*cached {
@@ -44,11 +44,11 @@ impl Connections {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let read = |path: &Path| {
-            read_certificates(path)
-                .map_err(|error| format!("cannot use the certificates in {}: {error}", path.display()))
+        let certificates = match ca_file {
+            Some(path) => read_certificates(path)
+                .map_err(|error| format!("cannot use the certificates in {}: {error}", path.display()))?,
+            None => Vec::new(),
         };
-        let certificates = ca_file.map(read).transpose()?.unwrap_or_default();
         let connector = HttpsConnector::from((tcp, tls_config(&certificates)));
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);

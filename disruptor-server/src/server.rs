@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 use crate::app::{App, Policy};
 use crate::builder::Builder;
 use crate::config::Config;
-use crate::observe::Watch;
+use crate::observe::MonitoringThreads;
 use crate::pipelines::Opener;
 use crate::signals::{HangUps, Request, Signals};
 use crate::traces::Traces;
@@ -37,9 +37,9 @@ pub struct Server {
 }
 
 struct Running {
-    /// The opener and the watch are dropped first, because they use the pipelines.
+    /// The opener and the monitoring are dropped first, because they use the pipelines.
     opener: Option<Opener>,
-    watch: Watch,
+    monitoring: MonitoringThreads,
     runtime: Runtime,
     app: Arc<App>,
     connections: JoinHandle<()>,
@@ -82,7 +82,8 @@ impl Builder {
         self.run_with(|_| ())
     }
 
-    /// Like [`run`](Self::run), but calls `started` once no step of the start can fail any more.
+    /// Starts the server, and runs it until SIGINT or SIGTERM. Calls `started` once no step of the start can
+    /// fail any more.
     pub(crate) fn run_with(self, started: impl FnOnce(&Server) + Send) -> Result<(), Error> {
         // Catch SIGHUP before the start, which can take seconds. The signal would otherwise end the process.
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
@@ -144,8 +145,9 @@ impl Server {
 
     /// Reads the configuration, and applies either all of its settings or none.
     ///
-    /// Returns the configuration, so that the caller can create its new pipelines afterwards. In the other
-    /// order, a failure to create a pipeline, as on a full disk, would leave a revoked token valid.
+    /// Returns the configuration, so that the caller can create the new pipelines afterwards. The settings
+    /// must come first, so that a revoked token becomes invalid even if creating a pipeline fails, as on a
+    /// full disk.
     fn reload_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
@@ -189,8 +191,8 @@ impl Server {
     fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result<(), Error> {
         let limit = self.running().builder.stop_within;
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
-        // Announce the start, to the caller and to systemd, only now. `Signals::listen` needs file
-        // descriptors, which the first clients could otherwise use up.
+        // Announce the start, to the caller and to systemd, only after `Signals::listen`. That call needs
+        // file descriptors, and clients that connect after the announcement could use them all up.
         started(&self);
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {
@@ -231,14 +233,16 @@ impl Drop for Server {
 }
 
 impl Running {
-    /// Ends the requests, hands over the leaderships, and then closes the services and the pipelines.
+    /// Waits for the requests in flight, hands the pipelines that this server leads over to other servers,
+    /// and then closes the services and the pipelines. Returns `Error::Busy` if anything is still busy after
+    /// `limit`.
     fn stop(self, limit: Duration) -> Result<(), Error> {
         let deadline = Instant::now() + limit;
-        let Self { opener, watch, runtime, app, connections, traces, .. } = self;
+        let Self { opener, monitoring, runtime, app, connections, traces, .. } = self;
         // End the event streams, and make each connection close after its current request.
         app.stop();
         // Stop the monitoring threads, and save the metrics that they have recorded for the charts.
-        drop(watch);
+        drop(monitoring);
         app.observer.save_history();
         let have_requests_ended =
             runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
@@ -246,10 +250,11 @@ impl Running {
         // been waiting for all pipelines to open.
         drop(opener);
         let time_left = || deadline.saturating_duration_since(Instant::now());
-        // Other servers take over the pipelines that this server leads.
+        // Other servers take over the pipelines that this server leads. `cluster.stop` and `pipelines.close`
+        // each return the names of whatever hasn't stopped in time.
         let mut busy = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(time_left()));
-        // Stop the services. Each writes a snapshot, so that its next start needs no replay. This concerns
-        // only local services, because `cluster.stop` has already detached the replicated ones.
+        // Each local service writes a snapshot as it stops, so that its next start needs no replay. The
+        // replicated services aren't affected, because `cluster.stop` has already detached them.
         for service in app.pipelines.kinds().services.all() {
             service.backend.stop();
         }

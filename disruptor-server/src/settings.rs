@@ -110,17 +110,17 @@ pub(crate) struct ServiceOptions {
 /// Adds the keys of [`ServerOptions`] to the schema of the `server` table.
 fn add_options(schema: &mut schemars::Schema) {
     let options = schemars::schema_for!(ServerOptions).to_value();
-    if let (Some(Value::Object(keys)), Value::Object(more)) =
+    if let (Some(Value::Object(keys)), Value::Object(option_keys)) =
         (schema.get_mut("properties"), &options["properties"])
     {
-        keys.extend(more.clone());
+        keys.extend(option_keys.clone());
     }
 }
 
 /// Returns the schema of [`Limits`].
 ///
-/// As a side effect, it adds the definitions of `ServiceOptions` and `ScrubOptions` to the schema. The keys
-/// that [`add_options`] copies refer to them, but that function has no generator with which to add them.
+/// It also registers `ServiceOptions` and `ScrubOptions` with `generator`, on behalf of [`add_options`].
+/// `add_options` adds keys that refer to these two types, but has no access to the generator.
 fn limits_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
     generator.subschema_for::<ServiceOptions>();
     generator.subschema_for::<ScrubOptions>();
@@ -153,8 +153,8 @@ pub(crate) struct ServerParts {
 }
 
 impl ServerTable {
-    /// Distributes the table's keys over the three types. `options.defaults` is left empty, because it isn't
-    /// part of this table.
+    /// Splits this table into `Settings`, `ServerOptions` and `ClusterOptions`. `ServerOptions::defaults` is
+    /// left empty, because it isn't part of this table.
     pub(crate) fn split(self) -> ServerParts {
         let Self {
             bind,

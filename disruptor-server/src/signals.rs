@@ -48,9 +48,9 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
-    /// Starts the thread. After a request to stop, a second SIGINT or SIGTERM ends the process at once.
-    /// `limit` is how long a stopping server waits for its requests and stages. If the server still runs
-    /// `CLOSE_TIMEOUT` after that, the thread ends the process.
+    /// Starts a thread that turns signals into requests to reload or to stop. After a request to stop, the
+    /// thread ends the process at the next SIGINT or SIGTERM, or once `limit` plus `CLOSE_TIMEOUT` has
+    /// passed. `limit` is how long a stopping server waits for its clients' requests and its stages.
     pub(crate) fn listen(limit: Duration, hang_ups: HangUps) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = Listener::new(&runtime, hang_ups)?;

@@ -102,12 +102,14 @@ fn token_id(grant: &Grant) -> String {
 }
 
 /// Returns the text that a ticket's signature covers. `user` is in base64.
-fn signed_text(expiry: u64, grant: &Grant, pipeline: &str, user: Option<&str>) -> String {
-    // The text is `EXPIRY.HASH.PIPELINE`, and for a user's ticket `user.USER.EXPIRY.HASH.PIPELINE`. No two
-    // tickets get the same text: the word `user` can't be mistaken for an expiry, and base64 has no dot, so
-    // it is clear where `USER` ends.
-    let user = user.map_or_else(String::new, |user| format!("user.{user}."));
-    format!("{user}{expiry}.{}.{pipeline}", grant.sha256)
+fn signed_text(expiry: u64, token: &Grant, pipeline: &str, user: Option<&str>) -> String {
+    let token_hash = &token.sha256;
+    match user {
+        None => format!("{expiry}.{token_hash}.{pipeline}"),
+        // No other ticket gets this text. The word `user` can't be mistaken for an expiry, and base64 has no
+        // dot, so it is clear where the user ends.
+        Some(user) => format!("user.{user}.{expiry}.{token_hash}.{pipeline}"),
+    }
 }
 
 /// Returns the rights of a user's ticket that this token has issued. Returns `None` if the user's name can't
@@ -121,20 +123,21 @@ fn user_grant(token: &Grant, user_base64: &str, pipeline: &str, expiry: SystemTi
 /// Whether a credential has the form of a user's ticket, `EXPIRY.TOKEN.SIGNATURE.USER`.
 pub(crate) fn names_user(ticket: &str) -> bool {
     let mut parts = ticket.split('.');
-    parts.next().is_some_and(|expiry| expiry.parse::<u64>().is_ok())
-        && parts.next().is_some_and(|id| id.len() == TOKEN_ID_BYTES)
-        && parts.count() == 2
+    let Some(expiry) = parts.next() else { return false };
+    let Some(id) = parts.next() else { return false };
+    let has_signature_and_user = parts.count() == 2;
+    expiry.parse::<u64>().is_ok() && id.len() == TOKEN_ID_BYTES && has_signature_and_user
 }
 
 impl TicketKeys {
-    /// Derives the keys from the `configured` secret, or else from the cluster's gossip secrets. `cluster` is
-    /// `None` on a single server. If such a server has no configured secret, it keeps a generated one in the
+    /// Derives the keys from the `configured` secret, or else from the cluster's gossip secrets in `cluster`.
+    /// A single server has no `cluster`. Without a configured secret, it keeps a generated secret in the
     /// directory `data`.
     pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
         let keys = match (configured, cluster) {
             (Some(secret), _) => vec![key(secret.reveal())],
             // A cluster without secrets runs on one machine. Its servers need the same key, so they use a
-            // fixed one. Only the token's hash then protects a ticket.
+            // fixed key. Anyone who knows a token's hash can then sign tickets for that token.
             (None, Some([])) => vec![key("")],
             (None, Some(secrets)) => secrets.iter().map(|it| key(it.reveal())).collect(),
             // A single server reads or generates its secret when it first needs a key.
@@ -143,8 +146,8 @@ impl TicketKeys {
         Self { keys: Mutex::new(keys), file: data.join(SECRET_FILE) }
     }
 
-    /// Returns the keys. If a single server has no secret yet, `may_create` decides whether to generate one
-    /// or to return no keys.
+    /// Returns the keys. If there are none yet, this derives a key from the secret in `self.file`. If no
+    /// secret is stored either, it generates and stores one if `may_create`, and otherwise returns no keys.
     fn keys(&self, may_create: bool) -> io::Result<Vec<hmac::Key>> {
         let mut keys = lock(&self.keys);
         if keys.is_empty() {
@@ -172,48 +175,53 @@ impl TicketKeys {
         }
     }
 
-    /// Returns a signed ticket for the token `grant` and this pipeline, which expires at the Unix time
-    /// `expiry_seconds`. The first call may write a new secret to the disk.
+    /// Returns a signed ticket for this token and this pipeline, which expires at the Unix time
+    /// `expiry_seconds`. With `user`, the ticket also names that end user. The first call may write a new
+    /// secret to the disk.
     pub(crate) fn issue(
         &self,
-        grant: &Grant,
+        token: &Grant,
         pipeline: &str,
         user: Option<&str>,
         expiry_seconds: u64,
     ) -> io::Result<String> {
         let user = user.map(|user| URL_SAFE_NO_PAD.encode(user));
-        let text = signed_text(expiry_seconds, grant, pipeline, user.as_deref());
+        let text = signed_text(expiry_seconds, token, pipeline, user.as_deref());
         let may_create = true;
         let keys = self.keys(may_create)?;
-        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&keys[0], text.as_bytes()));
-        let user = user.map_or_else(String::new, |user| format!(".{user}"));
-        Ok(format!("{expiry_seconds}.{}.{signature}{user}", token_id(grant)))
+        let signing_key = &keys[0];
+        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(signing_key, text.as_bytes()));
+        let id = token_id(token);
+        match user {
+            None => Ok(format!("{expiry_seconds}.{id}.{signature}")),
+            Some(user) => Ok(format!("{expiry_seconds}.{id}.{signature}.{user}")),
+        }
     }
 
     /// Returns what the holder of a ticket for this pipeline may do.
     pub(crate) fn verify(
         &self,
         ticket: &str,
-        grants: &[Arc<Grant>],
+        tokens: &[Arc<Grant>],
         pipeline: &str,
         now: SystemTime,
     ) -> Result<Arc<Grant>, Rejection> {
         let Authentic { grant, expiry } =
-            self.authenticate(ticket, grants, pipeline).ok_or(Rejection::Invalid)?;
+            self.authenticate(ticket, tokens, pipeline).ok_or(Rejection::Invalid)?;
         if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
     }
 
-    /// Returns a ticket's rights and expiry, if one of these tokens has issued it for this pipeline. The
-    /// ticket may have expired.
-    fn authenticate(&self, ticket: &str, grants: &[Arc<Grant>], pipeline: &str) -> Option<Authentic> {
+    /// Returns a ticket's rights and expiry, if one of `tokens` has issued it for this pipeline. This doesn't
+    /// check whether the ticket has expired.
+    fn authenticate(&self, ticket: &str, tokens: &[Arc<Grant>], pipeline: &str) -> Option<Authentic> {
         let ticket = Ticket::parse(ticket)?;
         // A server that has no secret has issued no ticket, so checking one never creates a secret.
         let may_create = false;
         let keys = self.keys(may_create).ok()?;
-        let token = grants.iter().find(|token| ticket.is_signed_for(token, pipeline, &keys))?;
+        let token = tokens.iter().find(|token| ticket.is_signed_for(token, pipeline, &keys))?;
         let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(ticket.expiry_seconds))?;
-        // A plain ticket returns its token's grant. A user's ticket gets a narrower one, for this pipeline
-        // only.
+        // A ticket without a user gets the rights of its token. A ticket that names a user gets narrower
+        // rights, for this pipeline only.
         let grant = match ticket.user {
             None => Arc::clone(token),
             Some(user) => Arc::new(user_grant(token, user, pipeline, expiry)?),

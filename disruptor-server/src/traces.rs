@@ -51,8 +51,8 @@ fn is_set_to(name: &str, wanted: &str) -> bool {
 
 /// Returns the URL to which the spans are sent.
 fn traces_url(collector: &str) -> String {
-    // The variable for traces overrides the general variable, but not a URL from a flag or from the program.
-    // The caller doesn't say where `collector` comes from, so compare it with the values of both variables.
+    // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` overrides `collector` only if `collector` comes from the
+    // environment too, and not from a flag or the program. Only its value shows where it comes from.
     if let Some(url) = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         let is_collector_from_environment =
             url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector);
@@ -98,7 +98,7 @@ fn build_exporter(collector: &str) -> Result<SpanExporter, String> {
 
 /// Describes this process to the collector.
 fn resource() -> Resource {
-    let name = |name| KeyValue::new("service.name", name);
+    let service_name = |name| KeyValue::new("service.name", name);
     // The SDK doesn't percent-decode the values of `OTEL_RESOURCE_ATTRIBUTES`. Add decoded copies, which
     // override the SDK's values.
     let decode = |(key, value): (&Key, &Value)| {
@@ -106,9 +106,9 @@ fn resource() -> Resource {
     };
     // Later attributes override earlier ones, so `disruptor` is only the default name.
     Resource::builder()
-        .with_attribute(name("disruptor".to_owned()))
+        .with_attribute(service_name("disruptor".to_owned()))
         .with_attributes(EnvResourceDetector::new().detect().iter().map(decode))
-        .with_attributes(variable("OTEL_SERVICE_NAME").map(name))
+        .with_attributes(variable("OTEL_SERVICE_NAME").map(service_name))
         .build()
 }
 
@@ -183,7 +183,7 @@ pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
     // A span ends when it is dropped. The closure changes no frame, and only makes the body own the span.
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
-            let _open = &span;
+            let _kept_alive = &span;
             frame
         }))
     })

@@ -23,7 +23,7 @@ pub(crate) fn run_blocking<T>(call: impl FnOnce() -> T) -> T {
 }
 
 /// Treats `NotFound` as a success, for removing or renaming a file that may not exist.
-pub(crate) fn if_there(result: io::Result<()>) -> io::Result<()> {
+pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,

@@ -192,7 +192,8 @@ impl<D: Declaration> Service<D> {
     #[doc(hidden)]
     #[must_use]
     pub fn delays_queries(&self) -> bool {
-        // Ask as a query would that needn't see any particular entry, so only a recovery can delay it.
+        // A query can also wait for an entry that it must see. Name no entry, so that only the recovery
+        // counts.
         let before_every_entry = -1;
         matches!(self.0.shared.queried_ports(before_every_entry), Err(CallError::Recovering))
     }
@@ -238,18 +239,21 @@ impl<D: Declaration> Service<D> {
     /// skip is stored, so every later replay and every replica skips the same thing.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] unless the service has stopped at this sequence, and for an input that an
-    /// earlier run has handled. It also returns that error if the skip isn't replicated in time, or before
-    /// the service is detached. Such a skip may still stand. On a standby, it returns [`Error::Unavailable`].
+    /// Returns [`Error::Unavailable`] on a standby. Returns [`Error::Rejected`] in these cases:
+    /// - The service hasn't stopped at this sequence.
+    /// - An earlier run has handled the input.
+    /// - The timeout passes, or the service is detached, before the skip is replicated. The skip may then
+    ///   still take effect.
     pub fn skip(&self, sequence: Sequence) -> Result<(), Error> {
         self.refuse_handled_input(sequence)?;
         let failed = self.failed_status(sequence, "skip", Failure::can_be_skipped)?;
         self.decide(&failed, |commands| commands.skips.push(sequence))
     }
 
-    /// Refuses the skip of an input that has already had consequences: an earlier run has answered it, or an
-    /// effect has acted on it. This checks only the input at which the service has stopped. For any other
-    /// sequence or kind of failure, it returns `Ok`, and leaves the checks to `failed_status`.
+    /// Fails if it is too late to skip the input at `sequence`: an earlier run has answered the input, or an
+    /// effect has acted on it.
+    ///
+    /// Returns `Ok` without a check unless that input is what has stopped the service.
     fn refuse_handled_input(&self, sequence: Sequence) -> Result<(), Error> {
         let Some(streams) = self.streams() else { return Ok(()) };
         let has_stopped_at_input = self
@@ -305,11 +309,12 @@ impl<D: Declaration> Service<D> {
     /// recovery has started. Fails unless the decision was replicated by then.
     fn decide(&self, failed: &Status, decision: impl FnOnce(&mut Commands)) -> Result<(), Error> {
         self.recover_after(failed, decision)?;
-        // A new recovery doesn't prove that the decision was replicated: one also starts when a replaced
-        // leader is attached again. So check `decided_recovery`. Recoveries are numbered, and once a decision
-        // is replicated, the supervisor stores the number of the failed recovery there.
-        let failed_recovery = failed.recoveries;
-        let is_replicated = lock(&self.0.shared.current).decided_recovery >= failed_recovery;
+        // The new recovery doesn't prove that the decision was replicated, because a recovery also starts
+        // when a former leader is attached again. So ask which run's failure last got a replicated decision.
+        // Each run begins with a recovery, so the count of recoveries numbers the runs.
+        let failed_run = failed.recoveries;
+        let last_decided_run = lock(&self.0.shared.current).last_recovery_with_replicated_decision;
+        let is_replicated = last_decided_run >= failed_run;
         if !is_replicated {
             let reason = "the service has restarted before the decision was replicated: check the \
                           leader's status, and repeat the command if the service still fails";
@@ -343,8 +348,8 @@ impl<D: Declaration> Service<D> {
 
     /// Writes a snapshot that includes every call that has been answered, and waits until it is on the disk.
     ///
-    /// A large state may be computed by a replay of the log. The timeout is then extended as long as that
-    /// replay makes progress.
+    /// Instead of cloning a large state, the service may compute the snapshot's copy by replaying the log.
+    /// The timeout is then extended as long as that replay makes progress.
     ///
     /// # Errors
     /// Returns an [`Error`] unless this replica is the live leader and the snapshot is written in time.
@@ -356,27 +361,32 @@ impl<D: Declaration> Service<D> {
         // If saving a state has crashed the process too often, such saves are banned. The operator's request
         // lifts that ban.
         shared.signals.with_isolation(|it| it.allow_snapshots());
-        shared.command(|commands| commands.snapshot = true);
-        // The request adds an entry to the log at `before.committed` or later. So the new snapshot includes
-        // that sequence.
+        shared.command(|commands| commands.wants_snapshot = true);
+        // The command adds an entry to the log, at the sequence `before.committed` or later. So wait for a
+        // snapshot that reaches past `before.committed`.
         self.wait_for_snapshot(before.committed)
     }
 
-    /// Waits for a snapshot that includes the entry with this sequence. After a timeout, it waits again if
-    /// the replay that computes the snapshot's states has advanced meanwhile.
+    /// Waits for a snapshot that includes the entry with this sequence. The snapshot's states may be computed
+    /// by a long replay of the log, so a timeout ends the wait only if that replay has made no progress.
     fn wait_for_snapshot(&self, sequence: Sequence) -> Result<SnapshotStatus, Error> {
         let outcome = |status: &Status| self.snapshot_outcome(status, sequence);
         loop {
             let replayed_before = self.replayed_entries();
-            let result = self.wait_for(outcome);
-            // `wait_for` has no separate error for a timeout. But every other error comes from the status, so
-            // an error that the status doesn't show is a timeout.
-            let status_shows_error = || matches!(outcome(&self.status()), Some(Err(_)));
-            let has_timed_out = result.is_err() && !status_shows_error();
-            if has_timed_out && self.replayed_entries() > replayed_before {
-                continue;
+            let error = match self.wait_for(outcome) {
+                Ok(snapshot) => return Ok(snapshot),
+                Err(error) => error,
+            };
+            // `error` doesn't say whether the snapshot has failed or the wait has timed out, so look at the
+            // status again.
+            let has_snapshot_failed = matches!(outcome(&self.status()), Some(Err(_)));
+            if has_snapshot_failed {
+                return Err(error);
             }
-            return result;
+            let has_replay_advanced = self.replayed_entries() > replayed_before;
+            if !has_replay_advanced {
+                return Err(error);
+            }
         }
     }
 
@@ -485,7 +495,8 @@ impl<D: Declaration> Service<D> {
 /// For programs that open the streams themselves, such as the server.
 impl<D: Declaration> Service<D> {
     /// Starts a recovery from these streams, and returns immediately. The service is a standby until
-    /// [`lead`](Self::lead) is called. Create a new output stream at [`first_output`](crate::first_output).
+    /// [`lead`](Self::lead) is called. If `outputs` is a new stream, its first sequence must be
+    /// [`first_output`](crate::first_output).
     ///
     /// # Errors
     /// Returns an [`Error`] if the service already has streams, or if a thread can't start.
@@ -516,17 +527,16 @@ impl<D: Declaration> Service<D> {
     /// Stores the streams, and sets the phase to `Recovering`.
     fn enter_recovery(&self, streams: &Streams) {
         let shared = &self.0.shared;
-        // Undo `hold_sessions`, so that sessions can expire again.
-        shared.signals.is_unreachable.set(false);
-        // This call only switches the measuring on: the log measures no latencies until it is first asked.
+        shared.signals.are_grace_periods_paused.set(false);
+        // The log measures latencies only after the first call of `latencies`, so make that call now.
         drop(streams.log.latencies());
         shared.update(|current| {
             current.streams = Some(streams.clone());
             current.status.phase = Phase::Recovering;
         });
-        // Undo `expect_start`, which makes blocking requests wait for a detached service. This comes after
-        // the change of phase, because a request would otherwise fail in between.
-        shared.signals.is_expected.set(false);
+        // While the phase is `Detached`, only this flag makes blocking requests wait instead of failing. So
+        // clear the flag only after the phase has changed.
+        shared.signals.is_about_to_start.set(false);
     }
 
     /// Starts the supervisor's thread. If that fails, the service becomes detached again.
@@ -561,8 +571,9 @@ impl<D: Declaration> Service<D> {
     /// calls are processed, and waits for that without a timeout.
     ///
     /// # Errors
-    /// Returns [`CallError::Interrupted`] if the service has forgotten the client. The outcomes of its sent
-    /// calls then stay unknown, and it must connect without them. Otherwise it fails like a call.
+    /// Returns [`CallError::Interrupted`] if the service has forgotten the client. The outcomes of the
+    /// client's unanswered calls then stay unknown, and the client must give those calls up before it
+    /// connects again. The other errors are those of a call.
     #[doc(hidden)]
     pub async fn connect(&self, hello: Hello) -> Result<Connection<D>, CallError> {
         Connection::open(&self.0.shared, hello).await
@@ -572,14 +583,14 @@ impl<D: Declaration> Service<D> {
     /// can't connect any more.
     #[doc(hidden)]
     pub fn hold_sessions(&self) {
-        self.0.shared.signals.is_unreachable.set(true);
+        self.0.shared.signals.are_grace_periods_paused.set(true);
     }
 
     /// Makes blocking requests wait for the first [`attach`](Self::attach), instead of failing, so that an
     /// effect can call a service that starts later.
     #[doc(hidden)]
     pub fn expect_start(&self) {
-        self.0.shared.signals.is_expected.set(true);
+        self.0.shared.signals.is_about_to_start.set(true);
     }
 
     /// Handles an encoded request from the sending end of a channel in another process, such as a batch of
@@ -600,24 +611,26 @@ impl<D: Declaration> Service<D> {
         targets.sort();
         targets.dedup();
         // The route lists the connected services. Without a route, this service is connected to none.
-        lock(&self.0.shared.route).as_ref().map_or_else(Vec::new, |route| route.names_of(&targets))
+        match lock(&self.0.shared.route).as_ref() {
+            Some(route) => route.names_of(&targets),
+            None => Vec::new(),
+        }
     }
 
-    /// Keeps messages and deliveries out of the log for up to 2 s, so that a backup's copies of several
-    /// services fit together. It waits for a moment until the earlier entries are processed.
+    /// Pauses the logging of messages between services, and of their deliveries, for up to 2 s. A backup does
+    /// this so that its copies of several services fit together. Waits up to 1 s until the entries that are
+    /// already in `log` are processed.
     #[doc(hidden)]
     pub fn hold_channels(&self, log: &Stream) {
-        couriers::hold(&self.0.shared, log);
+        couriers::hold_channels(&self.0.shared, log);
     }
 
-    /// Ends the pause of [`hold_channels`](Self::hold_channels). The pause also expires by itself, so this
-    /// returns whether it has lasted long enough. It has if the log has no message or other entry of a
-    /// channel at the sequences in `held`.
+    /// Ends the pause of [`hold_channels`](Self::hold_channels), which may have expired already. Returns true
+    /// if the pause has lasted long enough: the range `held` of `log` has no entry that concerns a channel.
     #[doc(hidden)]
     pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
-        // The argument is when the pause ends, and `None` means that there is no pause.
-        self.0.shared.gate.hold_channels(None);
-        couriers::is_quiet(log, held)
+        self.0.shared.gate.release_channels();
+        couriers::has_no_channel_entry(log, held)
     }
 
     /// Returns the types that the service publishes.
@@ -627,8 +640,9 @@ impl<D: Declaration> Service<D> {
         &self.0.shared.config.contract
     }
 
-    /// Returns a future that completes at the service's next progress or change of phase. Create it before
-    /// the attempt that may fail with [`CallError::Busy`] or [`CallError::Recovering`].
+    /// Returns a future that completes when the service next makes progress or changes its phase. Await it to
+    /// retry a request that has failed with [`CallError::Busy`] or [`CallError::Recovering`]. Create the
+    /// future before you make the request, so that you miss no change.
     #[doc(hidden)]
     pub fn changed(&self) -> impl Future<Output = ()> + Send + Unpin + use<D> {
         self.0.shared.gate.changed()

@@ -635,3 +635,23 @@ fn invalid_records_create_nothing_and_names_never_become_paths() {
     let error = client.backup(site.path("data")).run().expect_err("it has other files");
     assert!(error.text().contains("isn't a backup directory"), "{error}");
 }
+
+#[test]
+fn a_stray_directory_is_not_skipped_as_an_existing_pipeline() {
+    let site = Site::new();
+    site.create(json!({"name": "orders"}));
+    site.publish("orders", 0..3);
+    site.back_up();
+    let other = Site::new();
+    let stray = other.path("data/orders");
+    fs::create_dir_all(stray.join("stream/consumers")).expect("created");
+    let backup = site.open(1);
+    let restore = || other.client.restore(&backup).skip_existing(true).run();
+
+    let error = restore().expect_err("the directory is in the way").text();
+    assert!(error.contains("already has an entry named `orders`"), "{error}");
+
+    fs::remove_dir_all(stray).expect("removed");
+    restore().expect("restored");
+    assert_eq!(other.data("orders"), numbers(0..3));
+}

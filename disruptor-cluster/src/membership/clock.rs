@@ -8,20 +8,20 @@ const MAX_STEP: Duration = Duration::from_millis(500);
 /// A clock that counts only the time during which the node could receive packets. With a normal clock, a node
 /// that resumes from a suspension would find all its probes timed out, and declare healthy nodes dead.
 pub(super) struct Clock {
-    read: Instant,
+    last_reading: Instant,
     now: Duration,
 }
 
 impl Clock {
     pub(super) fn new(at: Instant) -> Self {
-        Self { read: at, now: Duration::ZERO }
+        Self { last_reading: at, now: Duration::ZERO }
     }
 
-    /// Moves the clock to `at`, and returns its time. A step counts as at most `MAX_STEP`, because a longer
-    /// one means that the process was suspended.
+    /// Advances this clock by the real time between the last reading and `at`, and returns its new time. A
+    /// step counts as at most `MAX_STEP`, because a longer one means that the process was suspended.
     pub(super) fn advance(&mut self, at: Instant) -> Duration {
-        self.now += at.saturating_duration_since(self.read).min(MAX_STEP);
-        self.read = at;
+        self.now += at.saturating_duration_since(self.last_reading).min(MAX_STEP);
+        self.last_reading = at;
         self.now
     }
 }

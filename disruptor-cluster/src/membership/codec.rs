@@ -43,7 +43,7 @@ fn put_header(packet: &mut Vec<u8>, header: &Header<Identity>) {
     put_identity(packet, &header.src);
     packet.extend(header.src_incarnation.to_be_bytes());
     put_identity(packet, &header.dst);
-    let (number, probe, node) = match &header.message {
+    let (kind, probe_number, third_node) = match &header.message {
         Message::Ping(probe) => (1, Some(probe), None),
         Message::Ack(probe) => (2, Some(probe), None),
         Message::PingReq { target, probe_number } => (3, Some(probe_number), Some(target)),
@@ -56,9 +56,11 @@ fn put_header(packet: &mut Vec<u8>, header: &Header<Identity>) {
         Message::Broadcast => (10, None, None),
         Message::TurnUndead => (11, None, None),
     };
-    packet.push(number);
-    packet.extend(probe);
-    if let Some(node) = node {
+    packet.push(kind);
+    if let Some(probe_number) = probe_number {
+        packet.push(*probe_number);
+    }
+    if let Some(node) = third_node {
         put_identity(packet, node);
     }
 }
@@ -85,7 +87,7 @@ fn take_header(packet: &mut &[u8]) -> Result<Header<Identity>, Refused> {
 }
 
 /// Writes a record if it fits, and otherwise writes nothing and fails.
-fn put_whole(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
+fn put_if_fits(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     if packet.remaining_mut() < record.len() {
         return Err(Refused::Malformed);
     }
@@ -93,13 +95,14 @@ fn put_whole(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Reads a record from a packet, which the library always passes as one contiguous buffer.
-fn take<T>(mut packet: impl Buf, read: fn(&mut &[u8]) -> Result<T, Refused>) -> Result<T, Refused> {
+/// Decodes one record from the front of `packet` with `read`. The gossip library `foca` always passes a
+/// packet as one contiguous buffer, so `chunk` returns all of it.
+fn take_with<T>(mut packet: impl Buf, read: fn(&mut &[u8]) -> Result<T, Refused>) -> Result<T, Refused> {
     let mut rest = packet.chunk();
     let record = read(&mut rest)?;
     // `read` has advanced only the slice `rest`. Advance the packet by the same number of bytes.
-    let left = rest.len();
-    packet.advance(packet.remaining() - left);
+    let bytes_read = packet.remaining() - rest.len();
+    packet.advance(bytes_read);
     Ok(record)
 }
 
@@ -109,21 +112,21 @@ impl foca::Codec<Identity> for Codec {
     fn encode_header(&mut self, header: &Header<Identity>, packet: impl BufMut) -> Result<(), Refused> {
         let mut record = Vec::with_capacity(128);
         put_header(&mut record, header);
-        put_whole(packet, &record)
+        put_if_fits(packet, &record)
     }
 
     fn decode_header(&mut self, packet: impl Buf) -> Result<Header<Identity>, Refused> {
-        take(packet, take_header)
+        take_with(packet, take_header)
     }
 
     fn encode_member(&mut self, member: &Member<Identity>, packet: impl BufMut) -> Result<(), Refused> {
         let mut record = Vec::with_capacity(64);
         put_member(&mut record, member);
-        put_whole(packet, &record)
+        put_if_fits(packet, &record)
     }
 
     fn decode_member(&mut self, packet: impl Buf) -> Result<Member<Identity>, Refused> {
-        take(packet, take_member)
+        take_with(packet, take_member)
     }
 }
 

@@ -41,15 +41,15 @@ pub(super) struct Inner {
     pub(super) seal: Seal,
     pub(super) traffic: Traffic,
     clock: Clock,
-    /// The other nodes, by the key of their names.
+    /// The other nodes, by the hash of their names.
     seen: HashMap<u64, Seen>,
     /// When this node started, or when it left.
-    since: SystemTime,
+    own_state_since: SystemTime,
     had_left: bool,
-    /// The revision of this node's own pipeline list.
-    own_revision: u64,
+    /// The number of the last change to this node's own pipeline list.
+    seen_own_change: u64,
     /// The revision of its copies of the other nodes' lists.
-    copies_revision: u64,
+    seen_copies_revision: u64,
     pub(super) revision: u64,
     pub(super) stopped: bool,
 }
@@ -57,7 +57,7 @@ pub(super) struct Inner {
 impl Inner {
     /// Compares the members and their pipelines with what the last call saw. If anything has changed, this
     /// raises `revision` and returns true.
-    fn observe(&mut self) -> bool {
+    fn observe_members(&mut self) -> bool {
         let mut changed = self.observe_pipelines();
         let now = SystemTime::now();
         changed |= self.observe_leaving(now);
@@ -71,11 +71,10 @@ impl Inner {
     /// Returns whether a list of pipelines has changed since the last call: this node's own list, or its copy
     /// of another node's list.
     fn observe_pipelines(&mut self) -> bool {
-        let before = (self.own_revision, self.copies_revision);
-        // `services` is this node's list of pipelines, and `last` is the number of its last change.
-        self.own_revision = self.node.services().last();
-        self.copies_revision = self.node.copies().revision();
-        before != (self.own_revision, self.copies_revision)
+        let before = (self.seen_own_change, self.seen_copies_revision);
+        self.seen_own_change = self.node.own_list().last_change();
+        self.seen_copies_revision = self.node.copies().revision();
+        before != (self.seen_own_change, self.seen_copies_revision)
     }
 
     /// Notes whether this node has left, and returns whether that has changed.
@@ -84,7 +83,7 @@ impl Inner {
             return false;
         }
         self.had_left = self.node.has_left();
-        self.since = now;
+        self.own_state_since = now;
         true
     }
 
@@ -94,9 +93,10 @@ impl Inner {
         let mut count = 0;
         for (node, state) in self.node.others() {
             count += 1;
-            let seen = self.seen.get(&node.key);
-            if seen.is_none_or(|seen| (seen.session, seen.state) != (node.session, state)) {
-                self.seen.insert(node.key, Seen { session: node.session, state, since: now });
+            let seen = self.seen.get(&node.name_hash);
+            let is_unchanged = seen.is_some_and(|seen| seen.session == node.session && seen.state == state);
+            if !is_unchanged {
+                self.seen.insert(node.name_hash, Seen { session: node.session, state, since: now });
                 changed = true;
             }
         }
@@ -104,8 +104,8 @@ impl Inner {
         // forgotten.
         let has_forgotten_nodes = count < self.seen.len();
         if has_forgotten_nodes {
-            let known: Vec<u64> = self.node.others().map(|(node, _)| node.key).collect();
-            self.seen.retain(|key, _| known.contains(key));
+            let current_hashes: Vec<u64> = self.node.others().map(|(node, _)| node.name_hash).collect();
+            self.seen.retain(|name_hash, _| current_hashes.contains(name_hash));
             changed = true;
         }
         changed
@@ -116,16 +116,15 @@ impl Inner {
         let mut list = Vec::with_capacity(self.seen.len() + 1);
         let own = self.node.identity();
         let state = if self.node.has_left() { State::Left } else { State::Alive };
-        // `services` has this node's own details and pipelines. It is unrelated to durable services.
-        let services = self.node.services();
+        let own_list = self.node.own_list();
         list.push(Member {
             name: own.name.to_string(),
             address: own.address,
             state,
-            since: self.since,
-            http: services.about().http.clone(),
-            version: services.about().version.clone(),
-            pipelines: Arc::clone(services.pipelines()),
+            since: self.own_state_since,
+            http: own_list.about().http.clone(),
+            version: own_list.about().version.clone(),
+            pipelines: Arc::clone(own_list.pipelines()),
         });
         for (node, state) in self.node.others() {
             // This node's copy of the other node's details and pipelines. It is missing or empty until it is
@@ -135,7 +134,7 @@ impl Inner {
                 name: node.name.to_string(),
                 address: node.address,
                 state,
-                since: self.seen.get(&node.key).map_or_else(SystemTime::now, |seen| seen.since),
+                since: self.seen.get(&node.name_hash).map_or_else(SystemTime::now, |seen| seen.since),
                 http: copy.and_then(|copy| copy.about().http.clone()),
                 version: copy.map(|copy| copy.about().version.clone()).unwrap_or_default(),
                 pipelines: copy.map(|copy| Arc::clone(copy.pipelines())).unwrap_or_default(),
@@ -153,8 +152,7 @@ impl Inner {
             // Without a secret, send only to loopback addresses. The destination may have come from an
             // unauthenticated packet.
             let allowed = self.seal.encrypts() || address.ip().is_loopback();
-            // `close` seals the packet into a datagram.
-            match self.seal.close(&packet) {
+            match self.seal.wrap(&packet) {
                 Some(datagram) if allowed => datagrams.push((address, datagram)),
                 _ => self.traffic.unsent += 1,
             }
@@ -171,10 +169,10 @@ impl Shared {
             traffic: Traffic::default(),
             clock: Clock::new(Instant::now()),
             seen: HashMap::new(),
-            since: SystemTime::now(),
+            own_state_since: SystemTime::now(),
             had_left: false,
-            own_revision: 0,
-            copies_revision: 0,
+            seen_own_change: 0,
+            seen_copies_revision: 0,
             revision: 0,
             stopped: false,
         };
@@ -186,20 +184,24 @@ impl Shared {
     }
 
     /// Waits until something may have changed.
-    pub(super) fn wait<'a>(&self, inner: MutexGuard<'a, Inner>, time: Duration) -> MutexGuard<'a, Inner> {
+    pub(super) fn wait_for_change<'a>(
+        &self,
+        inner: MutexGuard<'a, Inner>,
+        time: Duration,
+    ) -> MutexGuard<'a, Inner> {
         self.changed.wait_timeout(inner, time).unwrap_or_else(PoisonError::into_inner).0
     }
 
     /// Runs an action on the node at the current time, wakes the threads that wait for a change, and sends
     /// the outgoing packets.
-    pub(super) fn act<T>(&self, action: impl FnOnce(&mut Inner, Duration) -> T) -> T {
+    pub(super) fn update_and_send<T>(&self, action: impl FnOnce(&mut Inner, Duration) -> T) -> T {
         let mut inner = self.lock();
         let now = inner.clock.advance(Instant::now());
         let result = action(&mut inner, now);
         let datagrams = inner.take_datagrams();
-        // Threads wait for a change of the members, for the result of a join, or for the stop. `observe` must
-        // always run, because it also records the changes.
-        let wake = inner.observe() || inner.node.has_results() || inner.stopped;
+        let have_members_changed = inner.observe_members();
+        // Threads wait for a change of the members, for the result of a join, or for the stop.
+        let wake = have_members_changed || inner.node.has_attempt_results() || inner.stopped;
         drop(inner);
         if wake {
             self.changed.notify_all();
@@ -244,7 +246,7 @@ impl Shared {
 
     /// Runs the node's timers. Returns the time until the next one is due, or `None` if the node is stopped.
     fn run_timers(&self) -> Option<Duration> {
-        self.act(|inner, now| {
+        self.update_and_send(|inner, now| {
             inner.node.run_timers(now);
             if inner.stopped { None } else { Some(inner.node.next_deadline().saturating_sub(now)) }
         })
@@ -265,14 +267,14 @@ impl Shared {
 
     /// Decrypts and handles a received datagram, and counts it as accepted or refused.
     fn handle_datagram(&self, datagram: &[u8], source: SocketAddr) {
-        self.act(|inner, now| {
+        self.update_and_send(|inner, now| {
             let packet = inner.seal.open(datagram);
             match packet.and_then(|packet| inner.node.receive(source, &packet, now)) {
                 Ok(()) => {
                     inner.traffic.received += 1;
                     inner.traffic.received_bytes += datagram.len() as u64;
                 }
-                Err(reason) => inner.traffic.refuse(reason),
+                Err(reason) => inner.traffic.count_refused(reason),
             }
         });
     }
@@ -285,19 +287,20 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
     if addresses.is_empty() { Err(wrong("it has no address".into())) } else { Ok(addresses) }
 }
 
-/// Resolves the seeds once, and again after each `interval` while the node is searching for peers. This holds
-/// no reference to the node during a lookup, so slow DNS doesn't delay shutdown.
+/// Looks up the addresses of `seeds`, the hosts through which the node joins its cluster. Repeats the lookup
+/// after each `interval` while the node is searching for peers. `shared` is upgraded only between lookups, so
+/// slow DNS doesn't delay shutdown.
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {
-        let (found, problem) = resolve_all(seeds);
+        let (found, seed_error) = resolve_all(seeds);
         // If nothing is found, the name server may be down, so keep the addresses that were found before.
         if !found.is_empty() {
             addresses = found;
         }
         let Some(shared) = shared.upgrade() else { return };
         let mut inner = shared.lock();
-        inner.node.set_seeds(addresses.clone(), problem);
+        inner.node.set_seeds(addresses.clone(), seed_error);
         inner = wait_for_next_lookup(&shared, inner, interval);
         if inner.stopped {
             return;
@@ -308,14 +311,14 @@ pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: 
 /// Returns the addresses of all seeds that resolve, and the error of the last seed that doesn't.
 fn resolve_all(seeds: &[String]) -> (Vec<SocketAddr>, Option<Error>) {
     let mut found = Vec::new();
-    let mut problem = None;
+    let mut seed_error = None;
     for seed in seeds {
         match resolve(seed) {
             Ok(resolved) => found.extend(resolved),
-            Err(error) => problem = Some(error),
+            Err(error) => seed_error = Some(error),
         }
     }
-    (found, problem)
+    (found, seed_error)
 }
 
 /// Waits until `interval` has passed and the node is searching for peers, or until the node is stopped.
@@ -326,9 +329,13 @@ fn wait_for_next_lookup<'a>(
 ) -> MutexGuard<'a, Inner> {
     let begin = Instant::now();
     loop {
-        if inner.stopped || (begin.elapsed() >= interval && inner.node.is_searching()) {
+        if inner.stopped {
             return inner;
         }
-        inner = shared.wait(inner, interval);
+        let is_lookup_due = begin.elapsed() >= interval && inner.node.is_searching();
+        if is_lookup_due {
+            return inner;
+        }
+        inner = shared.wait_for_change(inner, interval);
     }
 }

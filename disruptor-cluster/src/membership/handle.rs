@@ -1,8 +1,7 @@
 //! A running node.
 //!
 //! A `Node` is the state of the gossip protocol. A *seed* is an address at which the node looks for its
-//! cluster. A `Seal` encrypts and decrypts packets with the secrets. `Shared::act` changes the node under its
-//! lock, and then sends the node's outgoing packets and wakes the threads that wait for a change.
+//! cluster. A `Seal` encrypts and decrypts packets with the secrets.
 
 use std::fmt;
 use std::io;
@@ -27,7 +26,7 @@ pub struct Membership {
     shared: Arc<Shared>,
     address: SocketAddr,
     /// The node's address, if other machines can reach it. A secret is then required.
-    exposed: Option<SocketAddr>,
+    exposed_address: Option<SocketAddr>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -55,10 +54,10 @@ impl Membership {
         let shared = Arc::new(Shared::new(socket, node, seal));
 
         let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(cannot_listen)?;
-        // Other machines can reach the node unless both addresses are on loopback. A node that they can reach
-        // needs a secret, so `set_secrets` refuses to remove its last one.
-        let exposed = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
-        Ok(Self { shared, address, exposed, thread: Some(thread) })
+        // Other machines can reach a node that has an address outside loopback, so that node needs a secret.
+        // Keep the address for `set_secrets`, which then refuses to remove the last secret.
+        let exposed_address = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
+        Ok(Self { shared, address, exposed_address, thread: Some(thread) })
     }
 
     /// Returns the address at which other nodes reach this one.
@@ -71,7 +70,7 @@ impl Membership {
         self.shared.lock().members()
     }
 
-    /// Waits until the list differs from `seen` in any way, and returns it. Returns `None` on timeout.
+    /// Waits until the members differ from `seen` in any way, and returns them. Returns `None` on timeout.
     pub fn watch(&self, seen: &Members, timeout: Duration) -> Option<Members> {
         let begin = Instant::now();
         let mut inner = self.shared.lock();
@@ -79,8 +78,11 @@ impl Membership {
             if inner.revision != seen.revision {
                 return Some(inner.members());
             }
-            let left = timeout.checked_sub(begin.elapsed()).filter(|left| !left.is_zero())?;
-            inner = self.shared.wait(inner, left);
+            let waited = begin.elapsed();
+            if waited >= timeout {
+                return None;
+            }
+            inner = self.shared.wait_for_change(inner, timeout - waited);
         }
     }
 
@@ -88,7 +90,7 @@ impl Membership {
     pub fn problem(&self) -> Option<Error> {
         let inner = self.shared.lock();
         // A node is searching if it knows no other member, was declared dead, or has a name that is taken.
-        if inner.node.is_searching() { inner.node.problem().cloned() } else { None }
+        if inner.node.is_searching() { inner.node.join_problem().cloned() } else { None }
     }
 
     /// Joins the cluster through `seed`, given as `host:port`, and copies its list of nodes. A node that has
@@ -96,31 +98,29 @@ impl Membership {
     pub fn join(&self, seed: &str, timeout: Duration) -> Result<(), Error> {
         let begin = Instant::now();
         let addresses = driver::resolve(seed)?;
-        self.check_protection(&addresses)?;
-        // Begin one attempt for each address, and keep the tokens that identify them. With the deadline
-        // `None`, an attempt keeps retrying until it has a result or is abandoned below.
-        let mut attempts: Vec<u64> = self
-            .shared
-            .act(|inner, _| addresses.iter().map(|address| inner.node.begin(*address, None)).collect());
+        self.check_secret_or_loopback(&addresses)?;
+        let mut attempts: Vec<u64> = self.shared.update_and_send(|inner, _| {
+            addresses.iter().map(|address| inner.node.start_attempt_without_deadline(*address)).collect()
+        });
         let mut inner = self.shared.lock();
         let result = loop {
             if let Some(result) = take_join_result(&mut inner.node, &mut attempts) {
                 break result;
             }
             let waited = begin.elapsed();
-            let Some(left) = timeout.checked_sub(waited).filter(|left| !left.is_zero()) else {
+            if waited >= timeout {
                 break Err(Error::NoAnswer { address: addresses[0], waited });
-            };
-            inner = self.shared.wait(inner, left);
+            }
+            inner = self.shared.wait_for_change(inner, timeout - waited);
         };
         for attempt in attempts {
-            inner.node.abandon(attempt);
+            inner.node.abandon_attempt(attempt);
         }
         result
     }
 
     /// Fails if this node has no secret, and one of `addresses` isn't on loopback.
-    fn check_protection(&self, addresses: &[SocketAddr]) -> Result<(), Error> {
+    fn check_secret_or_loopback(&self, addresses: &[SocketAddr]) -> Result<(), Error> {
         let has_secret = self.shared.lock().seal.encrypts();
         if !has_secret && let Some(&address) = addresses.iter().find(|address| !address.ip().is_loopback()) {
             return Err(Error::Unprotected { address });
@@ -131,14 +131,12 @@ impl Membership {
     /// Announces that this node runs a pipeline, or updates that announcement. Changes are batched into the
     /// next round of gossip.
     pub fn register(&self, pipeline: Pipeline) -> Result<(), Error> {
-        // `services` is this node's list of pipelines, and has nothing to do with durable services.
-        self.shared.act(|inner, _| inner.node.services_mut().set(pipeline).map(drop))
+        self.shared.update_and_send(|inner, _| inner.node.own_list_mut().set(pipeline).map(drop))
     }
 
     /// Tells the other nodes that this one no longer runs a pipeline.
     pub fn unregister(&self, name: &str) {
-        // `services` is this node's list of pipelines.
-        self.shared.act(|inner, _| inner.node.services_mut().remove(name));
+        self.shared.update_and_send(|inner, _| inner.node.own_list_mut().remove(name));
     }
 
     /// Replaces the secrets. The first secret is used for encryption from now on. All secrets are accepted
@@ -147,7 +145,8 @@ impl Membership {
     /// To rotate the secret of a running cluster, first append the new secret on all nodes. Then move it to
     /// the front on all nodes. Finally, remove the old secret.
     pub fn set_secrets(&self, secrets: &[Secret]) -> Result<(), Error> {
-        if let Some(address) = self.exposed
+        // A node that other machines can reach must keep at least one secret.
+        if let Some(address) = self.exposed_address
             && secrets.is_empty()
         {
             return Err(Error::Unprotected { address });
@@ -164,13 +163,13 @@ impl Membership {
     /// Tells all nodes that another node is gone for good, so that they list it as left instead of down. It
     /// can still join again.
     pub fn dismiss(&self, name: &str) {
-        self.shared.act(|inner, _| inner.node.dismiss(name));
+        self.shared.update_and_send(|inner, _| inner.node.dismiss(name));
     }
 
     /// Tells the other nodes that this one is leaving. Its member list is then frozen until it
     /// [joins](Self::join) again.
     pub fn leave(&self) {
-        self.shared.act(|inner, _| inner.node.leave());
+        self.shared.update_and_send(|inner, _| inner.node.leave());
     }
 }
 
@@ -198,12 +197,12 @@ fn spawn_threads(
     thread::Builder::new().name("gossip".to_owned()).spawn(move || shared.run())
 }
 
-/// Returns the result of a join once one of its `attempts` has succeeded, or the last one has failed. Failed
-/// attempts are removed from the list. The caller abandons the rest.
+/// Returns the result of a join, or `None` while it is undecided. A join succeeds as soon as one attempt
+/// does, and fails once all attempts have failed. This removes the tokens of failed attempts from `attempts`.
 fn take_join_result(node: &mut Node, attempts: &mut Vec<u64>) -> Option<Result<(), Error>> {
     let mut index = 0;
     while index < attempts.len() {
-        match node.take_result(attempts[index]) {
+        match node.take_attempt_result(attempts[index]) {
             // This attempt is still running.
             None => index += 1,
             Some(Ok(())) => return Some(Ok(())),
@@ -220,7 +219,7 @@ fn take_join_result(node: &mut Node, attempts: &mut Vec<u64>) -> Option<Result<(
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        self.shared.act(|inner, _| inner.stopped = true);
+        self.shared.update_and_send(|inner, _| inner.stopped = true);
         if let Some(thread) = self.thread.take() {
             // The thread runs no user code, so a panic is a bug in this crate, and has already been printed.
             let _ = thread.join();

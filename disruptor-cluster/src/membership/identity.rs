@@ -15,9 +15,8 @@ pub(super) struct Identity {
     pub(super) generation: u64,
     /// Whether the node left gracefully, so that others don't report it as dead.
     pub(super) left: bool,
-    /// A numeric key that replaces the name in comparisons, which are slow for strings. The key is only valid
-    /// in this process.
-    pub(super) key: u64,
+    /// Replaces the name in comparisons, which are slow for strings. It is only valid in this process.
+    pub(super) name_hash: u64,
     pub(super) address: SocketAddr,
     pub(super) name: Arc<str>,
 }
@@ -26,27 +25,32 @@ impl Identity {
     pub(super) fn new(name: &str, address: SocketAddr, session: u64, generation: u64, left: bool) -> Self {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
-        Self { session, generation, left, key: hasher.finish(), address, name: name.into() }
+        Self { session, generation, left, name_hash: hasher.finish(), address, name: name.into() }
+    }
+
+    /// Returns the next identity of the same process. Its generation is higher, so all nodes prefer it.
+    pub(super) fn successor(&self) -> Self {
+        self.successor_above(self.generation)
     }
 
     /// Returns the next identity of the same process. The new generation exceeds both the current one and
     /// `generation`, so all nodes prefer the new identity to those with either generation.
-    pub(super) fn after(&self, generation: u64) -> Self {
+    pub(super) fn successor_above(&self, generation: u64) -> Self {
         Self { generation: self.generation.max(generation) + 1, left: false, ..self.clone() }
     }
 
     /// Returns the next identity of the same process, which says that the node has left.
     pub(super) fn leaving(&self) -> Self {
-        Self { left: true, ..self.after(self.generation) }
+        Self { left: true, ..self.successor() }
     }
 }
 
 impl foca::Identity for Identity {
     type Addr = u64;
 
-    /// Returning `None` keeps the library from renewing the identity automatically. With automatic renewal,
-    /// two nodes with the same name would keep replacing each other. Instead, the node first checks whether
-    /// another node uses its name.
+    /// Returns `None`, so that `foca` doesn't automatically give this node a new identity after it was
+    /// declared down. Otherwise two nodes with the same name would keep replacing each other. The node renews
+    /// its identity itself, after it has checked whether another node uses its name.
     fn renew(&self) -> Option<Self> {
         None
     }
@@ -54,11 +58,11 @@ impl foca::Identity for Identity {
     /// `foca` keeps one identity for each "address". Nodes are told apart by their names, and not by their
     /// sockets, so this returns the hash of the name.
     fn addr(&self) -> u64 {
-        self.key
+        self.name_hash
     }
 
     /// Whether this identity replaces `other`, which has the same name. The later generation wins, and the
-    /// random session breaks a tie. The library's "address" is a hash of the name.
+    /// random session breaks a tie.
     fn win_addr_conflict(&self, other: &Self) -> bool {
         (self.generation, self.session) > (other.generation, other.session)
     }

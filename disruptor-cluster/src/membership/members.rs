@@ -121,11 +121,13 @@ impl Members {
     /// Returns the active node that leads this pipeline. If several nodes claim leadership, the node with the
     /// latest epoch wins.
     pub fn leader(&self, pipeline: &str) -> Option<&Member> {
-        let leading = self.list.iter().filter(|member| member.is_active()).filter_map(|member| {
-            let pipeline = member.pipeline(pipeline).filter(|pipeline| pipeline.role == Role::Leader)?;
-            Some((pipeline.epoch, member))
+        let active = self.list.iter().filter(|member| member.is_active());
+        let claims = active.filter_map(|member| {
+            let replica = member.pipeline(pipeline)?;
+            if replica.role == Role::Leader { Some((replica.epoch, member)) } else { None }
         });
-        leading.max_by_key(|(epoch, _)| *epoch).map(|(_, member)| member)
+        let (_, leader) = claims.max_by_key(|(epoch, _)| *epoch)?;
+        Some(leader)
     }
 
     /// Returns the node with this name.

@@ -26,7 +26,7 @@ use super::traffic::Refused;
 
 /// The format of greetings. It never changes, so nodes of any two releases can tell each other which formats
 /// they support.
-pub(super) const GREETING: u8 = 0;
+pub(super) const GREETING_FORMAT: u8 = 0;
 
 const HEAD_BYTES: usize = 26;
 
@@ -52,7 +52,7 @@ impl Default for Formats {
 
 impl Formats {
     /// Whether each of the two nodes can read what the other one writes.
-    pub(super) fn fit(&self, other: &Self) -> bool {
+    pub(super) fn is_compatible_with(&self, other: &Self) -> bool {
         self.reads.contains(&other.writes) && other.reads.contains(&self.writes)
     }
 }
@@ -71,15 +71,19 @@ pub(super) enum Kind {
     /// A part of the list of nodes.
     Members = 5,
     /// Asks for changes of a node's pipelines.
-    AskServices = 6,
+    AskPipelines = 6,
     /// Changes of the sender's pipelines.
-    Services = 7,
+    Pipelines = 7,
 }
 
 impl Kind {
+    pub(super) fn is_greeting(self) -> bool {
+        matches!(self, Self::Hello | Self::Welcome)
+    }
+
     fn from_number(number: u8) -> Result<Self, Refused> {
-        use Kind::{AskMembers, AskServices, Gossip, Hello, Members, Services, Welcome};
-        let all = [Hello, Welcome, Gossip, AskMembers, Members, AskServices, Services];
+        use Kind::{AskMembers, AskPipelines, Gossip, Hello, Members, Pipelines, Welcome};
+        let all = [Hello, Welcome, Gossip, AskMembers, Members, AskPipelines, Pipelines];
         all.into_iter().find(|kind| *kind as u8 == number).ok_or(Refused::Malformed)
     }
 }
@@ -89,16 +93,16 @@ impl Kind {
 pub(super) struct Head {
     pub(super) format: u8,
     pub(super) kind: Kind,
-    pub(super) to: u64,
-    pub(super) from: u64,
+    pub(super) to_session: u64,
+    pub(super) from_session: u64,
     pub(super) counter: u64,
 }
 
 impl Head {
-    pub(super) fn write(self, content: &[u8]) -> Vec<u8> {
+    pub(super) fn to_packet(self, content: &[u8]) -> Vec<u8> {
         let mut packet = Vec::with_capacity(HEAD_BYTES + content.len());
         packet.extend([self.format, self.kind as u8]);
-        for number in [self.to, self.from, self.counter] {
+        for number in [self.to_session, self.from_session, self.counter] {
             packet.extend(number.to_be_bytes());
         }
         packet.extend(content);
@@ -106,21 +110,20 @@ impl Head {
     }
 
     /// Reads the header. An unknown format is an error, because its packet kinds and contents may differ.
-    pub(super) fn read(packet: &mut &[u8], reads: &RangeInclusive<u8>) -> Result<Self, Refused> {
+    pub(super) fn read(packet: &mut &[u8], readable_formats: &RangeInclusive<u8>) -> Result<Self, Refused> {
         let format = packet.try_get_u8()?;
-        if format != GREETING && !reads.contains(&format) {
+        if format != GREETING_FORMAT && !readable_formats.contains(&format) {
             return Err(Refused::OtherFormat);
         }
         let kind = Kind::from_number(packet.try_get_u8()?)?;
-        // Greetings must have the format `GREETING`, and no other kind of packet may have it.
-        let is_greeting = matches!(kind, Kind::Hello | Kind::Welcome);
-        if is_greeting != (format == GREETING) {
+        // Greetings must have their own format, and no other kind of packet may have it.
+        if kind.is_greeting() != (format == GREETING_FORMAT) {
             return Err(Refused::Malformed);
         }
-        let to = packet.try_get_u64()?;
-        let from = packet.try_get_u64()?;
+        let to_session = packet.try_get_u64()?;
+        let from_session = packet.try_get_u64()?;
         let counter = packet.try_get_u64()?;
-        Ok(Self { format, kind, to, from, counter })
+        Ok(Self { format, kind, to_session, from_session, counter })
     }
 }
 
@@ -176,7 +179,9 @@ pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
         Ipv6Addr::from_bits(record.try_get_u128()?).into()
     };
     let address = SocketAddr::new(ip, record.try_get_u16()?);
-    Ok(Identity::new(take_text(&mut record)?, address, session, generation, flags & LEFT != 0))
+    let name = take_text(&mut record)?;
+    let has_left = flags & LEFT != 0;
+    Ok(Identity::new(name, address, session, generation, has_left))
 }
 
 /// The values of the byte that precedes a greeting's namesake.
@@ -220,19 +225,21 @@ impl Greeting {
         content
     }
 
+    /// Decodes the content of a hello or a welcome.
     pub(super) fn read(mut content: &[u8]) -> Result<Self, Refused> {
         let content = &mut content;
         let token = content.try_get_u64()?;
         let writes = content.try_get_u8()?;
-        let oldest = content.try_get_u8()?;
-        let newest = content.try_get_u8()?;
+        let oldest_readable = content.try_get_u8()?;
+        let newest_readable = content.try_get_u8()?;
+        let formats = Formats { writes, reads: oldest_readable..=newest_readable };
         let packet_size = content.try_get_u16()?.into();
         let node = take_identity(content)?;
         let namesake = match content.try_get_u8()? {
             NO_NAMESAKE => None,
-            known => Some(Namesake { node: take_identity(content)?, is_active: known == ACTIVE_NAMESAKE }),
+            state => Some(Namesake { node: take_identity(content)?, is_active: state == ACTIVE_NAMESAKE }),
         };
-        Ok(Self { token, formats: Formats { writes, reads: oldest..=newest }, packet_size, node, namesake })
+        Ok(Self { token, formats, packet_size, node, namesake })
     }
 }
 

@@ -28,7 +28,7 @@ impl Window {
 
     /// Marks a counter of at most `newest` as received. Returns false if it was already marked, or is too old
     /// to tell.
-    fn insert(&mut self, counter: u64) -> bool {
+    fn mark_received(&mut self, counter: u64) -> bool {
         let age = self.newest - counter;
         if age >= WINDOW_PACKETS {
             return false;
@@ -47,18 +47,18 @@ pub(super) struct Windows(HashMap<u64, Window>);
 impl Windows {
     /// Records a packet's counter under its sender's `session`, and returns whether the packet is new. A
     /// packet counts as old if more than 127 later packets have overtaken it.
-    pub(super) fn is_new(&mut self, session: u64, counter: u64) -> bool {
+    pub(super) fn mark_received(&mut self, session: u64, counter: u64) -> bool {
         let window = self.0.entry(session).or_insert(Window { newest: counter, seen: 0 });
         if counter > window.newest {
             window.advance_to(counter);
         }
-        window.insert(counter)
+        window.mark_received(counter)
     }
 
-    /// Whether there are too many senders to track. The node must then start a new session before it forgets
-    /// their counters. Otherwise it would accept replayed packets, whereas a new session makes it reject all
-    /// packets that are addressed to the old one.
-    pub(super) fn is_full(&self) -> bool {
+    /// Whether there are too many senders to track. If the node simply forgot their counters, it would accept
+    /// replayed packets. So it must also start a new session, which makes it reject all packets that are
+    /// addressed to the old session.
+    pub(super) fn has_too_many_senders(&self) -> bool {
         self.0.len() >= MAX_SENDERS
     }
 }
@@ -71,13 +71,13 @@ mod tests {
     fn each_packet_of_a_sender_counts_once_in_any_order() {
         let mut windows = Windows::default();
         for counter in [5, 3, 4, 140, 13, 6_000] {
-            assert!(windows.is_new(1, counter), "{counter}");
-            assert!(!windows.is_new(1, counter), "{counter} again");
+            assert!(windows.mark_received(1, counter), "{counter}");
+            assert!(!windows.mark_received(1, counter), "{counter} again");
         }
-        assert!(!windows.is_new(1, 5_872), "128 packets late");
-        assert!(windows.is_new(1, 5_873), "127 packets late");
-        assert!(windows.is_new(2, 5), "another sender");
-        assert!(windows.is_new(1, u64::MAX));
-        assert!(!windows.is_new(1, 0));
+        assert!(!windows.mark_received(1, 5_872), "128 packets late");
+        assert!(windows.mark_received(1, 5_873), "127 packets late");
+        assert!(windows.mark_received(2, 5), "another sender");
+        assert!(windows.mark_received(1, u64::MAX));
+        assert!(!windows.mark_received(1, 0));
     }
 }

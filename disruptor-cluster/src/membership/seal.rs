@@ -69,23 +69,25 @@ impl fmt::Debug for Secret {
 }
 
 /// A node's keys. The first one encrypts. Without keys, packets are sent in plain text.
-pub(super) struct Seal(Vec<XChaCha20Poly1305>);
+pub(super) struct Seal {
+    ciphers: Vec<XChaCha20Poly1305>,
+}
 
 impl Seal {
     pub(super) fn new(secrets: &[Secret]) -> Self {
-        Self(secrets.iter().map(|secret| XChaCha20Poly1305::new(&Key::from(secret.0))).collect())
+        Self { ciphers: secrets.iter().map(|secret| XChaCha20Poly1305::new(&Key::from(secret.0))).collect() }
     }
 
     pub(super) fn encrypts(&self) -> bool {
-        !self.0.is_empty()
+        !self.ciphers.is_empty()
     }
 
     /// Encrypts a packet with the first secret, if there is one, and returns the datagram to send. The
     /// packet's first byte, the format, stays unencrypted. Returns `None` if the OS can't provide random
     /// numbers.
-    pub(super) fn close(&self, packet: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn wrap(&self, packet: &[u8]) -> Option<Vec<u8>> {
         let (format, content) = packet.split_first()?;
-        let Some(cipher) = self.0.first() else {
+        let Some(cipher) = self.ciphers.first() else {
             return Some([&[MAGIC, PLAIN, *format], content].concat());
         };
         let mut nonce = [0; NONCE_BYTES];
@@ -103,18 +105,18 @@ impl Seal {
         let (&head, rest) = datagram.split_first_chunk::<3>().ok_or(Refused::Unreadable)?;
         let [MAGIC, mode, format] = head else { return Err(Refused::Unreadable) };
         let content = match mode {
-            PLAIN if self.0.is_empty() => rest.to_vec(),
+            PLAIN if self.ciphers.is_empty() => rest.to_vec(),
             ENCRYPTED => {
                 let (&nonce, sealed) = rest.split_first_chunk::<NONCE_BYTES>().ok_or(Refused::Unreadable)?;
-                let open = |cipher: &XChaCha20Poly1305| {
+                let decrypt = |cipher: &XChaCha20Poly1305| {
                     cipher.decrypt(&XNonce::from(nonce), Payload { msg: sealed, aad: &head }).ok()
                 };
                 // Try each key. While the secret is being rotated, the sender may encrypt with any of them.
-                self.0.iter().find_map(open).ok_or(Refused::Unreadable)?
+                self.ciphers.iter().find_map(decrypt).ok_or(Refused::Unreadable)?
             }
             _ => return Err(Refused::Unreadable),
         };
-        // The packet begins with its format, which `close` has moved into the head.
+        // The packet's first byte is its format, which travels unencrypted in `head`. Put it back in front.
         Ok([&[format], &content[..]].concat())
     }
 }
@@ -132,11 +134,11 @@ mod tests {
         let old = Seal::new(&[secret("the old secret of all")]);
         let both = Seal::new(&[secret("the new secret of all"), secret("the old secret of all")]);
         let new = Seal::new(&[secret("the new secret of all")]);
-        let datagram = both.close(b"\x01hello").unwrap();
+        let datagram = both.wrap(b"\x01hello").unwrap();
         assert_eq!(datagram.len(), 6 + SEAL_BYTES);
         assert_eq!(new.open(&datagram).unwrap(), b"\x01hello");
         assert_eq!(old.open(&datagram), Err(Refused::Unreadable));
-        assert_eq!(both.open(&old.close(b"\x01hello").unwrap()).unwrap(), b"\x01hello");
+        assert_eq!(both.open(&old.wrap(b"\x01hello").unwrap()).unwrap(), b"\x01hello");
         for place in 0..datagram.len() {
             let mut changed = datagram.clone();
             changed[place] ^= 1;
@@ -148,11 +150,11 @@ mod tests {
     #[test]
     fn a_node_with_a_secret_refuses_plain_packets() {
         let plain = Seal::new(&[]);
-        let datagram = plain.close(b"\x01hello").unwrap();
+        let datagram = plain.wrap(b"\x01hello").unwrap();
         assert_eq!(plain.open(&datagram).unwrap(), b"\x01hello");
         let encrypted = Seal::new(&[secret("the old secret of all")]);
         assert_eq!(encrypted.open(&datagram), Err(Refused::Unreadable));
-        assert_eq!(plain.open(&encrypted.close(b"\x01hello").unwrap()), Err(Refused::Unreadable));
+        assert_eq!(plain.open(&encrypted.wrap(b"\x01hello").unwrap()), Err(Refused::Unreadable));
     }
 
     #[test]

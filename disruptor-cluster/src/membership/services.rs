@@ -4,9 +4,9 @@
 //! gossip, and request the changes that they are missing. A change therefore costs each node two small
 //! packets. A joining node fetches the list in chunks.
 //!
-//! `Services` is this node's own list, and has nothing to do with durable services. `Copied` is this node's
-//! copy of another node's list. The node with the copy sends an `Ask`, and gets a *part* in response: a
-//! `PartHead`, and then records. A record holds one pipeline, or the node's details (`About`).
+//! `OwnList` is this node's own list, and `ListCopy` is its copy of another node's list. The node with the
+//! copy sends an `Ask`, and gets a *part* in response: a `PartHead`, and then records. A record holds one
+//! pipeline, or the node's details (`About`). The module has nothing to do with durable services.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,6 +22,9 @@ const MAX_PIPELINES: usize = 10_000;
 
 /// The size of the four change numbers with which a part begins.
 const PART_HEAD_BYTES: usize = 32;
+
+/// The number of a list's first change, which is the node's details.
+pub(super) const FIRST_CHANGE: u64 = 1;
 
 const ABOUT: u8 = 1;
 const PIPELINE: u8 = 2;
@@ -41,36 +44,36 @@ pub(super) struct About {
 }
 
 /// This node's own list of pipelines.
-pub(super) struct Services {
+pub(super) struct OwnList {
     about: About,
     pipelines: Arc<BTreeMap<String, Pipeline>>,
     /// Maps the number of each pipeline's last change to its name.
     name_by_change: BTreeMap<u64, String>,
     /// The same in the other direction.
     change_by_name: HashMap<String, u64>,
-    /// The number of the last change. Change 1 is the node's own details.
-    last: u64,
+    /// The number of the last change.
+    last_change: u64,
     /// The change number of the last removal. The list has no tombstones, so a node with an older copy must
     /// fetch the whole list again.
-    removed: u64,
+    last_removal: u64,
 }
 
 /// Asks for the changes of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ask {
     /// The last change that the copy has.
-    pub(super) have: u64,
+    pub(super) copied_until: u64,
     /// The change number of the list's last removal, as of the time when the requester began its copy.
-    pub(super) removed: u64,
+    pub(super) last_removal: u64,
 }
 
 impl Ask {
     pub(super) fn write(self) -> Vec<u8> {
-        [self.have.to_be_bytes(), self.removed.to_be_bytes()].concat()
+        [self.copied_until.to_be_bytes(), self.last_removal.to_be_bytes()].concat()
     }
 
     pub(super) fn read(mut content: &[u8]) -> Result<Self, Refused> {
-        Ok(Self { have: content.try_get_u64()?, removed: content.try_get_u64()? })
+        Ok(Self { copied_until: content.try_get_u64()?, last_removal: content.try_get_u64()? })
     }
 }
 
@@ -79,16 +82,16 @@ struct PartHead {
     /// The change that the part follows, or 0 if it begins the whole list.
     since: u64,
     /// The list's last removal.
-    removed: u64,
+    last_removal: u64,
     /// The last change that the part covers.
     until: u64,
     /// The list's last change.
-    last: u64,
+    last_change: u64,
 }
 
 impl PartHead {
     fn write(&self, part: &mut Vec<u8>) {
-        for number in [self.since, self.removed, self.until, self.last] {
+        for number in [self.since, self.last_removal, self.until, self.last_change] {
             part.extend(number.to_be_bytes());
         }
     }
@@ -96,23 +99,22 @@ impl PartHead {
     fn read(part: &mut &[u8]) -> Result<Self, Refused> {
         Ok(Self {
             since: part.try_get_u64()?,
-            removed: part.try_get_u64()?,
+            last_removal: part.try_get_u64()?,
             until: part.try_get_u64()?,
-            last: part.try_get_u64()?,
+            last_change: part.try_get_u64()?,
         })
     }
 }
 
-impl Services {
+impl OwnList {
     pub(super) fn new(about: About) -> Self {
         Self {
             about,
             pipelines: Arc::default(),
             name_by_change: BTreeMap::new(),
             change_by_name: HashMap::new(),
-            // `about` counts as the first change.
-            last: 1,
-            removed: 0,
+            last_change: FIRST_CHANGE,
+            last_removal: 0,
         }
     }
 
@@ -124,8 +126,8 @@ impl Services {
         &self.pipelines
     }
 
-    pub(super) fn last(&self) -> u64 {
-        self.last
+    pub(super) fn last_change(&self) -> u64 {
+        self.last_change
     }
 
     /// Adds a pipeline or changes it. Returns whether that changes the list.
@@ -141,19 +143,19 @@ impl Services {
         if known.is_none() && self.pipelines.len() == MAX_PIPELINES {
             return Err(Error::TooMany { name, limit: MAX_PIPELINES });
         }
-        self.record_change(&name);
+        self.assign_next_change_number(&name);
         // If a reader still holds the list, `make_mut` clones it, and the reader keeps the old version.
         Arc::make_mut(&mut self.pipelines).insert(name, pipeline);
         Ok(true)
     }
 
     /// Gives a pipeline the next change number, in place of its previous one.
-    fn record_change(&mut self, name: &str) {
-        self.last += 1;
-        if let Some(previous) = self.change_by_name.insert(name.to_owned(), self.last) {
+    fn assign_next_change_number(&mut self, name: &str) {
+        self.last_change += 1;
+        if let Some(previous) = self.change_by_name.insert(name.to_owned(), self.last_change) {
             self.name_by_change.remove(&previous);
         }
-        self.name_by_change.insert(self.last, name.to_owned());
+        self.name_by_change.insert(self.last_change, name.to_owned());
     }
 
     /// Removes a pipeline. Returns whether it was there.
@@ -161,46 +163,52 @@ impl Services {
         let Some(change) = self.change_by_name.remove(name) else { return false };
         self.name_by_change.remove(&change);
         Arc::make_mut(&mut self.pipelines).remove(name);
-        self.last += 1;
-        // No record describes a removal. Other nodes notice that this number has changed, and fetch the whole
-        // list again.
-        self.removed = self.last;
+        self.last_change += 1;
+        // A removal isn't sent to the other nodes as a change of its own. They notice that `last_removal`
+        // differs from that of their copy, and fetch the whole list again.
+        self.last_removal = self.last_change;
         true
     }
 
-    /// Encodes the changes that the asking node's copy lacks, as many as fit into `room` bytes.
-    pub(super) fn part(&self, ask: Ask, room: usize) -> Vec<u8> {
-        let has_missed_removal = ask.removed != self.removed;
-        // No record describes a removal, so such a copy gets the whole list again: all changes since 0.
-        let since = if has_missed_removal { 0 } else { ask.have.min(self.last) };
+    /// Encodes the reply to a node that is copying this list. The reply, called a part, has the changes that
+    /// the copy lacks, as many as fit into `room` bytes.
+    pub(super) fn encode_part(&self, ask: Ask, room: usize) -> Vec<u8> {
+        let has_missed_removal = ask.last_removal != self.last_removal;
+        // A removal has no record that could be sent. So a copy that has missed a removal starts again at 0,
+        // and gets the whole list.
+        let since = if has_missed_removal { 0 } else { ask.copied_until.min(self.last_change) };
         let mut records = Vec::new();
-        if since == 0 {
+        let is_from_start = since == 0;
+        if is_from_start {
             put_record(&mut records, &about_record(&self.about));
         }
         let until = self.put_changes(&mut records, since, room);
         let mut part = Vec::with_capacity(PART_HEAD_BYTES + records.len());
-        PartHead { since, removed: self.removed, until, last: self.last }.write(&mut part);
+        let head = PartHead { since, last_removal: self.last_removal, until, last_change: self.last_change };
+        head.write(&mut part);
         part.extend(records);
         part
     }
 
-    /// Appends the pipelines that have changed after change `since`, as long as the whole part fits into
-    /// `room` bytes. Returns the last change that the part then covers.
+    /// Appends a record for each pipeline that has changed after change number `since`. Stops before the
+    /// reply (`records` plus a head) exceeds `room` bytes. Returns the number of the last change covered.
     fn put_changes(&self, records: &mut Vec<u8>, since: u64, room: usize) -> u64 {
-        // Change 1 is the node's details, which the copy has already or gets with this part.
-        let mut covered = since.max(1);
+        // `FIRST_CHANGE` stands for `self.about`, which the receiver has already, or finds in `records`.
+        let mut covered = since.max(FIRST_CHANGE);
         for (&change, name) in self.name_by_change.range(since + 1..) {
             let record = pipeline_record(&self.pipelines[name]);
             // `put_record` puts one byte with the length before the record.
             let bytes_with_length = 1 + record.len();
-            if PART_HEAD_BYTES + records.len() + bytes_with_length > room {
+            let reply_bytes = PART_HEAD_BYTES + records.len() + bytes_with_length;
+            if reply_bytes > room {
                 return covered;
             }
             put_record(records, &record);
             covered = change;
         }
-        // All changes fit. `last` is beyond `covered` if the last change was a removal, which has no record.
-        self.last
+        // All changes fit, so the reply covers the list's last change. That may be later than `covered`,
+        // because a removal counts as a change, but has no record.
+        self.last_change
     }
 }
 
@@ -242,20 +250,31 @@ fn read_pipeline(mut record: &[u8]) -> Result<Pipeline, Refused> {
     Ok(Pipeline { name, role, epoch, lag, is_movable })
 }
 
+/// The result of applying a part to a copy.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Applied {
+    /// The copy is up to date.
+    Complete,
+    /// Further parts must be fetched.
+    Partial,
+    /// Nothing has changed, because the part doesn't continue the copy. It may have arrived twice or late.
+    Ignored,
+}
+
 /// The copy of another node's list.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Copied {
+pub(super) struct ListCopy {
     about: Arc<About>,
     pipelines: Arc<BTreeMap<String, Pipeline>>,
     /// A list that is only partly received. The previous list stays visible until the new list is complete.
-    coming: Option<BTreeMap<String, Pipeline>>,
+    partial_list: Option<BTreeMap<String, Pipeline>>,
     /// The last change that the copy has.
-    have: u64,
+    copied_until: u64,
     /// The change number of the list's last removal, as of the last part that was applied.
-    removed: u64,
+    last_removal: u64,
 }
 
-impl Copied {
+impl ListCopy {
     pub(super) fn about(&self) -> &About {
         &self.about
     }
@@ -264,49 +283,56 @@ impl Copied {
         &self.pipelines
     }
 
-    /// Returns what to ask for next.
-    pub(super) fn ask(&self) -> Ask {
-        Ask { have: self.have, removed: self.removed }
+    /// Returns the number of the last change that the copy has.
+    pub(super) fn copied_until(&self) -> u64 {
+        self.copied_until
     }
 
-    /// Applies a part that `Services::part` has encoded. Returns `Some(true)` if the copy is now up to date,
-    /// and `Some(false)` if further parts must be fetched. Returns `None`, and changes nothing, if the part
-    /// doesn't continue the copy, for example because it has arrived twice or late.
-    pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Option<bool>, Refused> {
+    /// Returns what to ask for next.
+    pub(super) fn next_ask(&self) -> Ask {
+        Ask { copied_until: self.copied_until, last_removal: self.last_removal }
+    }
+
+    /// Updates this copy of another node's list with a `part` that the node has sent. The part must either
+    /// start the copy over, or begin where the copy ends. Any other part is ignored.
+    pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Applied, Refused> {
         let head = PartHead::read(&mut part)?;
         if self.starts_over_with(&head) {
             // Collect the new list separately. The old one stays visible until the new one is complete.
-            self.coming = Some(BTreeMap::new());
+            self.partial_list = Some(BTreeMap::new());
         } else if !self.continues_with(&head) {
-            return Ok(None);
+            return Ok(Applied::Ignored);
         }
         self.apply_records(part)?;
-        self.have = head.until;
-        self.removed = head.removed;
-        let lacks_later_parts = head.until < head.last;
+        self.copied_until = head.until;
+        self.last_removal = head.last_removal;
+        let lacks_later_parts = head.until < head.last_change;
         if lacks_later_parts {
-            return Ok(Some(false));
+            return Ok(Applied::Partial);
         }
-        if let Some(complete) = self.coming.take() {
+        if let Some(complete) = self.partial_list.take() {
             self.pipelines = Arc::new(complete);
         }
-        Ok(Some(true))
+        Ok(Applied::Complete)
     }
 
     /// Whether the part begins the whole list, and the copy needs that: it is empty, or has missed a removal.
     fn starts_over_with(&self, head: &PartHead) -> bool {
-        head.since == 0 && (self.have == 0 || head.removed != self.removed)
+        head.since == 0 && (self.copied_until == 0 || head.last_removal != self.last_removal)
     }
 
     /// Whether the part begins where the copy ends, with no removal in between.
     fn continues_with(&self, head: &PartHead) -> bool {
-        head.since == self.have && head.removed == self.removed
+        head.since == self.copied_until && head.last_removal == self.last_removal
     }
 
-    /// Applies a part's records. Pipelines go into the partly received list if there is one, and otherwise
-    /// into the visible list.
+    /// Applies the records that the other node has sent. While its whole list is being fetched, pipelines go
+    /// into `partial_list`. Otherwise they go straight into `pipelines`, which readers see.
     fn apply_records(&mut self, mut records: &[u8]) -> Result<(), Refused> {
-        let list = self.coming.as_mut().unwrap_or_else(|| Arc::make_mut(&mut self.pipelines));
+        let list = match &mut self.partial_list {
+            Some(partial_list) => partial_list,
+            None => Arc::make_mut(&mut self.pipelines),
+        };
         while records.has_remaining() {
             let mut record = take_record(&mut records)?;
             match record.try_get_u8()? {
@@ -327,23 +353,25 @@ impl Copied {
 mod tests {
     use super::*;
 
-    fn services(pipelines: usize) -> Services {
+    fn list_with(pipelines: usize) -> OwnList {
         let about = About { http: Some("http://10.0.0.1".into()), version: "1.2".into() };
-        let mut services = Services::new(about);
+        let mut list = OwnList::new(about);
         for number in 0..pipelines {
-            services.set(Pipeline::new(format!("pipeline-{number}"), Role::Leader).epoch(3)).unwrap();
+            list.set(Pipeline::new(format!("pipeline-{number}"), Role::Leader).epoch(3)).unwrap();
         }
-        services
+        list
     }
 
     /// Copies until the copy is complete, and returns the number of parts.
-    fn copy(services: &Services, copied: &mut Copied) -> usize {
+    fn copy(list: &OwnList, copied: &mut ListCopy) -> usize {
         for parts in 1.. {
-            let part = services.part(copied.ask(), 1_000);
+            let part = list.encode_part(copied.next_ask(), 1_000);
             assert!(part.len() <= 1_000, "{}", part.len());
-            if copied.apply(&part).unwrap().expect("it continues the copy") {
-                assert_eq!(copied.pipelines(), services.pipelines());
-                assert_eq!(copied.about(), services.about());
+            let applied = copied.apply(&part).unwrap();
+            assert_ne!(applied, Applied::Ignored, "it continues the copy");
+            if applied == Applied::Complete {
+                assert_eq!(copied.pipelines(), list.pipelines());
+                assert_eq!(copied.about(), list.about());
                 return parts;
             }
         }
@@ -352,49 +380,49 @@ mod tests {
 
     #[test]
     fn a_copy_gets_the_whole_list_first_and_then_only_changes() {
-        let mut services = services(1_000);
-        let mut copied = Copied::default();
-        assert!(copy(&services, &mut copied) > 10);
-        assert!(services.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
-        assert!(!services.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
-        assert_eq!(copy(&services, &mut copied), 1);
+        let mut list = list_with(1_000);
+        let mut copied = ListCopy::default();
+        assert!(copy(&list, &mut copied) > 10);
+        assert!(list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
+        assert!(!list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
+        assert_eq!(copy(&list, &mut copied), 1);
     }
 
     #[test]
     fn a_removal_is_copied_and_the_list_before_is_shown_until_then() {
-        let mut services = services(100);
-        let mut copied = Copied::default();
-        copy(&services, &mut copied);
-        assert!(services.remove("pipeline-7"));
-        assert!(!services.remove("pipeline-7"));
-        assert_eq!(copied.apply(&services.part(copied.ask(), 1_000)).unwrap(), Some(false));
+        let mut list = list_with(100);
+        let mut copied = ListCopy::default();
+        copy(&list, &mut copied);
+        assert!(list.remove("pipeline-7"));
+        assert!(!list.remove("pipeline-7"));
+        assert_eq!(copied.apply(&list.encode_part(copied.next_ask(), 1_000)).unwrap(), Applied::Partial);
         assert_eq!(copied.pipelines().len(), 100);
-        assert!(services.remove("pipeline-8"));
-        copy(&services, &mut copied);
+        assert!(list.remove("pipeline-8"));
+        copy(&list, &mut copied);
         assert_eq!(copied.pipelines().len(), 98);
     }
 
     #[test]
     fn a_part_that_comes_twice_or_late_changes_nothing() {
-        let mut services = services(100);
-        let mut copied = Copied::default();
-        let first = services.part(copied.ask(), 1_000);
-        copy(&services, &mut copied);
-        assert_eq!(copied.apply(&first).unwrap(), None);
-        services.set(Pipeline::new("pipeline-7", Role::Standby)).unwrap();
-        let change = services.part(copied.ask(), 1_000);
-        assert_eq!(copied.apply(&change).unwrap(), Some(true));
-        assert_eq!(copied.apply(&change).unwrap(), None);
-        assert_eq!(copied.pipelines(), services.pipelines());
+        let mut list = list_with(100);
+        let mut copied = ListCopy::default();
+        let first = list.encode_part(copied.next_ask(), 1_000);
+        copy(&list, &mut copied);
+        assert_eq!(copied.apply(&first).unwrap(), Applied::Ignored);
+        list.set(Pipeline::new("pipeline-7", Role::Standby)).unwrap();
+        let change = list.encode_part(copied.next_ask(), 1_000);
+        assert_eq!(copied.apply(&change).unwrap(), Applied::Complete);
+        assert_eq!(copied.apply(&change).unwrap(), Applied::Ignored);
+        assert_eq!(copied.pipelines(), list.pipelines());
     }
 
     #[test]
     fn more_pipelines_than_the_limit_and_long_names_are_refused() {
-        let mut services = services(MAX_PIPELINES);
-        let error = services.set(Pipeline::new("one more", Role::Leader)).unwrap_err();
+        let mut list = list_with(MAX_PIPELINES);
+        let error = list.set(Pipeline::new("one more", Role::Leader)).unwrap_err();
         assert!(matches!(error, Error::TooMany { .. }), "{error}");
-        services.set(Pipeline::new("pipeline-0", Role::Standby)).expect("it is there already");
-        let error = services.set(Pipeline::new("x".repeat(201), Role::Leader)).unwrap_err();
+        list.set(Pipeline::new("pipeline-0", Role::Standby)).expect("it is there already");
+        let error = list.set(Pipeline::new("x".repeat(201), Role::Leader)).unwrap_err();
         assert!(matches!(error, Error::PipelineName { length: 201 }), "{error}");
     }
 }

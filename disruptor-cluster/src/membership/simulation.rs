@@ -1,7 +1,7 @@
 //! Clusters in a simulated network, with simulated time.
 //!
-//! A node's *number* is its index in `Network::nodes`, and determines its address. A *pass* is one run of a
-//! node's timers. A node's own clock is the network's time minus the node's `slept`.
+//! A node's *number* is its index in `Network::nodes`, and determines its address. A node's own clock is the
+//! network's time minus the node's `clock_lag`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,13 +15,16 @@ use super::identity::Identity;
 use super::node::Node;
 use super::packet::{Formats, Head, Kind};
 use super::seal::SEAL_BYTES;
-use super::services::{About, Ask, Copied, Services};
+use super::services::{About, Ask, ListCopy, OwnList};
 use super::traffic::Refused;
 use super::{Error, Pipeline, Role, Settings, State};
 
+/// The due time of timers that aren't scheduled.
+const NEVER: Duration = Duration::MAX;
+
 enum Event {
     /// A node has something to do.
-    Pass(usize),
+    RunTimers(usize),
     /// A packet arrives.
     Packet { from: usize, to: usize, packet: Vec<u8> },
 }
@@ -31,22 +34,22 @@ struct Network {
     nodes: Vec<Node>,
     /// Scheduled events, ordered by time, then by insertion.
     events: BTreeMap<(Duration, u64), Event>,
-    events_planned: u64,
-    /// When each node's next pass is due, in the network's time. `Duration::MAX` means that none is planned.
-    passes: Vec<Duration>,
+    events_scheduled: u64,
+    /// When each node's timers run next, in the network's time.
+    timers_due_at: Vec<Duration>,
     /// Nodes that neither send nor receive packets.
     dead: Vec<bool>,
     /// Each node's partition. Nodes in different partitions can't reach each other.
     partitions: Vec<u8>,
     /// The share of packets that get lost.
     loss: f64,
-    /// How long each node's process was suspended. The node's clock excludes this time.
-    slept: Vec<Duration>,
+    /// How far each node's clock is behind the network's, because it was suspended or has restarted.
+    clock_lag: Vec<Duration>,
     /// All packets sent, if recording is enabled.
     recorded: Option<Vec<(usize, usize, Vec<u8>)>>,
     now: Duration,
     /// How many packets each node has sent.
-    sent: Vec<u64>,
+    packets_sent: Vec<u64>,
     packet_size: usize,
     rng: SmallRng,
 }
@@ -57,7 +60,7 @@ fn address(number: usize) -> SocketAddr {
 }
 
 /// Returns the node at an address.
-fn number(address: SocketAddr) -> usize {
+fn node_at(address: SocketAddr) -> usize {
     let IpAddr::V4(ip) = address.ip() else { unreachable!("all have IPv4") };
     let [_, _, high, low] = ip.octets();
     u16::from_be_bytes([high, low]).into()
@@ -72,22 +75,22 @@ impl Network {
         Self {
             nodes: Vec::new(),
             events: BTreeMap::new(),
-            events_planned: 0,
-            passes: Vec::new(),
+            events_scheduled: 0,
+            timers_due_at: Vec::new(),
             dead: Vec::new(),
             partitions: Vec::new(),
             loss: 0.0,
-            slept: Vec::new(),
+            clock_lag: Vec::new(),
             recorded: None,
             now: Duration::ZERO,
-            sent: Vec::new(),
+            packets_sent: Vec::new(),
             packet_size: settings(0).packet_size,
             rng: SmallRng::seed_from_u64(seed),
         }
     }
 
     /// Creates the `Node` for a new process, without adding it to the network.
-    fn start(&mut self, number: usize, settings: Settings) -> Node {
+    fn new_node(&mut self, number: usize, settings: Settings) -> Node {
         // Of two identities with one name, the higher generation wins. Using the time makes a restarted node
         // replace its former self.
         let generation = u64::try_from(self.now.as_millis()).unwrap();
@@ -96,33 +99,33 @@ impl Network {
 
     fn add(&mut self, settings: Settings) -> usize {
         let number = self.nodes.len();
-        let node = self.start(number, settings);
+        let node = self.new_node(number, settings);
         self.nodes.push(node);
-        self.passes.push(Duration::MAX);
+        self.timers_due_at.push(NEVER);
         self.dead.push(false);
         self.partitions.push(0);
-        self.sent.push(0);
-        self.slept.push(Duration::ZERO);
-        self.plan_pass(number);
+        self.packets_sent.push(0);
+        self.clock_lag.push(Duration::ZERO);
+        self.schedule_timers(number);
         number
     }
 
     /// Starts another process at the address of a node.
     fn restart(&mut self, number: usize, settings: Settings) {
-        self.nodes[number] = self.start(number, settings);
+        self.nodes[number] = self.new_node(number, settings);
         // The new process's clock starts at zero.
-        self.slept[number] = self.now;
+        self.clock_lag[number] = self.now;
         self.dead[number] = false;
-        self.passes[number] = Duration::MAX;
-        self.plan_pass(number);
+        self.timers_due_at[number] = NEVER;
+        self.schedule_timers(number);
     }
 
     /// Resumes a process that was suspended for some time.
     fn wake(&mut self, number: usize, stopped: Duration) {
-        self.slept[number] += stopped;
+        self.clock_lag[number] += stopped;
         self.dead[number] = false;
-        self.passes[number] = Duration::MAX;
-        self.plan_pass(number);
+        self.timers_due_at[number] = NEVER;
+        self.schedule_timers(number);
     }
 
     /// Adds nodes that join one at a time, with the first as their seed.
@@ -130,9 +133,9 @@ impl Network {
         for number in 0..count {
             self.add(settings(number));
             self.nodes[number].set_seeds(vec![address(0)], None);
-            self.run(Duration::from_millis(50));
+            self.run_for(Duration::from_millis(50));
         }
-        self.run_until("nodes miss others", |network| network.are_complete(0..count));
+        self.run_until("nodes miss others", |network| network.see_only_each_other(0..count));
     }
 
     /// Adds nodes that all know each other from the start, without simulating how they join.
@@ -142,89 +145,95 @@ impl Network {
         }
         let members: Vec<Identity> = self.nodes.iter().map(|node| node.identity().clone()).collect();
         // Each node needs a copy of every other node's list of pipelines. All lists are empty, so one copy
-        // serves for all. `part` encodes the whole list in at most 1,000 bytes.
+        // serves for all.
         let about = About { http: None, version: "1.0".into() };
-        let mut copy = Copied::default();
-        copy.apply(&Services::new(about).part(Ask { have: 0, removed: 0 }, 1_000)).unwrap();
+        let mut copy = ListCopy::default();
+        let whole_list = Ask { copied_until: 0, last_removal: 0 };
+        let max_bytes = 1_000;
+        copy.apply(&OwnList::new(about).encode_part(whole_list, max_bytes)).unwrap();
         for node in &mut self.nodes {
             // Each node's timers count from a random time, so that the nodes don't probe in lockstep.
             let timers_start = Duration::from_secs(1).mul_f64(self.rng.random());
             node.preset(members.iter(), &copy, timers_start);
         }
-        (0..count).for_each(|number| self.plan_pass(number));
+        (0..count).for_each(|number| self.schedule_timers(number));
     }
 
-    /// Schedules an event. The counter `self.events_planned` orders events that have the same time.
-    fn plan(&mut self, at: Duration, event: Event) {
-        self.events_planned += 1;
-        self.events.insert((at, self.events_planned), event);
+    /// Schedules an event. The counter `self.events_scheduled` orders events that have the same time.
+    fn schedule(&mut self, at: Duration, event: Event) {
+        self.events_scheduled += 1;
+        self.events.insert((at, self.events_scheduled), event);
     }
 
-    /// Schedules a pass for the node's next deadline, unless one is scheduled by then already. A later pass
-    /// that was scheduled before stays in `events`, and `run` skips it.
-    fn plan_pass(&mut self, number: usize) {
-        let next = (self.nodes[number].next_deadline() + self.slept[number]).max(self.now);
-        if next < self.passes[number] {
-            self.passes[number] = next;
-            self.plan(next, Event::Pass(number));
+    /// Schedules a run of the node's timers for its next deadline, unless one is already scheduled by then.
+    fn schedule_timers(&mut self, number: usize) {
+        let deadline = self.nodes[number].next_deadline() + self.clock_lag[number];
+        let next = deadline.max(self.now);
+        if next < self.timers_due_at[number] {
+            self.timers_due_at[number] = next;
+            self.schedule(next, Event::RunTimers(number));
         }
     }
 
-    /// Sends a node's outgoing packets, and schedules its next pass. A packet is dropped between partitions,
-    /// or at random. The size check adds `SEAL_BYTES`, which a real node adds when it encrypts a packet.
-    fn settle(&mut self, from: usize) {
-        for (to, packet) in self.nodes[from].take_outgoing() {
-            assert!(
-                packet.len() + SEAL_BYTES <= self.packet_size,
-                "a packet has {} bytes",
-                packet.len() + SEAL_BYTES
-            );
-            self.sent[from] += 1;
-            let to = number(to);
+    /// Sends a node's outgoing packets, and schedules its timers. A packet is dropped between partitions, or
+    /// at random.
+    fn send_and_reschedule(&mut self, from: usize) {
+        for (to_address, packet) in self.nodes[from].take_outgoing() {
+            let encrypted_bytes = packet.len() + SEAL_BYTES;
+            assert!(encrypted_bytes <= self.packet_size, "a packet has {encrypted_bytes} bytes");
+            self.packets_sent[from] += 1;
+            let to = node_at(to_address);
             if let Some(recorded) = &mut self.recorded {
                 recorded.push((from, to, packet.clone()));
             }
             if self.partitions[from] == self.partitions[to] && !self.rng.random_bool(self.loss) {
                 let delay = Duration::from_micros(self.rng.random_range(100..2_000));
-                self.plan(self.now + delay, Event::Packet { from, to, packet });
+                self.schedule(self.now + delay, Event::Packet { from, to, packet });
             }
         }
-        self.plan_pass(from);
+        self.schedule_timers(from);
     }
 
     /// Advances the simulated time by `time`, and handles the events that are due until then.
-    fn run(&mut self, time: Duration) {
+    fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some(entry) = self.events.first_entry()
             && entry.key().0 <= end
         {
             self.now = entry.key().0;
-            let number = match entry.remove() {
-                Event::Pass(number) => {
-                    // `plan_pass` leaves a pass in `events` when it plans an earlier one in its place.
-                    let is_replaced = self.passes[number] != self.now;
-                    if is_replaced {
-                        continue;
-                    }
-                    self.passes[number] = Duration::MAX;
-                    if self.dead[number] {
-                        continue;
-                    }
-                    let now = self.now - self.slept[number];
-                    self.nodes[number].run_timers(now);
-                    number
-                }
-                Event::Packet { to, .. } if self.dead[to] => continue,
-                Event::Packet { from, to, packet } => {
-                    let now = self.now - self.slept[to];
-                    // An error is normal: nodes reject late and foreign packets, as on a real network.
-                    let _ = self.nodes[to].receive(address(from), &packet, now);
-                    to
-                }
-            };
-            self.settle(number);
+            match entry.remove() {
+                Event::RunTimers(number) => self.run_timers(number),
+                Event::Packet { from, to, packet } => self.deliver(from, to, &packet),
+            }
         }
         self.now = end;
+    }
+
+    /// Runs a node's timers, unless the node is dead or they were rescheduled.
+    fn run_timers(&mut self, number: usize) {
+        // Rescheduling doesn't cancel the old event, so that event still arrives here.
+        let is_rescheduled = self.timers_due_at[number] != self.now;
+        if is_rescheduled {
+            return;
+        }
+        self.timers_due_at[number] = NEVER;
+        if self.dead[number] {
+            return;
+        }
+        let node_time = self.now - self.clock_lag[number];
+        self.nodes[number].run_timers(node_time);
+        self.send_and_reschedule(number);
+    }
+
+    /// Hands a packet to the node `to`, unless that node is dead.
+    fn deliver(&mut self, from: usize, to: usize, packet: &[u8]) {
+        if self.dead[to] {
+            return;
+        }
+        let node_time = self.now - self.clock_lag[to];
+        // An error is normal: nodes reject late and foreign packets, as on a real network.
+        let _ = self.nodes[to].receive(address(from), packet, node_time);
+        self.send_and_reschedule(to);
     }
 
     /// Advances in steps of 100 ms until the condition holds, and returns the elapsed time. After ten
@@ -233,7 +242,7 @@ impl Network {
         let begin = self.now;
         while !holds(self) {
             assert!(self.now - begin < Duration::from_secs(600), "after ten minutes: {what}");
-            self.run(Duration::from_millis(100));
+            self.run_for(Duration::from_millis(100));
         }
         self.now - begin
     }
@@ -241,27 +250,23 @@ impl Network {
     /// Replays recorded packets.
     fn replay(&mut self, packets: &[(usize, usize, Vec<u8>)]) {
         for (from, to, packet) in packets {
-            self.plan(self.now, Event::Packet { from: *from, to: *to, packet: packet.clone() });
+            self.schedule(self.now, Event::Packet { from: *from, to: *to, packet: packet.clone() });
         }
     }
 
     /// Returns the state in which the node `seen_by` sees the node `number`, or `None` if it doesn't know it.
     fn state(&self, seen_by: usize, number: usize) -> Option<State> {
-        let key = self.nodes[number].identity().key;
-        self.nodes[seen_by].others().find(|(node, _)| node.key == key).map(|(_, state)| state)
+        let name_hash = self.nodes[number].identity().name_hash;
+        self.nodes[seen_by].others().find(|(node, _)| node.name_hash == name_hash).map(|(_, state)| state)
     }
 
     /// Returns whether these nodes see each other, and no others, as alive.
-    fn are_complete(&self, numbers: Range<usize>) -> bool {
-        let counts_as_many_alive = |number: usize| {
-            self.nodes[number].others().filter(|(_, state)| *state == State::Alive).count() + 1
-                == numbers.len()
-        };
+    fn see_only_each_other(&self, numbers: Range<usize>) -> bool {
         numbers.clone().all(|seen_by| {
-            counts_as_many_alive(seen_by)
-                && numbers
-                    .clone()
-                    .all(|number| number == seen_by || self.state(seen_by, number) == Some(State::Alive))
+            let seen_alive = self.nodes[seen_by].others().filter(|(_, state)| *state == State::Alive).count();
+            let mut peers = numbers.clone().filter(|number| *number != seen_by);
+            let peer_count = numbers.len() - 1;
+            seen_alive == peer_count && peers.all(|peer| self.state(seen_by, peer) == Some(State::Alive))
         })
     }
 }
@@ -272,20 +277,20 @@ struct Cost {
     /// How many probe intervals pass until all other nodes have detected the death.
     intervals: f64,
     /// How many packets a node sends in that time.
-    mean: f64,
+    mean_packets: f64,
     /// How many packets the busiest node sends in that time.
-    most: u64,
+    max_packets: u64,
 }
 
 /// Kills a node, and returns the cost of detecting its death.
 fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
     let living: Vec<usize> =
-        (0..network.nodes.len()).filter(|it| *it != victim && !network.dead[*it]).collect();
-    network.sent.fill(0);
+        (0..network.nodes.len()).filter(|&node| node != victim && !network.dead[node]).collect();
+    network.packets_sent.fill(0);
     network.dead[victim] = true;
     let mut unaware = living.clone();
     let time = network.run_until("a node takes a dead one for alive", |network| {
-        unaware.retain(|it| network.state(*it, victim) != Some(State::Down));
+        unaware.retain(|&node| network.state(node, victim) != Some(State::Down));
         unaware.is_empty()
     });
     let dead = network.dead.iter().filter(|dead| **dead).count();
@@ -293,13 +298,14 @@ fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
         let down = network.nodes[*seen_by].others().filter(|(_, state)| *state == State::Down).count();
         assert_eq!(down, dead, "node {seen_by} takes a living node for dead");
     }
-    let mean = network.sent.iter().sum::<u64>() as f64 / living.len() as f64;
+    let mean_packets = network.packets_sent.iter().sum::<u64>() as f64 / living.len() as f64;
+    let max_packets = *network.packets_sent.iter().max().unwrap();
     // The default probe interval is one second.
-    Cost { intervals: time.as_secs_f64(), mean, most: *network.sent.iter().max().unwrap() }
+    Cost { intervals: time.as_secs_f64(), mean_packets, max_packets }
 }
 
-/// `docs/operating/membership.md` states these limits. To see the variance, use more seeds: `SEEDS=20 cargo
-/// test … -- --nocapture`.
+/// Asserts the limits that `docs/operating/membership.md` states. To see the variance, use more seeds:
+/// `SEEDS=20 cargo test … -- --nocapture`.
 #[test]
 #[ignore = "a stress run"]
 fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
@@ -307,16 +313,16 @@ fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
     for seed in testkit::seeds(0..seeds) {
         let mut network = Network::new(seed);
         network.add_members(1_000);
-        network.run(Duration::from_secs(2));
+        network.run_for(Duration::from_secs(2));
         // Packets for each node and probe interval: 1,000 nodes have run for two intervals.
-        let idle = network.sent.iter().sum::<u64>() as f64 / 2_000.0;
+        let idle = network.packets_sent.iter().sum::<u64>() as f64 / 2_000.0;
         let calm = cost_of_death(&mut network, 7);
         network.loss = 0.05;
         let lossy = cost_of_death(&mut network, 8);
         println!("seed {seed}: {idle} packets in an interval without news\n  {calm:?}\n  {lossy:?}");
         assert!(idle <= 3.0);
-        assert!(calm.intervals <= 12.0 && calm.mean <= 60.0 && calm.most <= 200);
-        assert!(lossy.intervals <= 12.0 && lossy.mean <= 200.0 && lossy.most <= 400);
+        assert!(calm.intervals <= 12.0 && calm.mean_packets <= 60.0 && calm.max_packets <= 200);
+        assert!(lossy.intervals <= 12.0 && lossy.mean_packets <= 200.0 && lossy.max_packets <= 400);
     }
 }
 
@@ -328,11 +334,11 @@ fn nodes_with_one_seed_find_all_others_even_if_the_seed_starts_last() {
         network.nodes[number].set_seeds(vec![address(0)], None);
     }
     network.dead[0] = true;
-    network.run(Duration::from_secs(10));
-    assert!(matches!(network.nodes[1].problem(), Some(Error::NoAnswer { .. })));
+    network.run_for(Duration::from_secs(10));
+    assert!(matches!(network.nodes[1].join_problem(), Some(Error::NoAnswer { .. })));
     network.wake(0, Duration::from_secs(10));
-    network.run_until("nodes miss others", |network| network.are_complete(0..40));
-    assert!(network.nodes[1].problem().is_none());
+    network.run_until("nodes miss others", |network| network.see_only_each_other(0..40));
+    assert!(network.nodes[1].join_problem().is_none());
 }
 
 #[test]
@@ -346,7 +352,7 @@ fn small_packets_carry_long_names_and_many_pipelines() {
     network.join_all(20, small);
     for number in 0..100 {
         let name = format!("{number:x>200}");
-        network.nodes[3].services_mut().set(Pipeline::new(name, Role::Leader)).unwrap();
+        network.nodes[3].own_list_mut().set(Pipeline::new(name, Role::Leader)).unwrap();
     }
     let session = network.nodes[3].identity().session;
     network.run_until("nodes miss pipelines", |network| {
@@ -365,10 +371,10 @@ fn two_halves_of_a_cluster_join_again_after_a_partition() {
     network.add_members(12);
     network.partitions[6..].fill(1);
     network.run_until("a half still sees the other", |network| {
-        network.are_complete(0..6) && network.are_complete(6..12)
+        network.see_only_each_other(0..6) && network.see_only_each_other(6..12)
     });
     network.partitions.fill(0);
-    network.run_until("the halves stay apart", |network| network.are_complete(0..12));
+    network.run_until("the halves stay apart", |network| network.see_only_each_other(0..12));
 }
 
 #[test]
@@ -380,23 +386,23 @@ fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
         network.nodes[number].copies().get(session).is_some_and(|copy| !copy.pipelines().is_empty())
     };
     let is_request = |mut packet: &[u8]| {
-        Head::read(&mut packet, &Formats::default().reads).is_ok_and(|head| head.kind == Kind::AskServices)
+        Head::read(&mut packet, &Formats::default().reads).is_ok_and(|head| head.kind == Kind::AskPipelines)
     };
-    network.nodes[11].services_mut().set(Pipeline::new("orders", Role::Leader)).unwrap();
+    network.nodes[11].own_list_mut().set(Pipeline::new("orders", Role::Leader)).unwrap();
     // Find the first node that asks node 11 for the change. A packet travels for at least 100 µs, so after a
     // step of 50 µs, the request is still unanswered.
     let asker = loop {
         assert!(network.now < Duration::from_secs(60), "no node asks for the change");
         network.recorded = Some(Vec::new());
-        network.run(Duration::from_micros(50));
+        network.run_for(Duration::from_micros(50));
         let sent = network.recorded.take().unwrap();
         if let Some((from, ..)) = sent.iter().find(|(_, to, packet)| *to == 11 && is_request(packet)) {
             break *from;
         }
     };
-    // Cut the asker off from node 11, which has the highest number.
+    // Cut the asker off from node 11: all nodes with a higher number than the asker move to partition 1.
     network.partitions[asker + 1..].fill(1);
-    network.run(Duration::from_secs(30));
+    network.run_for(Duration::from_secs(30));
     assert!(!has_change(&network, asker));
     network.partitions.fill(0);
     network.run_until("the copy stays stale", |network| has_change(network, asker));
@@ -407,10 +413,10 @@ fn a_node_whose_process_was_stopped_comes_back() {
     let mut network = Network::new(1);
     network.add_members(5);
     network.dead[4] = true;
-    let stopped = network.run_until("the node seems alive", |network| network.are_complete(0..4));
-    network.run(Duration::from_secs(10));
+    let stopped = network.run_until("the node seems alive", |network| network.see_only_each_other(0..4));
+    network.run_for(Duration::from_secs(10));
     network.wake(4, stopped + Duration::from_secs(10));
-    network.run_until("the node stays away", |network| network.are_complete(0..5));
+    network.run_until("the node stays away", |network| network.see_only_each_other(0..5));
 }
 
 #[test]
@@ -425,17 +431,17 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
         let refused = |network: &Network| -> Vec<usize> {
             let is_refused = |number: &usize| {
                 let node = &network.nodes[*number];
-                node.is_searching() && matches!(node.problem(), Some(Error::NameTaken { .. }))
+                node.is_searching() && matches!(node.join_problem(), Some(Error::NameTaken { .. }))
             };
             [5, 6].into_iter().filter(is_refused).collect()
         };
-        network.run(Duration::from_secs(30));
+        network.run_for(Duration::from_secs(30));
         let out = refused(&network);
         assert_eq!(out.len(), 1, "seed {seed}");
         let admitted = if out[0] == 5 { 6 } else { 5 };
         let kept = address(admitted);
         for _ in 0..30 {
-            network.run(Duration::from_secs(1));
+            network.run_for(Duration::from_secs(1));
             assert_eq!(refused(&network), out, "seed {seed}");
             for number in 0..5 {
                 let twin = network.nodes[number].others().find(|(node, _)| &*node.name == "twin").unwrap();
@@ -444,7 +450,7 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
         }
         // The name is free again when the other node leaves.
         network.nodes[admitted].leave();
-        network.settle(admitted);
+        network.send_and_reschedule(admitted);
         network.run_until("the second node stays out", |network| refused(network).is_empty());
         network.run_until("nobody knows the second node", |network| {
             network.state(0, out[0]) == Some(State::Alive)
@@ -458,13 +464,13 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     network.add_members(2);
     network.recorded = Some(Vec::new());
     // Probe numbers wrap around after 255. Run long enough to record a response for every possible number.
-    network.run(Duration::from_secs(300));
+    network.run_for(Duration::from_secs(300));
     let mut recorded = network.recorded.take().unwrap();
     recorded.retain(|(from, ..)| *from == 1);
     network.dead[1] = true;
     for _ in 0..60 {
         network.replay(&recorded);
-        network.run(Duration::from_millis(300));
+        network.run_for(Duration::from_millis(300));
     }
     assert_eq!(network.state(0, 1), Some(State::Down));
 
@@ -473,7 +479,7 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
     network.dead[0] = true;
     network.restart(0, settings(0));
     network.replay(&recorded);
-    network.run(Duration::from_secs(1));
+    network.run_for(Duration::from_secs(1));
     assert_eq!(network.nodes[0].others().count(), 0);
 }
 
@@ -484,16 +490,16 @@ fn a_node_that_has_heard_too_many_senders_takes_a_new_session() {
     let before = network.nodes[0].identity().session;
     // A node remembers 100,000 senders. These packets are malformed because they are empty, but the node has
     // recorded each sender before it reads the content.
-    for from in 1..=100_000 {
-        let head = Head { format: 1, kind: Kind::Gossip, to: before, from, counter: 1 };
+    for from_session in 1..=100_000 {
+        let head = Head { format: 1, kind: Kind::Gossip, to_session: before, from_session, counter: 1 };
         assert_eq!(
-            network.nodes[0].receive(address(1), &head.write(&[]), Duration::ZERO),
+            network.nodes[0].receive(address(1), &head.to_packet(&[]), Duration::ZERO),
             Err(Refused::Malformed)
         );
     }
-    network.run(Duration::from_secs(5));
+    network.run_for(Duration::from_secs(5));
     assert_ne!(network.nodes[0].identity().session, before);
-    assert!(network.are_complete(0..5));
+    assert!(network.see_only_each_other(0..5));
 }
 
 #[test]
@@ -508,13 +514,15 @@ fn a_cluster_is_upgraded_node_by_node_to_a_new_packet_format() {
     for (writes, reads) in [(1, 1..=2), (2, 1..=2), (2, 2..=2)] {
         for number in 0..6 {
             network.nodes[number].leave();
-            network.settle(number);
-            network.run(Duration::from_secs(1));
+            network.send_and_reschedule(number);
+            network.run_for(Duration::from_secs(1));
             network.restart(number, with(number, writes, &reads));
             network.nodes[number].set_seeds((0..6).map(address).collect(), None);
-            network.run_until("a node is missing after its upgrade", |network| network.are_complete(0..6));
-            network.run(Duration::from_secs(10));
-            assert!(network.are_complete(0..6), "format {writes}, node {number}");
+            network.run_until("a node is missing after its upgrade", |network| {
+                network.see_only_each_other(0..6)
+            });
+            network.run_for(Duration::from_secs(10));
+            assert!(network.see_only_each_other(0..6), "format {writes}, node {number}");
         }
     }
 }

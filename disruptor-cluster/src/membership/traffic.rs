@@ -47,7 +47,7 @@ impl From<bytes::TryGetError> for Refused {
 
 impl Traffic {
     /// Counts a packet that was rejected for this reason.
-    pub(super) fn refuse(&mut self, reason: Refused) {
+    pub(super) fn count_refused(&mut self, reason: Refused) {
         let count = match reason {
             Refused::Unreadable => &mut self.unreadable,
             Refused::OtherFormat => &mut self.other_format,

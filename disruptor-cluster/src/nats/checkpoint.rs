@@ -3,7 +3,7 @@
 //! The *log* is the stream's copy in JetStream. A *record* is one of its messages, and a *stamp* has a
 //! record's headers. A *term* is one node's time as the leader, and has one or more *epochs*, each of which
 //! begins with a `Record::Leader`. *Ballots* order the terms. A replica's *rank* is the ballot by which
-//! elections compare it with other replicas. The field `log` is the number of the last record that was read.
+//! elections compare it with other replicas.
 
 use disruptor_engine::Sequence;
 
@@ -20,7 +20,7 @@ const LARGE_STATE_BYTES: usize = 256 << 10;
 impl NatsCheckpoint {
     /// Returns the last record that has been applied.
     pub(super) fn mark(&self) -> Mark {
-        Mark { number: self.log, checksum: self.checksum }
+        Mark { number: self.last_record, checksum: self.checksum }
     }
 
     /// Returns the id of the last term, or 0.
@@ -28,29 +28,30 @@ impl NatsCheckpoint {
         self.term.as_ref().map_or(0, |term| term.id)
     }
 
-    /// Records that a majority has accepted the last term, and that this replica has every event that the
-    /// term's leader had when elected. Elections then rank the replica by that term.
-    pub(super) fn set_ranked(&mut self) {
-        self.rank = self.ballot();
+    /// Makes elections rank this replica by the ballot of the last term that it has accepted. Call this once
+    /// a majority has accepted that term, and this replica has every event that the leader had when elected.
+    pub(super) fn rank_by_last_term(&mut self) {
+        self.rank = self.accepted_ballot();
     }
 
     /// Gives this replica the lowest rank in elections until it has caught up again. Call this when it has
-    /// lost events.
-    pub(super) fn forget_rank(&mut self) {
+    /// lost events. Elections compare both a ballot and a record number, so this resets both.
+    pub(super) fn drop_to_lowest_rank(&mut self) {
         self.rank = Ballot::default();
-        self.ranked_log = 0;
+        self.last_record_of_earlier_term = 0;
     }
 
     /// Whether the stream once had at least three voters, as a quorum requires, and now has fewer.
-    pub(super) fn has_shrunk(&self) -> bool {
+    pub(super) fn has_shrunk_below_quorum(&self) -> bool {
         self.had_quorum && self.term.as_ref().is_some_and(|term| term.voters.len() < MIN_QUORUM_VOTERS)
     }
 
-    /// Records that two replicas have acknowledged different events, unless an operator has resolved that, or
-    /// a divergence is recorded already. Returns whether the checkpoint has changed, and so must be stored.
-    pub(super) fn remember(&mut self, divergence: Option<&Divergence>) -> bool {
+    /// Records a divergence, which means that two replicas have acknowledged different events. Does nothing
+    /// for `None`, if a divergence is recorded already, or if an operator has resolved this one. Returns true
+    /// if the checkpoint has changed. The caller must then store it.
+    pub(super) fn remember_divergence(&mut self, divergence: Option<&Divergence>) -> bool {
         let Some(divergence) = divergence else { return false };
-        if self.divergence.is_some() || divergence.is_resolved_by(self.ballot()) {
+        if self.divergence.is_some() || divergence.is_resolved_by(self.accepted_ballot()) {
             return false;
         }
         self.divergence = Some(divergence.clone());
@@ -60,32 +61,40 @@ impl NatsCheckpoint {
     /// Returns the voters of the last term. A leader that runs an earlier release sends no term, and then
     /// counts as the only voter.
     pub(super) fn voters(&self) -> Roster {
-        let leader = || Roster::named(self.leader.iter().map(|leader| leader.node.clone()).collect());
-        self.term.as_ref().map_or_else(leader, |term| term.voters.clone())
+        match (&self.term, &self.leader) {
+            (Some(term), _) => term.voters.clone(),
+            (None, Some(leader)) => Roster::named(vec![leader.node.clone()]),
+            (None, None) => Roster::named(Vec::new()),
+        }
     }
 
     /// Whether the log's next record is valid. An invalid record stays in the log, but every replica skips
     /// it.
-    pub(super) fn counts(&self, record: &Record, stamp: &Stamp) -> bool {
-        // A leader's record begins a new epoch.
+    pub(super) fn is_valid_record(&self, record: &Record, stamp: &Stamp) -> bool {
+        // `Record::Leader` begins a new epoch, so the checks against the current epoch don't apply.
         if matches!(record, Record::Leader(_)) {
             return true;
         }
         // A record that names no epoch is valid, because nothing shows that it is from an earlier one.
         let Some(epoch) = stamp.epoch else { return true };
-        // A record from an earlier epoch that arrived late is invalid.
-        if epoch != self.epoch() {
+        // A record that was sent in an earlier epoch may reach the log after the current epoch has begun.
+        let is_late = epoch != self.epoch();
+        if is_late {
             return false;
         }
-        // `is_interrupted` is set after such a late record. The records after it are invalid too, until a new
-        // epoch begins, because the late record may have taken the place of a record that they depend on.
+        // `is_interrupted` means that this epoch has had a late record. That record may have displaced one
+        // that the following records depend on, so the rest of the epoch is invalid too.
         !self.is_interrupted
     }
 
-    /// Whether the valid record with this stamp directly follows the records that this replica has read,
-    /// judging by their checksums. Returns true if a checksum is missing, as with earlier releases.
+    /// Whether a valid record directly follows the last valid record that this replica has read. `stamp` has
+    /// the new record's headers, which include the checksum of its predecessor.
     pub(super) fn is_continued_by(&self, stamp: &Stamp) -> bool {
-        stamp.link.zip(self.checksum).is_none_or(|(link, checksum)| link.previous == checksum)
+        match (stamp.link, self.checksum) {
+            (Some(link), Some(last_checksum)) => link.previous == last_checksum,
+            // Earlier releases write no checksums, so there is nothing to compare.
+            _ => true,
+        }
     }
 
     /// Accepts a new leader and its term, and forgets a divergence that this term resolves.
@@ -93,18 +102,17 @@ impl NatsCheckpoint {
         self.keep_results_of_term();
         self.leader = leader;
         self.term = term;
-        let ballot = self.ballot();
+        let ballot = self.accepted_ballot();
         if self.divergence.as_ref().is_some_and(|it| it.is_resolved_by(ballot)) {
             self.divergence = None;
         }
     }
 
-    /// Stores what must outlast the current term: the replica's rank, the number of its last record that
-    /// counts in elections, and whether there were enough voters for a quorum. Call this before a new term
-    /// replaces the current one, from which these values are computed.
+    /// Call this before a new term replaces `self.term`. Some values are computed from `self.term`, and are
+    /// still needed afterwards, so this stores them in fields.
     fn keep_results_of_term(&mut self) {
-        // Elections rank the replica by these two values until it has caught up with the new term.
-        self.ranked_log = self.record();
+        // Until the replica has caught up with the new term, elections use its present record and rank.
+        self.last_record_of_earlier_term = self.ranked_record();
         self.rank = self.rank();
         self.had_quorum |= self.voters().len() >= MIN_QUORUM_VOTERS;
     }
@@ -118,7 +126,8 @@ impl NatsCheckpoint {
                 self.accept(Some(leader.clone()), stamp.term());
             }
             Record::Events { first, lengths, .. } => {
-                self.next = self.next.max(first + lengths.len() as Sequence)
+                let events_end = first + lengths.len() as Sequence;
+                self.next = self.next.max(events_end);
             }
             Record::Progress(consumers) => {
                 self.positions.extend(consumers.iter().map(|it| (it.consumer.clone(), it.position)));
@@ -128,26 +137,25 @@ impl NatsCheckpoint {
                 self.large_states.remove(consumer);
             }
             Record::State(part) if part.is_last() => {
-                self.set_state(&part.consumer, part.next, part.total);
+                self.note_saved_state(&part.consumer, part.next, part.total);
             }
             Record::Extension(Extension::DeadLetter(part)) => {
-                // `dead_letters` counts this replica's letters that are known to be in the log. Only the
-                // leader advances it here, because `part.next` is the letter's number on the leader. A
-                // standby may number its letters differently, and counts them in `add_dead_letter` instead. A
-                // letter may take several records, and counts only with its last one.
+                // Only the leader counts the dead letter here, because `part.next` is the leader's number for
+                // it. A standby may use a different number, and counts the letter in `add_dead_letter`.
                 if self.is_leader() && part.is_last() {
-                    self.dead_letters = self.dead_letters.max(part.next + 1);
+                    let letter_number = part.next;
+                    self.dead_letters_in_log = self.dead_letters_in_log.max(letter_number + 1);
                 }
             }
             Record::Handover { .. } | Record::State(_) | Record::Extension(Extension::Events(_)) => {}
         }
-        self.log += 1;
+        self.last_record += 1;
         self.checksum = stamp.checksum();
     }
 
-    /// Records that the log has this state of a consumer, so that a new leader needn't resend it if it is
-    /// large.
-    fn set_state(&mut self, consumer: &str, next: Sequence, bytes: usize) {
+    /// Updates `large_states` after a consumer's state, saved at the sequence `next`, has reached the log. A
+    /// new leader doesn't resend the states in `large_states`, because that would slow its first commits.
+    fn note_saved_state(&mut self, consumer: &str, next: Sequence, bytes: usize) {
         if bytes >= LARGE_STATE_BYTES {
             self.large_states.insert(consumer.to_owned(), next);
         } else {
@@ -158,12 +166,12 @@ impl NatsCheckpoint {
     /// Advances past the next record, which is invalid. All later records are then invalid too, until a new
     /// epoch begins.
     pub(super) fn skip(&mut self) {
-        self.log += 1;
+        self.last_record += 1;
         self.is_interrupted = true;
     }
 
-    /// Returns the checkpoint for an empty replica that replaces this replica and starts at `first`. The term
-    /// is kept, so that the new replica won't follow a leader from an earlier term.
+    /// Returns the checkpoint to use when this replica is replaced by an empty one that starts at `first`.
+    /// `term` is kept, so that the new replica won't follow a leader from an earlier term.
     pub(super) fn emptied(self, first: Sequence) -> Self {
         let Self { instance, id, leader, term, had_quorum, divergence, .. } = self;
         // The log alone can't fill the new replica, so it needs a snapshot from the leader.
@@ -195,13 +203,13 @@ mod tests {
         ];
         let ends = log.map(|(record, epoch)| {
             let stamp = Stamp::new(&[], epoch, checkpoint.checksum, None);
-            if checkpoint.counts(&record, &stamp) {
+            if checkpoint.is_valid_record(&record, &stamp) {
                 checkpoint.advance_past(&record, &stamp)
             } else {
                 checkpoint.skip()
             }
             checkpoint.next
         });
-        assert_eq!((ends, checkpoint.log), ([0, 1, 1, 1, 1, 2], 6));
+        assert_eq!((ends, checkpoint.last_record), ([0, 1, 1, 1, 1, 2], 6));
     }
 }

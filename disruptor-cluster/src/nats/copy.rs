@@ -8,21 +8,20 @@
 //!
 //! A *term* begins when a leader is elected, and has one or more *epochs*. Each epoch begins with a
 //! `Record::Leader`. A standby is a *former leader* while the last leader in its checkpoint is the standby
-//! itself, as after a crash. `checkpoint.is_leader()` is then true, and the standby rereads its own records.
+//! itself, as after a crash.
 
 use std::cmp::Ordering;
 
 use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
 use disruptor_engine::{Sequence, Stream};
 
-use super::node::Next;
-use super::record::{Extension, Record, fill};
+use super::record::{Extension, Record, unpack_events, unpack_events_from};
 use super::snapshot::Snapshot;
 use super::stamp::Stamp;
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::term::{History, Leader, MIN_QUORUM_VOTERS, Term};
-use crate::replication::consumers::{ConsumerProgress, StatePart, is_awaited};
+use crate::replication::consumers::{ConsumerProgress, StatePart, is_group_or_awaited_note};
 
 /// A standby's stream, with its position in the log.
 pub(super) struct StreamCopy<'a> {
@@ -33,22 +32,22 @@ pub(super) struct StreamCopy<'a> {
     pub(super) is_quorum: bool,
     /// The snapshot whose events are being copied.
     pub(super) snapshot: Option<Snapshot>,
-    /// The parts of a saved state or dead letter that have arrived so far.
-    parts: SavedState,
+    /// The chunks of a saved state or dead letter that have arrived so far.
+    state_or_letter_chunks: SavedState,
     /// The same for a [large record of events](Extension::Events), and that record once it is complete.
-    event_parts: SavedState,
-    large_events: Option<Record>,
+    record_chunks: SavedState,
+    assembled_record: Option<Record>,
     batch: Batch,
 }
 
 /// The outcome of applying a record.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Taken {
-    Yes,
+pub(super) enum Outcome {
+    Accepted,
     /// The record doesn't continue this replica's history. Only a leader can decide which events to keep.
-    Foreign,
-    /// The stream's files must be modified first.
-    After(Next),
+    Rejected,
+    /// The stream must first be truncated at this sequence.
+    MustTruncateAt(Sequence),
 }
 
 impl<'a> StreamCopy<'a> {
@@ -59,17 +58,19 @@ impl<'a> StreamCopy<'a> {
         is_quorum: bool,
     ) -> Result<Self, Error> {
         let replica = Replica::new(stream)?;
-        // The replica has fewer events than its checkpoint says, which happens if a truncation was
-        // interrupted, or an operator has truncated it. It must catch up from the leader. Until then it gives
-        // up its rank, which is its standing in elections.
+        // The replica has fewer events than its checkpoint says if a truncation was interrupted, or if an
+        // operator has truncated the stream. The replica must then catch up from a snapshot of the leader.
         if replica.next_sequence() < checkpoint.next {
             checkpoint.next = replica.next_sequence();
             checkpoint.needs_snapshot = true;
-            checkpoint.forget_rank();
+            checkpoint.drop_to_lowest_rank();
         }
         // A stream that has events but has never had a leader was local until now. Its events aren't in the
         // log, so it also needs a snapshot.
-        checkpoint.needs_snapshot |= checkpoint.leader.is_none() && replica.next_sequence() > 0;
+        let was_local_stream = checkpoint.leader.is_none() && replica.next_sequence() > 0;
+        if was_local_stream {
+            checkpoint.needs_snapshot = true;
+        }
 
         Ok(Self {
             stream,
@@ -78,82 +79,77 @@ impl<'a> StreamCopy<'a> {
             checkpoint,
             is_quorum,
             snapshot: None,
-            parts: SavedState::default(),
-            event_parts: SavedState::default(),
-            large_events: None,
+            state_or_letter_chunks: SavedState::default(),
+            record_chunks: SavedState::default(),
+            assembled_record: None,
             batch: Batch::default(),
         })
     }
 
-    /// Whether this replica may accept a new term before a majority has. With three or more voters, the
-    /// replica must not be ahead of where the term's leader was at its election.
-    pub(super) fn is_admitted_by(&self, term: &Term) -> bool {
-        // "Ahead" compares, in this order: the last term that the replica has caught up with (its rank), the
-        // end of its events, and the number of its last record.
+    /// Whether this replica may accept `term` before a majority has accepted it. With three or more voters,
+    /// this replica must refuse if it has got further than the term's leader had when elected.
+    pub(super) fn may_accept_before_majority(&self, term: &Term) -> bool {
         let own_history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
-        let own_last_record = self.checkpoint.record();
-        term.admits(own_history, own_last_record)
+        term.is_acceptable_before_majority(own_history, self.checkpoint.ranked_record())
     }
 
     /// Returns the sequence below which all events are known to be acknowledged, and so must be kept. Without
     /// `quorum` consistency this is 0, because a failover may then lose acknowledged events.
-    pub(super) fn promised(&self) -> Sequence {
+    pub(super) fn acknowledged_end(&self) -> Sequence {
         if self.is_quorum { self.stream.committed() } else { 0 }
     }
 
-    /// Applies the log's next record. The caller has checked that the record is
-    /// [valid](NatsCheckpoint::counts), so it isn't a late one from an earlier epoch. The checkpoint advances
-    /// only if the result is `Taken::Yes`.
-    pub(super) fn take(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
-        // A record of events that is too large for the log arrives in chunks, and the last chunk leaves the
-        // assembled record in `large_events`. A placeholder, which is a record with no events, comes next and
-        // means: apply the large record. Any other record discards the large one.
+    /// Applies the log's next record, which must be [valid](NatsCheckpoint::is_valid_record). The checkpoint
+    /// advances only if the record is accepted.
+    pub(super) fn apply(&mut self, record: &Record, stamp: &Stamp) -> Result<Outcome, Error> {
+        // A very large record of events arrives in chunks, which are joined into `assembled_record`. Then
+        // comes a placeholder, an `Events` record with no events, and `assembled_record` is applied in its
+        // place. If any other record comes first, `assembled_record` is discarded.
         let is_placeholder = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
-        let large = self.large_events.take();
-        match &large {
-            Some(large) if is_placeholder => self.take_whole(large, stamp),
-            _ => self.take_whole(record, stamp),
+        let assembled = self.assembled_record.take();
+        match &assembled {
+            Some(assembled) if is_placeholder => self.apply_whole(assembled, stamp),
+            _ => self.apply_whole(record, stamp),
         }
     }
 
-    /// Applies a record as it is. `take` has already replaced a placeholder by its large record. Returns
-    /// `Foreign` if something is missing between this replica and the record. If the result is `Taken::Yes`,
-    /// the checkpoint has moved past the record.
-    fn take_whole(&mut self, record: &Record, stamp: &Stamp) -> Result<Taken, Error> {
+    /// Applies a record as it is, and moves the checkpoint past it if it is accepted. The record is rejected
+    /// if something is missing between this replica and the record.
+    fn apply_whole(&mut self, record: &Record, stamp: &Stamp) -> Result<Outcome, Error> {
         if !self.follows_on(record, stamp) {
-            return Ok(Taken::Foreign);
+            return Ok(Outcome::Rejected);
         }
-        let taken = match record {
-            Record::Events { first, lengths, bytes } => self.take_events(*first, lengths, bytes)?,
+        let outcome = match record {
+            Record::Events { first, lengths, bytes } => self.compare_and_append(*first, lengths, bytes)?,
             Record::Leader(leader) => self.check_leader(leader, stamp),
             other => {
-                self.take_other(other)?;
-                Taken::Yes
+                self.apply_other(other)?;
+                Outcome::Accepted
             }
         };
-        if taken == Taken::Yes {
+        if outcome == Outcome::Accepted {
             self.checkpoint.advance_past(record, stamp);
         }
-        Ok(taken)
+        Ok(outcome)
     }
 
-    /// Whether this replica wrote the record. A former leader rereads its own records.
-    fn has_written(&self, record: &Record) -> bool {
+    /// Whether this replica wrote the record itself, at a time when it was the leader.
+    fn is_own_record(&self, record: &Record) -> bool {
         match record {
             // `instance` identifies a replica's directory.
             Record::Leader(leader) => leader.instance == self.checkpoint.instance,
-            // Other records don't name their writer, which is the last leader that the log has named.
+            // Other records don't name their writer. They come from the log's most recent leader.
             _ => self.checkpoint.is_leader(),
         }
     }
 
     /// Whether this record continues what this replica has, with nothing missing in between.
     fn follows_on(&self, record: &Record, stamp: &Stamp) -> bool {
-        // The record may be applied only by a replica that has all events below this sequence.
-        let needed_end = record.needs();
-        let has_gap = if self.has_written(record) {
-            // A former leader rereads its own record. Its stream may have events that never reached the log,
-            // so compare with the end of the stream, and not with what was read from the log.
+        // To apply the record, this replica must have all events below `needed_end`.
+        let needed_end = record.needed_events_end();
+        let has_gap = if self.is_own_record(record) {
+            // As the leader, this replica got its events directly, and some may never have reached the log.
+            // So all events in its stream count, not just those that it has read from the log.
             needed_end > self.replica.next_sequence()
         } else {
             // The log can have gaps. The leader skips events that retention removed before they were sent,
@@ -161,22 +157,27 @@ impl<'a> StreamCopy<'a> {
             let end_read_from_log = self.checkpoint.next;
             needed_end > end_read_from_log || self.lacks_start_of_awaited_state(record)
         };
-        // The stamp has the checksum of the record before it, which must be the last one that was read.
+        // `stamp`, the record's headers, has the checksum of the previous record. That must match the last
+        // record that this replica has read.
         !has_gap && self.checkpoint.is_continued_by(stamp)
     }
 
-    /// Whether the record is a later chunk of a consumer's saved state, and this replica lacks the earlier
-    /// chunks, as after a restart. Only *awaited* states count: those of notes and groups. Their changes are
-    /// acknowledged to a client once they are replicated, so this replica must not skip one.
+    /// Whether `record` is a chunk of an awaited state, and this replica lacks the earlier chunks, as after a
+    /// restart.
+    ///
+    /// A consumer's saved state is *awaited* if clients wait for it to be replicated, as they do for a
+    /// consumer group's. This replica must not skip an awaited state.
     fn lacks_start_of_awaited_state(&self, record: &Record) -> bool {
-        let Record::State(part) = record else { return false };
-        let is_later_chunk = part.offset > 0;
-        is_awaited(&part.consumer) && is_later_chunk && !continues(&self.parts, part)
+        let Record::State(chunk) = record else { return false };
+        let is_later_chunk = chunk.offset > 0;
+        is_group_or_awaited_note(&chunk.consumer)
+            && is_later_chunk
+            && !continues(&self.state_or_letter_chunks, chunk)
     }
 
-    /// Decides whether this replica can follow the leader of a new epoch. Returns `Foreign` if it can't do so
-    /// through the log, and `After` if it must first truncate events that this leader lacks.
-    fn check_leader(&self, leader: &Leader, stamp: &Stamp) -> Taken {
+    /// Decides whether this replica can follow the leader of a new epoch by reading the log. It may first
+    /// have to truncate events that this leader lacks.
+    fn check_leader(&self, leader: &Leader, stamp: &Stamp) -> Outcome {
         match stamp.term() {
             Some(term) => self.check_term(&term),
             // A leader of an earlier version sends no term.
@@ -184,71 +185,73 @@ impl<'a> StreamCopy<'a> {
         }
     }
 
-    /// Decides whether this replica can follow the leader of this term. `Foreign` means that it can't do so
-    /// through the log, and `After` that it must first truncate events that the leader lacks.
-    fn check_term(&self, term: &Term) -> Taken {
-        // A leader begins further epochs within its term. This replica has accepted that term already.
+    /// Decides whether this replica can follow the leader of this term by reading the log. It may first have
+    /// to truncate events that the leader lacks.
+    fn check_term(&self, term: &Term) -> Outcome {
+        // A leader names its term again whenever it begins an epoch, so the term may be accepted already.
         let is_current_term = term.id == self.checkpoint.term_id();
         if is_current_term {
-            return Taken::Yes;
+            return Outcome::Accepted;
         }
-        // With `quorum`, a replica that is ahead of the new leader may have acknowledged events that the
-        // leader lacks, so it must not accept the term.
-        let may_accept = !self.is_quorum || self.is_admitted_by(term);
-        // A rebuild restarts the log, so it doesn't continue the records that this replica has read.
-        if term.is_rebuild || !may_accept {
-            return Taken::Foreign;
+        // With `quorum`, `may_accept_before_majority` checks that this replica isn't ahead of the new leader.
+        // A replica that is ahead may have acknowledged events that the leader lacks.
+        if self.is_quorum && !self.may_accept_before_majority(term) {
+            return Outcome::Rejected;
+        }
+        // This term's leader has restarted the log from its own replica, so the log no longer continues the
+        // records that this replica has read.
+        if term.is_rebuild {
+            return Outcome::Rejected;
         }
         let leader_end_at_election = term.basis.end;
         self.follow_from(leader_end_at_election)
     }
 
-    /// Accepts a leader of an earlier version, which sends no term. If the leader is new to this replica, the
-    /// result may first ask to truncate the events that the leader lacks.
-    fn check_leader_without_term(&self, leader: &Leader) -> Taken {
+    /// Decides how to follow a leader that runs an earlier version, and so sends no term. Before this replica
+    /// follows a new leader, it may have to truncate events that the leader lacks.
+    fn check_leader_without_term(&self, leader: &Leader) -> Outcome {
         let is_this_replica = leader.instance == self.checkpoint.instance;
         let is_same_leader = self.checkpoint.leader.as_ref().is_some_and(|it| it.instance == leader.instance);
-        if is_this_replica || is_same_leader { Taken::Yes } else { self.follow_from(leader.next) }
+        if is_this_replica || is_same_leader { Outcome::Accepted } else { self.follow_from(leader.next) }
     }
 
-    /// Accepts a new leader whose events end at `leader_end`. If this replica has more events, the result
-    /// asks for a truncation first.
-    fn follow_from(&self, leader_end: Sequence) -> Taken {
-        // Never truncate acknowledged events, which are those below `promised`. They can lie beyond
-        // `leader_end` if this replica is rereading an old leader record, and got them from later in the log.
-        let kept_end = leader_end.max(self.promised());
-        if self.replica.next_sequence() > kept_end { Taken::After(Next::Cut(kept_end)) } else { Taken::Yes }
+    /// Decides how to follow a new leader whose events end at `leader_end`. If this replica has
+    /// unacknowledged events from `leader_end` on, it must truncate them first.
+    fn follow_from(&self, leader_end: Sequence) -> Outcome {
+        // Never truncate acknowledged events. This replica can have some beyond `leader_end` if it is
+        // rereading the record of an old leader, and has already applied later records.
+        let kept_end = leader_end.max(self.acknowledged_end());
+        let has_extra_events = self.replica.next_sequence() > kept_end;
+        if has_extra_events { Outcome::MustTruncateAt(kept_end) } else { Outcome::Accepted }
     }
 
     /// Compares the events that this replica already has with the given ones, and appends the rest. The given
     /// events begin at the sequence `first`, and `lengths` divides `bytes` among them.
     ///
-    /// If an event differs, nothing is appended. The result is then `Foreign` if this replica's event is
+    /// If an event differs, nothing is appended. The result is then `Rejected` if this replica's event is
     /// acknowledged, and otherwise asks for a truncation at that event.
-    pub(super) fn take_events(
+    pub(super) fn compare_and_append(
         &mut self,
         first: Sequence,
         lengths: &[u32],
         bytes: &[u8],
-    ) -> Result<Taken, Error> {
+    ) -> Result<Outcome, Error> {
         let own_end = self.replica.next_sequence();
         if first < own_end {
             let mut theirs = Batch::default();
-            // The last argument of `fill` is the first sequence to keep, so this keeps all events.
-            fill(&mut theirs, first, lengths, bytes, first);
+            unpack_events(&mut theirs, first, lengths, bytes);
             match self.first_difference(&theirs)? {
-                Some(sequence) if sequence < self.promised() => return Ok(Taken::Foreign),
-                Some(sequence) => return Ok(Taken::After(Next::Cut(sequence))),
+                Some(sequence) if sequence < self.acknowledged_end() => return Ok(Outcome::Rejected),
+                Some(sequence) => return Ok(Outcome::MustTruncateAt(sequence)),
                 None => {}
             }
         }
-        // Keep only the events from `own_end` on, which this replica lacks.
-        fill(&mut self.batch, first, lengths, bytes, own_end);
+        unpack_events_from(&mut self.batch, first, lengths, bytes, own_end);
         let has_new_events = !self.batch.ends().is_empty();
         if has_new_events {
             self.replica.append_whole(&self.batch)?;
         }
-        Ok(Taken::Yes)
+        Ok(Outcome::Accepted)
     }
 
     /// Returns the first of these events that differs from this replica's. Events that this replica doesn't
@@ -268,98 +271,106 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether the consumers' states on this disk take precedence over those in the log. That can only be so
-    /// for a former leader, which is rereading the records that it has written.
-    fn trusts_own_disk(&self) -> bool {
-        let is_former_leader = self.checkpoint.is_leader();
-        if !is_former_leader {
-            return false;
-        }
-        // Without a quorum, this disk may be the only one that has an acknowledged change to a consumer. With
-        // a quorum, a majority has each such change. The log is then safer, because this disk may have been
-        // rolled back.
-        let has_quorum = self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS;
-        !has_quorum
+    /// Whether this standby is the last leader in its own checkpoint, and so rereads its own records.
+    fn is_former_leader(&self) -> bool {
+        self.checkpoint.is_leader()
     }
 
-    /// Whether this replica keeps its own saved state of this consumer, and ignores the one in the log. Only
-    /// a former leader does so, because it may have saved a newer state than it has sent. `logged_at` is the
-    /// position at which the log's state was saved.
-    fn keeps_own(&self, consumer: &str, logged_at: Sequence) -> bool {
-        let is_former_leader = self.checkpoint.is_leader();
-        if !is_former_leader {
+    /// Whether the consumers' states on this disk take precedence over those in the log. Only a former leader
+    /// may prefer its disk, while it rereads the records that it wrote itself.
+    fn trusts_own_disk(&self) -> bool {
+        if !self.is_former_leader() {
+            return false;
+        }
+        // With `commits_by_majority`, every acknowledged change to a consumer is on a majority. The log is
+        // then safer than this disk, which may have been rolled back. Without `commits_by_majority`, this
+        // disk may have the only copy of an acknowledged change.
+        let commits_by_majority = self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS;
+        !commits_by_majority
+    }
+
+    /// Whether this replica keeps its own saved state of `consumer`, and ignores the log's state, which
+    /// covers the events below `logged_at`. Only a former leader keeps its own, because it may have saved a
+    /// newer state than it has sent to the log.
+    fn keeps_own_state(&self, consumer: &str, logged_at: Sequence) -> bool {
+        if !self.is_former_leader() {
             return false;
         }
         let Some(own_at) = self.replica.saved_up_to(consumer) else { return false };
         match own_at.cmp(&logged_at) {
             // The log's state is older, and may need events that retention has since removed.
             Ordering::Greater => true,
-            // Either state may be the newer one, since a group's ack adds no event.
+            // Either state may be the newer one, because a state can change without a new event, as when a
+            // consumer group acknowledges one.
             Ordering::Equal => self.trusts_own_disk(),
             Ordering::Less => false,
         }
     }
 
-    /// Applies a record of a kind that needs no decision, unlike events and a new leader.
-    fn take_other(&mut self, record: &Record) -> Result<(), Error> {
+    /// Applies a record other than `Events` and `Leader`, which the caller handles.
+    fn apply_other(&mut self, record: &Record) -> Result<(), Error> {
         match record {
-            Record::Progress(consumers) => self.take_progress(consumers),
-            Record::State(part) => self.take_state_part(part),
-            Record::Extension(Extension::DeadLetter(part)) => self.take_letter_part(part),
-            Record::Extension(Extension::Events(part)) => self.take_events_part(part),
-            Record::Extension(Extension::Removed(consumer)) => self.take_removal(consumer),
-            // `take_whole` handles the first two. A handover changes nothing in the stream.
+            Record::Progress(consumers) => self.apply_progress(consumers),
+            Record::State(chunk) => self.collect_state_chunk(chunk),
+            Record::Extension(Extension::DeadLetter(chunk)) => self.collect_letter_chunk(chunk),
+            Record::Extension(Extension::Events(chunk)) => self.collect_record_chunk(chunk),
+            Record::Extension(Extension::Removed(consumer)) => self.apply_removal(consumer),
+            // A handover changes nothing in the stream.
             Record::Events { .. } | Record::Leader(_) | Record::Handover { .. } => Ok(()),
         }
     }
 
     /// Applies the consumers' positions, apart from outdated ones.
-    fn take_progress(&mut self, consumers: &[ConsumerProgress]) -> Result<(), Error> {
+    fn apply_progress(&mut self, consumers: &[ConsumerProgress]) -> Result<(), Error> {
         for progress in consumers {
-            // A former leader wrote this position itself, and the consumer may since have saved a later state
-            // on this disk. The position is then outdated.
-            let is_former_leader = self.checkpoint.is_leader();
-            let is_outdated = is_former_leader
-                && self
-                    .replica
-                    .saved_up_to(&progress.consumer)
-                    .is_some_and(|saved| saved > progress.position);
-            if !is_outdated {
+            if !self.is_outdated(progress) {
                 self.replica.apply(&progress.clone().into())?;
             }
         }
         Ok(())
     }
 
+    /// Whether `progress`, a consumer's position from the log, is behind the state that this replica has
+    /// saved for that consumer. This is checked only on a former leader, which rereads the old positions that
+    /// it wrote to the log itself.
+    fn is_outdated(&self, progress: &ConsumerProgress) -> bool {
+        if !self.is_former_leader() {
+            return false;
+        }
+        self.replica.saved_up_to(&progress.consumer).is_some_and(|saved| saved > progress.position)
+    }
+
     /// Collects a chunk of a consumer's state, and saves the state after its last chunk.
-    fn take_state_part(&mut self, part: &StatePart) -> Result<(), Error> {
-        if self.keeps_own(&part.consumer, part.next) {
+    fn collect_state_chunk(&mut self, chunk: &StatePart) -> Result<(), Error> {
+        if self.keeps_own_state(&chunk.consumer, chunk.next) {
             return Ok(());
         }
-        if let Some(state) = assemble(&mut self.parts, part) {
+        if let Some(state) = assemble(&mut self.state_or_letter_chunks, chunk) {
             self.replica.save_state(&state)?;
         }
         Ok(())
     }
 
     /// Collects a chunk of a dead letter, and stores the dead letter after its last chunk.
-    fn take_letter_part(&mut self, part: &StatePart) -> Result<(), Error> {
-        if let Some(letter) = assemble(&mut self.parts, part) {
+    fn collect_letter_chunk(&mut self, chunk: &StatePart) -> Result<(), Error> {
+        if let Some(letter) = assemble(&mut self.state_or_letter_chunks, chunk) {
             self.add_dead_letter(&letter.bytes)?;
         }
         Ok(())
     }
 
-    /// Collects a chunk of a large record of events. After the last chunk, `large_events` holds that record.
-    fn take_events_part(&mut self, part: &StatePart) -> Result<(), Error> {
-        let message = assemble(&mut self.event_parts, part);
-        self.large_events = message.map(|it| Record::decode(&it.bytes)).transpose()?;
+    /// Collects a chunk of a large record of events. After the last chunk, `assembled_record` has it.
+    fn collect_record_chunk(&mut self, chunk: &StatePart) -> Result<(), Error> {
+        self.assembled_record = match assemble(&mut self.record_chunks, chunk) {
+            Some(message) => Some(Record::decode(&message.bytes)?),
+            None => None,
+        };
         Ok(())
     }
 
     /// Removes a consumer, as the log says. A former leader that trusts its own disk more than the log
     /// ignores the removal.
-    fn take_removal(&mut self, consumer: &str) -> Result<(), Error> {
+    fn apply_removal(&mut self, consumer: &str) -> Result<(), Error> {
         if !self.trusts_own_disk() {
             self.replica.remove_consumer(consumer)?;
         }
@@ -369,32 +380,36 @@ impl<'a> StreamCopy<'a> {
     /// Stores a dead letter that the leader has sent.
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
         let own_number = self.replica.add_dead_letter(stored)?;
-        // This replica's letters below `checkpoint.dead_letters` are known to be in the log, so as a leader,
-        // it wouldn't send them. Advance that number only if the new letter is the very next one. Otherwise
-        // the number would pass an earlier letter, which might then never be sent.
-        if own_number == self.checkpoint.dead_letters {
-            self.checkpoint.dead_letters += 1;
+        // If this replica becomes the leader, it sends only the letters from number `dead_letters_in_log` on.
+        // So that counter must never jump over a letter that the log may lack.
+        let are_earlier_letters_counted = own_number == self.checkpoint.dead_letters_in_log;
+        if are_earlier_letters_counted {
+            self.checkpoint.dead_letters_in_log += 1;
         }
         Ok(())
     }
 }
 
-/// Whether `part` is the next chunk of the value that `parts` collects. A value is identified by its consumer
-/// and by `next`, which for a saved state is its position.
-fn continues(parts: &SavedState, part: &StatePart) -> bool {
-    (&parts.consumer, parts.next, parts.bytes.len()) == (&part.consumer, part.next, part.offset)
+/// Whether `chunk` begins exactly where the bytes in `received` end, and belongs to the same value.
+fn continues(received: &SavedState, chunk: &StatePart) -> bool {
+    // A value is identified by its consumer and by `next`, which for a saved state is its position.
+    let is_same_value = chunk.consumer == received.consumer && chunk.next == received.next;
+    is_same_value && chunk.offset == received.bytes.len()
 }
 
-/// Adds a part to those that have arrived so far, and returns the complete value after the last part.
-fn assemble(parts: &mut SavedState, part: &StatePart) -> Option<SavedState> {
-    if part.offset == 0 {
-        *parts = SavedState { consumer: part.consumer.clone(), next: part.next, bytes: Vec::new() };
+/// Appends `chunk` to `received`, which collects a value that arrives in chunks. After the last chunk, this
+/// returns the complete value and empties `received`.
+fn assemble(received: &mut SavedState, chunk: &StatePart) -> Option<SavedState> {
+    let is_first_chunk = chunk.offset == 0;
+    if is_first_chunk {
+        *received = SavedState { consumer: chunk.consumer.clone(), next: chunk.next, bytes: Vec::new() };
     }
-    // Ignore a chunk that doesn't continue the chunks received so far. The replica then keeps the consumer's
-    // previous state, and all events since that state.
-    if !continues(parts, part) {
+    // Ignore a chunk that doesn't continue `received`. If a consumer's new state is missed in this way, the
+    // replica keeps the consumer's old state, and all events that came after the old state.
+    if !continues(received, chunk) {
         return None;
     }
-    parts.bytes.extend_from_slice(&part.bytes);
-    (parts.bytes.len() == part.total).then(|| std::mem::take(parts))
+    received.bytes.extend_from_slice(&chunk.bytes);
+    let is_complete = received.bytes.len() == chunk.total;
+    if is_complete { Some(std::mem::take(received)) } else { None }
 }

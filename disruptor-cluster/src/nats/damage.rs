@@ -23,9 +23,9 @@ pub(super) struct Healing {
     /// What was found while the stream was last open, or what kept it from opening.
     damage: Option<Damage>,
     /// Whether the last attempt to open the stream has succeeded.
-    pub(super) opens: bool,
+    pub(super) last_open_succeeded: bool,
     /// When the last attempt at a repair began.
-    pub(super) attempted: Option<Instant>,
+    pub(super) last_attempt_at: Option<Instant>,
     /// Why the last attempt at a repair has failed, as it was logged.
     pub(super) failure: Option<String>,
 }
@@ -40,31 +40,30 @@ pub(super) fn damage_of(error: &Error) -> Option<Damage> {
 impl Healing {
     /// Records that the stream couldn't be truncated or opened, and the damage that the error names, if any.
     /// Errors that don't come from the stream are ignored.
-    pub(super) fn fail(&mut self, error: &Error) {
+    pub(super) fn note_failed_open(&mut self, error: &Error) {
         if let Error::Stream(error) | Error::Read(ConsumeError::Stream(error)) = error {
             self.damage = error.damage();
-            self.opens = false;
+            self.last_open_succeeded = false;
         }
     }
 
-    /// Keeps a handle to a stream that has just opened, so that `damage` can ask the stream what it has
-    /// found.
-    pub(super) fn watch(&mut self, stream: &Stream) {
+    /// Keeps a handle to a stream that has just opened, so that `Self::damage` can ask it for damage later.
+    pub(super) fn note_opened(&mut self, stream: &Stream) {
         let earlier_damage = self.damage.take();
-        // Opening doesn't detect the damage that was found while the stream was last open, so report that
-        // damage again. Damage that kept the stream from opening is gone, because the stream has opened now.
-        let was_found_while_open = self.opens;
+        // Damage that kept the stream from opening must be gone now. But damage that was found while the
+        // stream was open isn't detected by reopening, so pass that damage on to the new `stream`.
+        let was_found_while_open = self.last_open_succeeded;
         if was_found_while_open && let Some(damage) = earlier_damage {
             stream.report_damage(damage);
         }
         self.stream = Some(stream.clone());
-        self.opens = true;
+        self.last_open_succeeded = true;
     }
 
     /// Whether a standby should close its stream for a repair: it is damaged, and no attempt was made
     /// recently.
     pub(super) fn is_due_on_standby(&self) -> bool {
-        self.attempted.is_none_or(|at| at.elapsed() >= ATTEMPT_INTERVAL) && self.damage().is_some()
+        self.last_attempt_at.is_none_or(|at| at.elapsed() >= ATTEMPT_INTERVAL) && self.damage().is_some()
     }
 
     /// Forgets the damage and the last failure, because a repair has succeeded.
@@ -76,7 +75,7 @@ impl Healing {
     /// Whether enough time has passed for a leader to close its stream for another attempt at a repair. The
     /// caller checks that the leader is damaged and has no successor.
     pub(super) fn is_due_on_leader(&self) -> bool {
-        self.attempted.is_none_or(|at| at.elapsed() >= LEADER_ATTEMPT_INTERVAL)
+        self.last_attempt_at.is_none_or(|at| at.elapsed() >= LEADER_ATTEMPT_INTERVAL)
     }
 
     /// Lets go of the stream before it is closed, and remembers its damage.
@@ -87,9 +86,12 @@ impl Healing {
 
     /// Returns the damage that needs a repair: what the open stream reports, or else what was last recorded.
     pub(super) fn damage(&self) -> Option<Damage> {
-        let damage = self.stream.as_ref().map_or_else(|| self.damage.clone(), Stream::damage);
-        // Ignore damage that may be only a consumer's state that a crash has left half written. That needs no
-        // repair, because a new leader sends all consumers' states again.
-        damage.filter(|damage| !damage.may_be_torn)
+        let damage = match &self.stream {
+            Some(stream) => stream.damage()?,
+            None => self.damage.clone()?,
+        };
+        // `may_be_torn` means that the damage may be just a consumer's state that a crash has left half
+        // written. That needs no repair, because a new leader sends all consumers' states again.
+        if damage.may_be_torn { None } else { Some(damage) }
     }
 }

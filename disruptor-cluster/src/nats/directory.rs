@@ -13,12 +13,12 @@ use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::{REPLICATE, is_blank, move_aside};
 
 impl Node {
-    /// Opens the stream as a standby. Under `quorum`, its events are committed only once replication confirms
-    /// them.
+    /// Opens the stream as a standby. Under `quorum`, an event is committed only once the consumer
+    /// `REPLICATE` has confirmed that the event is replicated.
     pub(super) fn open(&mut self) -> Result<Stream, Error> {
-        // With `share_retention`, the leader decides which events to remove. `room.apply` adds the options
-        // that let a replica with a full disk make room.
-        let mut options = self.room.apply(self.options.clone().standby().share_retention(), &self.directory);
+        // With `share_retention`, the leader decides which events to remove.
+        let mut options = self.options.clone().standby().share_retention();
+        options = self.room.adjust_for_full_disk(options, &self.directory);
         if self.is_quorum() {
             options = options.commit_after(REPLICATE);
         }
@@ -26,7 +26,7 @@ impl Node {
     }
 
     /// Removes the events from `to` on. They are kept in `.cut` files.
-    pub(super) fn cut(&mut self, to: Sequence) -> Result<(), Error> {
+    pub(super) fn truncate(&mut self, to: Sequence) -> Result<(), Error> {
         match replica::cut(&self.directory, &self.options, to) {
             // Retention has already removed every event below `to`, so no event would remain. Start over with
             // an empty replica.
@@ -41,22 +41,23 @@ impl Node {
 
     /// Moves the stream's directory aside.
     pub(super) fn set_aside(&mut self, reason: &str) -> Result<(), Error> {
-        let aside = move_aside(&self.directory).map_err(|error| self.failed(&error))?;
+        let aside = move_aside(&self.directory).map_err(|error| self.directory_error(&error))?;
         self.host.log(&format!("moved this server's replica to {}: {reason}", aside.display()));
         Ok(())
     }
 
     /// Returns the error for a failed operation on the stream's directory.
-    pub(super) fn failed(&self, error: &std::io::Error) -> Error {
+    pub(super) fn directory_error(&self, error: &std::io::Error) -> Error {
         Error::Place { path: self.directory.clone(), reason: error.to_string() }
     }
 
-    /// Removes the journal and the timers of a blank replica, so that it can begin again at another sequence.
+    /// Removes the journal and the timers of a replica with no events to keep, so that the replica can begin
+    /// again at another sequence.
     fn clear(&self) -> std::io::Result<()> {
-        // Even a blank replica can have timers, from an earlier attempt to join. They may have fired since.
+        // An earlier attempt to join may have copied the leader's timers, which may have fired since.
         let timers = self.directory.join("timers");
-        // The witness is a file that shows that `timers` was written. If it stayed, `timers` would count as
-        // lost.
+        // A marker file, the witness, records that the file `timers` exists. Remove the witness first, or the
+        // missing `timers` would count as lost data.
         files::remove_witness(&timers)?;
         if timers.exists() {
             std::fs::remove_file(timers)?;
@@ -69,10 +70,10 @@ impl Node {
     /// Creates an empty replica that starts at `first`, because the leader can't bring the existing replica
     /// up to date.
     pub(super) fn reset(&mut self, first: Sequence) -> Result<(), Error> {
-        // Read the checkpoint first, because `remove_replica` may move it aside. `emptied` keeps its term, so
-        // that the new replica won't follow a leader from an earlier term.
-        let old_checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
+        // Read the checkpoint first, because `remove_replica` may move the whole directory aside.
+        let old_checkpoint = NatsCheckpoint::read_or_create(&self.directory, self.id)?;
         self.remove_replica()?;
+        // `emptied` keeps the old term, so that the new replica won't follow a leader from an earlier term.
         old_checkpoint.emptied(first).write(&self.directory)?;
         let stream = self.options.clone().first_sequence(first).open(&self.directory)?;
         // Mark everything below `first` as replicated.
@@ -84,13 +85,13 @@ impl Node {
     fn remove_replica(&mut self) -> Result<(), Error> {
         let has_nothing_to_keep = !self.has_cut_files() && self.open().is_ok_and(|stream| is_blank(&stream));
         if has_nothing_to_keep {
-            self.clear().map_err(|error| self.failed(&error))
+            self.clear().map_err(|error| self.directory_error(&error))
         } else {
             self.set_aside("the leader's events don't follow on from this replica's events")
         }
     }
 
-    /// Whether the journal's directory has `.cut` files, which keep the events that `cut` has removed.
+    /// Whether the journal's directory has `.cut` files, which keep the events that `truncate` removes.
     fn has_cut_files(&self) -> bool {
         let Ok(entries) = std::fs::read_dir(self.directory.join("journal")) else { return false };
         entries.flatten().any(|entry| entry.path().extension().is_some_and(|it| it == "cut"))

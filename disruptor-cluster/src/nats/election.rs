@@ -38,9 +38,9 @@ pub(super) struct Standing {
     /// This and the following fields are encoded as a second value, which earlier versions don't send.
     #[serde(skip)]
     pub(super) instance: Option<u64>,
-    /// The number of its last record in the log, `NatsCheckpoint::record`.
+    /// The number of its last log record that counts in elections, `NatsCheckpoint::ranked_record`.
     #[serde(skip)]
-    pub(super) record: Option<u64>,
+    pub(super) ranked_record: Option<u64>,
     #[serde(skip)]
     pub(super) divergence: Option<Divergence>,
 }
@@ -49,14 +49,14 @@ impl Standing {
     /// Encodes the standing, followed by the fields that serde skips. Earlier versions read only the
     /// standing.
     fn encode(&self) -> Vec<u8> {
-        rpc::encode(&(self, self.instance, self.record, &self.divergence))
+        rpc::encode(&(self, self.instance, self.ranked_record, &self.divergence))
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (standing, newer_fields) = rpc::decode_both(bytes)?;
         // An earlier version doesn't send these fields.
-        let (instance, record, divergence) = newer_fields.unwrap_or_default();
-        Some(Self { instance, record, divergence, ..standing })
+        let (instance, ranked_record, divergence) = newer_fields.unwrap_or_default();
+        Some(Self { instance, ranked_record, divergence, ..standing })
     }
 
     pub(super) fn end(&self) -> Sequence {
@@ -82,7 +82,7 @@ pub(super) struct Candidate {
     pub(super) is_quorum: bool,
     /// Whether this node still lets a replica with more events take over first. It stops doing so after a
     /// while, because that replica may never succeed.
-    pub(super) is_patient: bool,
+    pub(super) defers_to_better_rival: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub(super) enum Verdict {
 impl Candidate {
     /// Whether the stream has `quorum` consistency and at least three voters. Only then is every acknowledged
     /// event on the disks of a majority.
-    pub(super) fn has_quorum(&self) -> bool {
+    pub(super) fn commits_by_majority(&self) -> bool {
         self.is_quorum && self.voters.len() >= MIN_QUORUM_VOTERS
     }
 
@@ -130,9 +130,10 @@ impl Candidate {
     /// Whether the poll can end early: every voter has responded or exited, or a majority already lets the
     /// candidate stand.
     fn is_decided(&self, responses: &[Standing]) -> bool {
-        // A replica that is empty or detached from the log may have an outdated list of voters, so it can't
-        // end the poll early.
-        if !self.own.is_attached || self.own.is_blank() {
+        // Keep waiting if `self.voters` may be outdated: the log doesn't continue the candidate's history, or
+        // the candidate is blank, with no events and no leader so far.
+        let log_continues_own_history = self.own.is_attached;
+        if !log_continues_own_history || self.own.is_blank() {
             return false;
         }
         let has_responded_or_exited = |node: &String| {
@@ -144,31 +145,32 @@ impl Candidate {
             return true;
         }
         // Only some voters have responded. That is enough if a majority already supports the candidate.
-        self.has_quorum() && self.judge(responses) == Verdict::Stand
+        self.commits_by_majority() && self.judge(responses) == Verdict::Stand
     }
 
     /// Decides from the responses to a poll whether the candidate may stand for election.
     pub(super) fn judge(&self, responses: &[Standing]) -> Verdict {
-        if responses.iter().any(|it| self.is_ruled_out_by(it)) {
+        if responses.iter().any(|other| self.is_ruled_out_by(other)) {
             return Verdict::Defer;
         }
-        let has_better_rival = responses.iter().any(|it| self.is_better_rival(it));
-        if has_better_rival && self.is_patient {
+        let has_better_rival = responses.iter().any(|other| self.is_better_rival(other));
+        if has_better_rival && self.defers_to_better_rival {
             return Verdict::Defer;
         }
-        // A candidate that has waited long enough stands even against a better rival, if it has the votes.
-        let missing = self.missing(responses);
-        if self.count_votes(responses, &missing) >= self.needed_votes(responses) {
+        let non_supporters = self.non_supporters(responses);
+        if self.count_votes(responses, &non_supporters) >= self.needed_votes(responses) {
             return Verdict::Stand;
         }
-        if has_better_rival { Verdict::Defer } else { Verdict::Missing(missing) }
+        if has_better_rival { Verdict::Defer } else { Verdict::Missing(non_supporters) }
     }
 
     /// Whether the other replica's response forbids the candidate to stand, whatever votes it has.
     fn is_ruled_out_by(&self, other: &Standing) -> bool {
-        // The generation grows whenever an operator resolves the stream.
+        // The generation grows whenever an operator runs `cluster resolve` to choose the replica whose events
+        // count.
         let has_missed_resolve = other.ballot.generation > self.own.ballot.generation;
-        // An empty leader would number new events from 0, although the other replica already has events.
+        // A blank candidate has no events. As the leader, it would number new events from 0, although the
+        // other replica already has events.
         let would_begin_second_history = self.own.is_blank() && other.end() > 0;
         has_missed_resolve || would_begin_second_history
     }
@@ -180,7 +182,7 @@ impl Candidate {
         }
         match self.compare(other) {
             Ordering::Greater => true,
-            // Of two replicas that are equally far, the better is one whose history the log continues.
+            // On a tie, prefer an attached replica, which can use the existing log and needn't rebuild it.
             Ordering::Equal => other.is_attached && !self.own.is_attached,
             Ordering::Less => false,
         }
@@ -189,11 +191,10 @@ impl Candidate {
     /// Returns how many votes the candidate needs. With its vote, a voter confirms that the candidate has
     /// everything that the voter has acknowledged.
     fn needed_votes(&self, responses: &[Standing]) -> usize {
-        if self.has_quorum() {
+        if self.commits_by_majority() {
             return majority(self.voters.len());
         }
-        // From here on, the stream lacks `quorum` consistency, or has fewer than three voters. So an
-        // acknowledged event might be on fewer than a majority of the voters.
+        // From here on, an acknowledged event might be on fewer than a majority of the voters.
         let log_continues_own_history = self.own.is_attached;
         if !log_continues_own_history {
             // The log can't show which events the candidate lacks, so it needs the vote of every voter.
@@ -201,53 +202,58 @@ impl Candidate {
         }
         let becomes_third_voter = self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS;
         if becomes_third_voter {
-            // The new term needs two of its three voters. The candidate is one of them, but isn't in `voters`
-            // yet, so its own vote isn't counted. It needs one vote from the other two.
+            // The candidate will join the two current voters. A majority of those three is the candidate plus
+            // one current voter. Only the current voters' votes are counted, so one vote is needed.
             return 1;
         }
-        // No vote is needed. The log alone decides, because it accepts a claim only from a candidate that has
-        // read all of its records.
+        // No vote is needed. A candidate wins by appending a record to the log, and that append succeeds only
+        // if the candidate has read all of the log's records.
         0
     }
 
-    /// Counts the votes for the candidate. The `missing` voters give none.
-    fn count_votes(&self, responses: &[Standing], missing: &[String]) -> usize {
-        let supporters = self.voters.names.iter().filter(|voter| !missing.contains(voter));
-        // A replica may respond under another name than its voter's. It may have been renamed, but it may
-        // also be a stale clone of a voter that is down. So its vote counts only if the candidate is
-        // attached, or if all voters support the candidate.
+    /// Counts the votes for the candidate.
+    fn count_votes(&self, responses: &[Standing], non_supporters: &[String]) -> usize {
+        let supporters = self.voters.names.iter().filter(|voter| !non_supporters.contains(voter));
+        // A voter may respond under a new node name. That may be a harmless renaming, but the response may
+        // also come from a stale clone of the voter's disk, while the real voter is down. So a renamed voter
+        // counts only if the log continues the candidate's history, or if all voters support the candidate.
         let log_continues_own_history = self.own.is_attached;
-        let counts_renamed_replicas = log_continues_own_history || missing.is_empty();
+        let counts_renamed_replicas = log_continues_own_history || non_supporters.is_empty();
         if counts_renamed_replicas {
             return supporters.count();
         }
-        let is_renamed = |voter: &str| self.holder(voter, responses).is_some_and(|it| it.node != voter);
-        supporters.filter(|voter| !is_renamed(voter.as_str())).count()
+        let has_same_name = |voter: &str| self.current_name(voter, responses) == Some(voter);
+        supporters.filter(|voter| has_same_name(voter.as_str())).count()
     }
 
-    /// Returns `Greater` if the other replica is ahead of the candidate. The later term in the history wins,
-    /// and then more events. If those are equal, the later last record wins, provided that both report one.
+    /// Returns `Greater` if the other replica is ahead of the candidate. `history` decides first: the later
+    /// term wins, and then the later end of the events. On a tie, the replica with the later last log record
+    /// wins, provided that both replicas report that record.
     fn compare(&self, other: &Standing) -> Ordering {
-        let records =
-            other.record.zip(self.own.record).map_or(Ordering::Equal, |(theirs, own)| theirs.cmp(&own));
-        other.history.cmp(&self.own.history).then(records)
+        let by_last_record = match (other.ranked_record, self.own.ranked_record) {
+            (Some(theirs), Some(own)) => theirs.cmp(&own),
+            _ => Ordering::Equal,
+        };
+        other.history.cmp(&self.own.history).then(by_last_record)
     }
 
     /// Returns the standing of the replica that holds this voter's vote, which may be the candidate's own.
     /// Returns `None` if that replica hasn't responded.
     fn holder<'a>(&'a self, voter: &str, responses: &'a [Standing]) -> Option<&'a Standing> {
-        let mut all = responses.iter().chain([&self.own]);
-        // A vote belongs to a disk, which `instance` identifies. Usually its node still has the voter's name.
-        let under_same_name = all.clone().find(|it| it.node == voter && self.voters.has(voter, it.instance));
-        if under_same_name.is_some() {
-            return under_same_name;
+        let mut replicas = responses.iter().chain([&self.own]);
+        // A vote belongs to one replica, which `instance` identifies. Usually the replica's node is still
+        // named `voter`.
+        for replica in replicas.clone() {
+            if replica.node == voter && self.voters.gives_vote_to(voter, replica.instance) {
+                return Some(replica);
+            }
         }
-        // Otherwise the disk may be on a node with another name now.
-        all.find(|it| self.voters.former_name(&it.node, it.instance) == Some(voter))
+        // Otherwise the replica may be on a node with another name now.
+        replicas.find(|replica| self.voters.former_name(&replica.node, replica.instance) == Some(voter))
     }
 
     /// Returns the voters that haven't responded, or whose responses don't support the candidate.
-    fn missing(&self, responses: &[Standing]) -> Vec<String> {
+    fn non_supporters(&self, responses: &[Standing]) -> Vec<String> {
         let supports = |voter: &str| self.holder(voter, responses).is_some_and(|it| self.is_supported_by(it));
         self.voters.names.iter().filter(|voter| !supports(voter.as_str())).cloned().collect()
     }
@@ -258,71 +264,82 @@ impl Candidate {
         if voter_is_ahead {
             return false;
         }
-        // Only a replica that has caught up with a term becomes a voter. So a voter without a term has lost
-        // its data since, and no longer knows what it has acknowledged.
-        let voter_has_no_term = voter.history.ballot == Ballot::default();
-        if self.has_quorum() && voter_has_no_term {
+        // `ballot` names the last term that a replica has caught up with, and every voter once had one. So a
+        // voter with the default ballot has lost data, and no longer knows what it has acknowledged.
+        let voter_has_lost_data = voter.history.ballot == Ballot::default();
+        if self.commits_by_majority() && voter_has_lost_data {
             return false;
         }
-        // A candidate that is still catching up from a snapshot has events, but not the notes that were
-        // written between them. So a voter with fewer events but a later record may have a note that the
-        // candidate lacks.
+        // Besides events, the log carries notes, which are small saved values. While `needs_snapshot` is set,
+        // the candidate has copied events without their notes. A voter that has read further in the log may
+        // then have a note that the candidate lacks, even if that voter has fewer events.
         let is_same_term = voter.history.ballot == self.own.history.ballot;
-        let might_lack_notes = self.needs_snapshot && is_same_term && voter.record > self.own.record;
+        let voter_has_later_record = voter.ranked_record > self.own.ranked_record;
+        let might_lack_notes = self.needs_snapshot && is_same_term && voter_has_later_record;
         !might_lack_notes
     }
 
-    /// Whether the log's last record, whose headers are `last`, shows that the stream may have moved on
-    /// without the replicas in this poll. The candidate must then not rebuild the log from its replica.
-    /// `is_unread` says that the record comes after the candidate's last record.
-    pub(super) fn is_outrun(&self, responses: &[Standing], last: &Stamp, is_unread: bool) -> bool {
+    /// Whether the stream may have moved on without the candidate and the replicas in `responses`. If so, the
+    /// candidate must not rebuild the log from its own replica.
+    ///
+    /// `last` has the headers of the log's last record. `is_unread` means that the candidate hasn't read that
+    /// record.
+    pub(super) fn may_have_missed_progress(
+        &self,
+        responses: &[Standing],
+        last: &Stamp,
+        is_unread: bool,
+    ) -> bool {
+        // The generation grows whenever an operator chooses which replica's events count (`cluster resolve`).
         match last.generation.cmp(&self.own.ballot.generation) {
-            // An operator has resolved the stream in favor of another replica, so this replica's list of
-            // voters is obsolete.
+            // An operator has since chosen another replica, so the candidate's list of voters is obsolete.
             Ordering::Greater => true,
-            // The record is from before an operator's last resolve, so it no longer counts.
+            // The record is older than the operator's last choice, so it no longer counts.
             Ordering::Less => false,
             Ordering::Equal => {
-                // Each record says up to which sequence the events were acknowledged when it was sent.
-                let lacks_acknowledged_events = last.commit.is_some_and(|it| it.next > self.own.end());
-                lacks_acknowledged_events || (is_unread && self.may_be_acknowledged(responses, last))
+                // The events below `commit.next` were already acknowledged when the record was sent.
+                let lacks_acknowledged_events =
+                    last.commit.is_some_and(|commit| commit.next > self.own.end());
+                lacks_acknowledged_events || (is_unread && self.unread_may_be_acknowledged(responses, last))
             }
         }
     }
 
-    /// Whether the records up to `last`, which the candidate hasn't read, may have been acknowledged.
-    fn may_be_acknowledged(&self, responses: &[Standing], last: &Stamp) -> bool {
-        // With fewer than three voters, the others may have continued without a majority.
+    /// The log has records that the candidate hasn't read. Returns whether a leader may have acknowledged any
+    /// of them to a client. `last` has the headers of the last unread record.
+    fn unread_may_be_acknowledged(&self, responses: &[Standing], last: &Stamp) -> bool {
+        // With fewer than three voters, a leader can acknowledge records without a majority.
         if self.voters.len() < MIN_QUORUM_VOTERS {
             return true;
         }
-        // Nothing is acknowledged before a majority has caught up with the term.
+        // A leader acknowledges nothing until a majority has caught up with its term. Each record's headers
+        // say whether that had happened.
         let had_majority = last.commit.is_some_and(|commit| commit.has_majority);
         if !had_majority {
             return false;
         }
-        // If all voters support the candidate, none of them has these records, so the records weren't
-        // acknowledged. A majority isn't enough to show that, because one of its voters may have confirmed
-        // the records, and then been restored from a backup.
-        let is_supported_by_all = self.missing(responses).is_empty();
+        // A supporter is never ahead of the candidate. If all voters are supporters, no voter has the unread
+        // records, so the records can't have been acknowledged. A majority of supporters isn't proof enough,
+        // because one supporter may have confirmed the records, and then been restored from a backup.
+        let is_supported_by_all = self.non_supporters(responses).is_empty();
         !is_supported_by_all
     }
 
     /// Returns the voters of the new term, under their current names.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
         if self.voters.len() < MIN_QUORUM_VOTERS {
-            // With fewer than three voters, there is no majority to preserve. So the election drops the
-            // voters that are absent or not attached, and adds the candidate.
+            // With fewer than three voters, there is no majority to preserve. So keep only the voters that
+            // have responded and whose histories the log continues, and add the candidate.
             return self.attached_voters(responses).with(&self.own.node, self.own.instance);
         }
         // The voters stay the same. Each one that has responded gets the name that its node has now.
-        let next = self.voters.renamed(|voter| Some(&self.holder(voter, responses)?.node));
+        let next = self.voters.renamed(|voter| self.current_name(voter, responses));
         assert!(next.len() == self.voters.len(), "an election must not change the majority");
         next
     }
 
-    /// Returns the voters that took part in the poll and whose histories the log continues, under their
-    /// current names.
+    /// Returns the voters that took part in the poll and are attached, which means that the log continues
+    /// their histories. Each voter is listed under the name that its node has now.
     fn attached_voters(&self, responses: &[Standing]) -> Roster {
         let mut kept = self.voters.clone();
         for voter in &self.voters.names {
@@ -331,7 +348,12 @@ impl Candidate {
                 kept = kept.without(voter);
             }
         }
-        kept.renamed(|voter| Some(&self.holder(voter, responses)?.node))
+        kept.renamed(|voter| self.current_name(voter, responses))
+    }
+
+    /// Returns the name of the node that has this voter's replica now, or `None` if it hasn't responded.
+    fn current_name<'a>(&'a self, voter: &str, responses: &'a [Standing]) -> Option<&'a str> {
+        self.holder(voter, responses).map(|replica| replica.node.as_str())
     }
 }
 
@@ -360,7 +382,7 @@ mod tests {
         let ballot = Ballot { generation: 0, epoch };
         let history = History { ballot, end };
         let instance = node.chars().next().map(u64::from);
-        let record = Some(20);
+        let ranked_record = Some(20);
         let node = node.into();
         let divergence = None;
         Standing {
@@ -371,14 +393,21 @@ mod tests {
             can_lead: true,
             is_attached: true,
             instance,
-            record,
+            ranked_record,
             divergence,
         }
     }
 
     fn candidate(own: Standing, voters: &[&str]) -> Candidate {
         let voters = of_letters(&voters.concat());
-        Candidate { own, voters, needs_snapshot: false, exited: None, is_quorum: true, is_patient: false }
+        Candidate {
+            own,
+            voters,
+            needs_snapshot: false,
+            exited: None,
+            is_quorum: true,
+            defers_to_better_rival: false,
+        }
     }
 
     #[test]
@@ -391,7 +420,7 @@ mod tests {
         assert_eq!(b.judge(&[standing("c", 2, 11)]), Verdict::Defer);
         let both = [standing("a", 2, 11), standing("c", 2, 10)];
         assert_eq!(b.judge(&both), Verdict::Stand);
-        assert_eq!(Candidate { is_patient: true, ..b }.judge(&both), Verdict::Defer);
+        assert_eq!(Candidate { defers_to_better_rival: true, ..b }.judge(&both), Verdict::Defer);
     }
 
     #[test]
@@ -427,7 +456,7 @@ mod tests {
 
     #[test]
     fn a_later_note_or_change_of_voters_outranks_the_same_events() {
-        let later = Standing { record: Some(21), ..standing("c", 2, 10) };
+        let later = Standing { ranked_record: Some(21), ..standing("c", 2, 10) };
         let d = candidate(standing("d", 2, 10), &["a", "b", "c", "d", "e"]);
         assert_eq!(d.judge(&[standing("e", 2, 10), later.clone()]), Verdict::Defer);
         let b = candidate(standing("b", 2, 11), &["a", "b", "c"]);
@@ -461,7 +490,9 @@ mod tests {
             assert_eq!(b.judge(responses), Verdict::Stand);
             let next = b.next_voters(responses);
             assert!(
-                [("b", 'a'), ("c", 'b'), ("a", 'c')].iter().all(|it| next.records(it.0, Some(it.1.into())))
+                [("b", 'a'), ("c", 'b'), ("a", 'c')]
+                    .iter()
+                    .all(|it| next.has_recorded(it.0, Some(it.1.into())))
             );
         }
         assert_ne!(b.judge(&[named("c", "a")]), Verdict::Stand, "a clone has no second vote");
@@ -472,11 +503,11 @@ mod tests {
         let b = candidate(standing("b", 2, 10), &["a", "b", "c"]);
         let all = [standing("a", 2, 10), standing("c", 2, 10)];
         let last = |next, has_majority| Stamp::default().with_commit(Some(Commit { next, has_majority }));
-        assert!(b.is_outrun(&all, &last(11, false), true));
-        assert!(b.is_outrun(&all[1..], &last(10, true), true));
-        assert!(!b.is_outrun(&all, &last(10, true), true));
-        assert!(!b.is_outrun(&all[1..], &last(10, false), true));
-        assert!(!b.is_outrun(&all[1..], &last(10, true), false));
+        assert!(b.may_have_missed_progress(&all, &last(11, false), true));
+        assert!(b.may_have_missed_progress(&all[1..], &last(10, true), true));
+        assert!(!b.may_have_missed_progress(&all, &last(10, true), true));
+        assert!(!b.may_have_missed_progress(&all[1..], &last(10, false), true));
+        assert!(!b.may_have_missed_progress(&all[1..], &last(10, true), false));
     }
 
     #[test]
@@ -484,7 +515,7 @@ mod tests {
         let c = standing("c", 2, 10);
         assert_eq!(Standing::decode(&c.encode()), Some(c.clone()));
         let earlier = Standing::decode(&rpc::encode(&c)).expect("it is whole");
-        assert_eq!((earlier.instance, earlier.record), (None, None));
+        assert_eq!((earlier.instance, earlier.ranked_record), (None, None));
         assert_eq!(candidate(standing("b", 2, 10), &["a", "b", "c"]).judge(&[earlier]), Verdict::Stand);
     }
 

@@ -20,7 +20,7 @@ use disruptor_journal::tools::Gap;
 use tokio::time::Instant;
 
 use super::node::Node;
-use super::record::{Record, fill};
+use super::record::{Record, unpack_events};
 use super::rpc::{Ask, Rpc, TermBeat};
 use super::salvage;
 use super::snapshot::download;
@@ -73,13 +73,11 @@ struct Donors {
 }
 
 impl Node {
-    /// Tries to repair the closed stream, if it is damaged. Returns true only if the whole replica was moved
-    /// aside, to be fetched again. The caller's pending truncation or reset is then obsolete. Returns false
-    /// after a milder cure, and also if nothing is damaged or no cure is possible yet.
+    /// Tries to repair the closed stream, if it is damaged. Returns whether the whole replica was given up,
+    /// to be fetched again. The caller must then skip any pending truncation or reset.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let Some(file) = self.find_damaged_file() else { return Ok(false) };
-        // The delay before the next attempt counts from this time.
-        self.healing.attempted = Some(Instant::now());
+        self.healing.last_attempt_at = Some(Instant::now());
         let cure = match self.find_cure(&file).await {
             Ok(cure) => cure,
             Err(error) => {
@@ -150,7 +148,7 @@ impl Node {
         let part = Part::of(self.directory(), damage);
         let leader = self.listen_for_serving_leader().await;
         if part == Part::Events {
-            let is_patched = self.patch(damage, leader).await?;
+            let is_patched = self.patch_journal(damage, leader).await?;
             if is_patched {
                 return Ok(Cure::Patched);
             }
@@ -174,8 +172,8 @@ impl Node {
     /// Returns the directory of `part`, if it can be fetched again without the rest of the replica.
     fn replaceable_directory(&self, part: Part) -> Option<PathBuf> {
         match part {
-            // This consumer's position says which events are acknowledged, so it can't be replaced on its
-            // own.
+            // The position of the consumer `REPLICATE` records which events are acknowledged. So this
+            // consumer can only be replaced together with the events.
             Part::Consumer(name) if name == REPLICATE => None,
             Part::Consumer(name) => Some(self.directory().join("consumers").join(name)),
             Part::DeadLetters => Some(self.directory().join("dead")),
@@ -194,32 +192,32 @@ impl Node {
                 return Err(io::Error::other("a command has interrupted the attempt"));
             }
             let batch = fetch_events(&self.rpc, leader.term, next..leader.committed).await;
-            match batch {
-                Some(batch) if batch.end() > next => next = batch.end(),
-                _ => return Err(unsent(next)),
+            let Some(batch) = batch else { return Err(unsent(next)) };
+            let has_advanced = batch.end() > next;
+            if !has_advanced {
+                return Err(unsent(next));
             }
+            next = batch.end();
         }
         Ok(())
     }
 
-    /// Moves a damaged directory of the stream aside. The next catch-up from the leader fetches it again.
-    /// Does nothing if the replica has no checkpoint.
+    /// Moves `part`, a damaged directory of the stream, aside. The next catch-up from the leader fetches it
+    /// again. Does nothing if the replica has no checkpoint.
     fn give_up_part(&mut self, part: &Path) -> Result<(), Error> {
-        let Some(mut checkpoint) = NatsCheckpoint::stored(self.directory())? else { return Ok(()) };
-        // The replica has no say in elections until it has caught up from a snapshot.
-        checkpoint.forget_rank();
+        let Some(mut checkpoint) = NatsCheckpoint::read_if_exists(self.directory())? else { return Ok(()) };
+        checkpoint.drop_to_lowest_rank();
         checkpoint.needs_snapshot = true;
-        // Reset the count of this replica's dead letters that are known to be in the NATS log, because `part`
-        // may be the directory of the dead letters.
-        checkpoint.dead_letters = 0;
+        // Restart the count of replicated dead letters, in case `part` is the dead letters' directory.
+        checkpoint.dead_letters_in_log = 0;
         // Store the checkpoint before the move. After a crash, nothing else would show that `part` is
         // missing.
         checkpoint.write(self.directory())?;
-        // Remove the witness, a file beside `part` that shows that `part` once existed. If the witness
-        // stayed, the moved directory would count as lost.
-        files::remove_witness(part).map_err(|error| self.failed(&error))?;
+        // A marker file, the witness, records that `part` exists. Remove the witness first, or the missing
+        // `part` would count as lost data.
+        files::remove_witness(part).map_err(|error| self.directory_error(&error))?;
         if part.exists() {
-            move_aside(part).map_err(|error| self.failed(&error))?;
+            move_aside(part).map_err(|error| self.directory_error(&error))?;
         }
         Ok(())
     }
@@ -235,13 +233,14 @@ impl Node {
     /// Fills the gap in the journal with events from other replicas. Returns true if the journal is whole
     /// again, and false if the other replicas' events can't repair it. An error means that a later attempt
     /// may succeed.
-    async fn patch(&self, damage: &Damage, leader: Option<TermBeat>) -> io::Result<bool> {
+    async fn patch_journal(&self, damage: &Damage, leader: Option<TermBeat>) -> io::Result<bool> {
         let journal = self.directory().join("journal");
         let gap = match repair::find_gap(&journal, damage) {
             Ok(Some(gap)) => gap,
-            // The journal has no gap now, so the disk's failure was temporary. Report success only if the
-            // stream opened at the last attempt. Otherwise the caller goes on to fetch the whole replica.
-            Ok(None) => return Ok(self.healing.opens),
+            // There is no gap and the stream could be opened, so the disk's failure was temporary.
+            Ok(None) if self.healing.last_open_succeeded => return Ok(true),
+            // The stream couldn't be opened, but there is no gap to fill, so a patch can't help.
+            Ok(None) => return Ok(false),
             // Too little of the journal is left to tell where its gap is.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Ok(false),
             Err(error) => return Err(error),
@@ -256,8 +255,9 @@ impl Node {
         self.fill_gap(&journal, gap, &donors).await
     }
 
-    /// Copies the events of `gap` from the donors into the journal. Returns false if one of them is lost for
-    /// good, and fails if it may still arrive at a later attempt.
+    /// Copies the events of `gap` into the journal from the `donors`, the replicas with the same history.
+    /// Returns true once the gap is filled, and false if an event is lost for good. An error means that a
+    /// later attempt may succeed.
     async fn fill_gap(&self, journal: &Path, gap: Gap, donors: &Donors) -> io::Result<bool> {
         let end = gap.events().end;
         let mut patch = repair::begin_patch(journal, gap)?;
@@ -272,10 +272,12 @@ impl Node {
         Ok(true)
     }
 
-    /// Whether to give up on an event that no donor has sent. That is so if the leader has removed the event,
-    /// or has another history. Silence proves nothing, because a silent replica may send the event later.
+    /// Whether to give up on the event at `sequence`, which no other replica has sent. That is so if the
+    /// leader has removed the event, or if the leader's history differs from this replica's. A missing
+    /// response is no reason to give up, because a silent replica may send the event later.
     async fn is_lost_for_good(&self, sequence: Sequence, donors: &Donors) -> bool {
-        // Ask the leader for an empty range. Its response begins later if it has removed the event.
+        // Ask the leader for an empty range at `sequence`. If its retention has removed that event, the
+        // response begins after `sequence`.
         let response = fetch_events(&self.rpc, donors.term, sequence..sequence).await;
         let is_removed_by_retention = response.is_some_and(|batch| batch.first() > sequence);
         is_removed_by_retention || donors.leader_history == History::Different
@@ -284,7 +286,7 @@ impl Node {
     /// Finds the replicas that share this replica's history, because they too have `own_event` at `sequence`.
     async fn find_donors(&self, leader: Option<TermBeat>, sequence: Sequence, own_event: &[u8]) -> Donors {
         // Only a leader checks a request's term, so without a leader any value will do.
-        let term = leader.map_or(0, |it| it.term);
+        let term = leader.map_or(0, |leader| leader.term);
         let mut replicas = Vec::new();
         for other in salvage::find_others(&self.rpc, self.own_name()).await {
             if compare_history(&other, term, sequence, own_event).await == History::Same {
@@ -340,8 +342,6 @@ async fn fetch_events(rpc: &Rpc, term: u64, events: Range<Sequence>) -> Option<B
     let response = download(rpc, &Ask::Stored { term, from: events.start, to: events.end }).await?;
     let Ok(Record::Events { first, lengths, bytes }) = Record::decode(&response) else { return None };
     let mut batch = Batch::default();
-    // `fill` leaves out the events below this sequence, so here it keeps all of them.
-    let keep_from = first;
-    fill(&mut batch, first, &lengths, &bytes, keep_from);
+    unpack_events(&mut batch, first, &lengths, &bytes);
     Some(batch)
 }

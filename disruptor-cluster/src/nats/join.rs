@@ -19,9 +19,9 @@ use bytes::Bytes;
 use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, Progress, SavedState};
 
-use super::copy::{StreamCopy, Taken};
+use super::copy::{Outcome, StreamCopy};
 use super::node::Next;
-use super::record::{Record, fill};
+use super::record::{Record, unpack_events};
 use super::rpc::{Ask, Rpc};
 use super::snapshot::{Snapshot, download};
 use crate::Error;
@@ -35,10 +35,10 @@ const PROBE_EVENTS: Sequence = 16;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// There is more to fetch.
-    More,
+    Unfinished,
     Joined,
-    /// The stream's files must be modified first.
-    After(Next),
+    /// The stream must be closed for this change to its files.
+    ReopenAfter(Next),
     /// The events of the leader of the term with this id differ from the acknowledged events on this replica.
     Diverged(u64, Divergence),
 }
@@ -68,94 +68,97 @@ impl StreamCopy<'_> {
         Error::Gap { next: self.checkpoint.next }
     }
 
-    /// Takes one step of catching up with the leader. The steps fetch a snapshot, then the events up to that
-    /// snapshot, then the remaining pages of dead letters, and finally apply the snapshot.
-    pub(super) async fn join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
+    /// Takes one step of catching up with the leader. The first step fetches a snapshot. Later steps copy the
+    /// events up to that snapshot, then fetch its remaining pages of dead letters, and finally apply it.
+    pub(super) async fn take_catch_up_step(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(rpc, own_name).await };
         if self.checkpoint.next != snapshot.next {
             return self.copy_events(rpc, snapshot).await;
         }
-        // The events are complete. The snapshot's `term` carries one page of dead letters, which isn't on the
-        // disk yet. `next_letter` is set while the leader has further pages.
+        // All events are copied. Dead letters come in pages: `term_snapshot.dead_letters` is the current
+        // page, which isn't on the disk yet. `next_letter` is where the next page begins, if there is one.
         if let Some(from) = snapshot.next_letter
-            && let Some(theirs) = &mut snapshot.term
+            && let Some(term_snapshot) = &mut snapshot.term
         {
-            snapshot.next_letter =
-                self.turn_letter_page(rpc, theirs.term.id, &mut theirs.dead_letters, from).await?;
+            let term_id = term_snapshot.term.id;
+            let page = &mut term_snapshot.dead_letters;
+            snapshot.next_letter = self.store_and_fetch_letters(rpc, term_id, page, from).await?;
             self.snapshot = Some(snapshot);
-            return Ok(Step::More);
+            return Ok(Step::Unfinished);
         }
         self.finish_join(snapshot)?;
         Ok(Step::Joined)
     }
 
-    /// Stores a snapshot's `page` of dead letters, and replaces it with the leader's next page, which begins
-    /// at the number `from`. Returns where the page after that begins, or `None` if there is none.
-    async fn turn_letter_page(
+    /// Stores the dead letters in `page`, and then refills `page` from the leader, starting at letter number
+    /// `from`. Returns the number of the first letter after the new page, or `None` if the leader has no more
+    /// letters.
+    async fn store_and_fetch_letters(
         &mut self,
         rpc: &Rpc,
         term: u64,
         page: &mut Vec<Vec<u8>>,
         from: Sequence,
     ) -> Result<Option<Sequence>, Error> {
-        // A snapshot holds one page at a time, so store that page before fetching the next.
         for letter in page.iter() {
             self.add_dead_letter(letter)?;
         }
         let response = download(rpc, &Ask::DeadLetters { term, from }).await;
-        let next: Letters =
-            response.and_then(|it| postcard::from_bytes(&it).ok()).ok_or_else(|| self.retry_later())?;
-        *page = next.stored;
-        Ok(next.has_more.then_some(from + page.len() as Sequence))
+        let Some(response) = response else { return Err(self.retry_later()) };
+        let letters: Letters = postcard::from_bytes(&response).map_err(|_| self.retry_later())?;
+        *page = letters.stored;
+        let page_end = from + page.len() as Sequence;
+        Ok(letters.has_more.then_some(page_end))
     }
 
-    /// Fetches and stores the next page of the events up to the snapshot. The snapshot is kept for the next
-    /// step only if the result is `More`.
+    /// Fetches and stores the next page of the events up to the snapshot. If the result is `Unfinished`,
+    /// the next step goes on with the same `snapshot`. Otherwise it fetches a new one.
     async fn copy_events(&mut self, rpc: &Rpc, snapshot: Snapshot) -> Result<Step, Error> {
         let from = self.checkpoint.next;
-        let Page { first, lengths, bytes } = self.fetch(rpc, &snapshot, from..snapshot.next).await?;
-        if first > from && first <= snapshot.next {
-            // The leader's retention has removed the events before `first`, so start an empty replica there.
-            return Ok(Step::After(Next::Reset(first)));
+        let Page { first, lengths, bytes } = self.fetch_page(rpc, &snapshot, from..snapshot.next).await?;
+        let has_leader_removed_events = from < first && first <= snapshot.next;
+        if has_leader_removed_events {
+            // Retention has removed the events before `first`.
+            return Ok(Step::ReopenAfter(Next::ResetToEmpty { first }));
         }
         let continues_replica = first == from && !lengths.is_empty();
         if !continues_replica {
             return Err(self.retry_later());
         }
-        // `take_events` compares the events that this replica already has, and appends the others.
-        match self.take_events(first, &lengths, &bytes)? {
-            Taken::Yes => self.checkpoint.next = first + lengths.len() as Sequence,
+        match self.compare_and_append(first, &lengths, &bytes)? {
+            Outcome::Accepted => self.checkpoint.next = first + lengths.len() as Sequence,
             // An acknowledged event differs. The retry begins with a new snapshot, and searches for the first
             // difference again.
-            Taken::Foreign => return Err(self.retry_later()),
-            // An unacknowledged event differs, so the stream must be truncated first.
-            Taken::After(next) => return Ok(Step::After(next)),
+            Outcome::Rejected => return Err(self.retry_later()),
+            // An unacknowledged event differs.
+            Outcome::MustTruncateAt(end) => return Ok(Step::ReopenAfter(Next::TruncateAt(end))),
         }
         self.snapshot = Some(snapshot);
-        Ok(Step::More)
+        Ok(Step::Unfinished)
     }
 
     /// Fetches a snapshot, compares this replica's events with the leader's, and returns what must happen
     /// next. If the leader has all of this replica's events, the replica accepts the leader's term.
     async fn begin_join(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
-        let snapshot =
-            Snapshot::fetch(rpc).await.filter(|it| self.may_follow(it)).ok_or_else(|| self.retry_later())?;
+        let Some(snapshot) = Snapshot::fetch(rpc).await else { return Err(self.retry_later()) };
+        if !self.may_follow(&snapshot) {
+            return Err(self.retry_later());
+        }
         let own_end = self.replica.next_sequence();
         let common = self.common_end(rpc, &snapshot).await?;
         match self.judge_own_events(common, own_end) {
             OwnEvents::Keep => {
                 self.plan_copy(common, &snapshot);
                 self.accept_snapshot(snapshot)?;
-                Ok(Step::More)
+                Ok(Step::Unfinished)
             }
             OwnEvents::Truncate => {
                 self.plan_copy(common, &snapshot);
-                // Truncate the stream at `common`. The checkpoint asks for a snapshot, so the join then
-                // begins again.
-                Ok(Step::After(Next::Cut(common)))
+                // The checkpoint now asks for a snapshot, so the join begins again after the truncation.
+                Ok(Step::ReopenAfter(Next::TruncateAt(common)))
             }
-            // `Reset` moves the stream aside, and starts an empty replica at sequence 0.
-            OwnEvents::MoveAside => Ok(Step::After(Next::Reset(0))),
+            // The reset keeps the old files under another name.
+            OwnEvents::MoveAside => Ok(Step::ReopenAfter(Next::ResetToEmpty { first: 0 })),
             OwnEvents::Diverged => Ok(self.step_after_divergence(common, snapshot, own_name)),
         }
     }
@@ -169,51 +172,55 @@ impl StreamCopy<'_> {
         if has_extra_events && was_local_stream {
             // These events were never replicated, so this may be their only copy.
             OwnEvents::MoveAside
-        } else if common < self.promised() {
+        } else if common < self.acknowledged_end() {
             // The leader lacks events that are known to be acknowledged.
             OwnEvents::Diverged
         } else if !has_extra_events {
             OwnEvents::Keep
         } else if self.may_have_acknowledged_alone() {
-            // The extra events may be acknowledged, although `promised` doesn't cover them.
+            // The extra events aren't known to be acknowledged, but they may be, so don't erase them.
             OwnEvents::MoveAside
         } else {
             OwnEvents::Truncate
         }
     }
 
-    /// Whether this replica may have acknowledged events that no other replica has. A former leader with
-    /// fewer than three voters may have, and after a crash it doesn't know which ones.
+    /// Whether this replica may have acknowledged events that no other replica has. That is possible if it
+    /// was the leader of fewer than three voters, because such a leader can continue alone. After a crash, it
+    /// doesn't know which events it has acknowledged.
     fn may_have_acknowledged_alone(&self) -> bool {
         self.is_quorum && self.checkpoint.is_leader() && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS
     }
 
-    /// Notes in the checkpoint that a snapshot is needed, and where the copying of events begins. The replica
-    /// already has the events below `common`. If these reach past the snapshot, no event is copied.
+    /// Records in the checkpoint that this replica is catching up from a snapshot, and which event to copy
+    /// next. The replica already has the events below `common`, and the copying ends at `snapshot.next`.
     fn plan_copy(&mut self, common: Sequence, snapshot: &Snapshot) {
         self.checkpoint.next = common.min(snapshot.next);
         self.checkpoint.needs_snapshot = true;
     }
 
-    /// Takes over the snapshot's timers, leader and term, and keeps the snapshot for the next steps. The
-    /// timers must be stored before the events are copied, because those events may show that a timer has
-    /// fired.
+    /// Adopts the snapshot's timers, leader and term, and keeps the snapshot for the next steps of the join.
+    /// Those steps copy events, which may show that a timer has fired. So the timers must be stored first.
     fn accept_snapshot(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         self.replica.add_timers(&snapshot.timers)?;
-        let term = snapshot.term.as_ref().map(|it| &it.term);
+        let term = snapshot.term.as_ref().map(|term_snapshot| &term_snapshot.term);
         self.checkpoint.accept(snapshot.leader.clone(), term.cloned());
         self.snapshot = Some(snapshot);
         Ok(())
     }
 
-    /// Returns the next step when acknowledged events differ from the leader's, beginning at `from`.
+    /// Returns the next step after finding that this replica's acknowledged events differ from the leader's,
+    /// beginning at the sequence `from`. That is normally `Diverged`, with the id of the leader's term.
     fn step_after_divergence(&self, from: Sequence, snapshot: Snapshot, own_name: &str) -> Step {
         let nodes = [own_name.to_owned(), snapshot.leader.map(|leader| leader.node).unwrap_or_default()];
-        let divergence = Divergence { nodes, from, ballot: self.checkpoint.ballot() };
-        match snapshot.term {
-            // An operator has resolved the divergence, so this replica may start again empty, at sequence 0.
-            Some(theirs) if divergence.is_resolved_by(theirs.term.ballot) => Step::After(Next::Reset(0)),
-            Some(theirs) => Step::Diverged(theirs.term.id, divergence),
+        let divergence = Divergence { nodes, from, ballot: self.checkpoint.accepted_ballot() };
+        let leader_term = snapshot.term.map(|term_snapshot| term_snapshot.term);
+        match leader_term {
+            Some(term) if divergence.is_resolved_by(term.ballot) => {
+                // An operator has already chosen the leader's events over this replica's.
+                Step::ReopenAfter(Next::ResetToEmpty { first: 0 })
+            }
+            Some(term) => Step::Diverged(term.id, divergence),
             // A leader of an earlier release sends no term. The id 0 stands for none.
             None => Step::Diverged(0, divergence),
         }
@@ -231,13 +238,12 @@ impl StreamCopy<'_> {
         if is_accepted_term {
             return true;
         }
-        let is_later_term = theirs.term.ballot > self.checkpoint.ballot();
+        let is_later_term = theirs.term.ballot > self.checkpoint.accepted_ballot();
         if !is_later_term {
             return false;
         }
-        // Follow the later term if a majority has accepted it. Before that, follow it only if this replica
-        // isn't ahead of where the term's leader was at its election, which `is_admitted_by` checks.
-        theirs.is_established || self.is_admitted_by(&theirs.term)
+        let is_accepted_by_majority = theirs.is_established;
+        is_accepted_by_majority || self.may_accept_before_majority(&theirs.term)
     }
 
     /// Returns the sequence up to which this replica has the same events as the leader.
@@ -245,9 +251,11 @@ impl StreamCopy<'_> {
     /// Each event includes its publication time, so histories that have diverged never match again. A binary
     /// search therefore works: if a few events match, so do all before them.
     async fn common_end(&mut self, rpc: &Rpc, snapshot: &Snapshot) -> Result<Sequence, Error> {
-        // The events below `unknown.start` match. The event at `unknown.end` differs or is missing.
+        // `unknown` is the range that is left to search. The events below it match, and the event at
+        // `unknown.end` differs or is missing.
         let mut unknown = self.comparable_events(snapshot)?;
-        // Begin with the last few events. If they match, the search is over.
+        // Each probe compares the few events before `probe_end`. The first probe is at the very end: if those
+        // events match, the search is over.
         let mut probe_end = unknown.end;
         while !unknown.is_empty() {
             let probe_start = unknown.start.max(probe_end - PROBE_EVENTS);
@@ -256,15 +264,17 @@ impl StreamCopy<'_> {
                 None => unknown.start = probe_end,
             }
             // Go on in the middle, rounded up so that the next probe isn't empty.
-            probe_end = unknown.start + (unknown.end - unknown.start + 1) / 2;
+            let unknown_events = unknown.end - unknown.start;
+            let half_rounded_up = (unknown_events + 1) / 2;
+            probe_end = unknown.start + half_rounded_up;
         }
         Ok(unknown.end)
     }
 
-    /// Returns the sequences of this replica's events, without those beyond the leader's end.
+    /// Returns the range of the events that this replica has, cut off where the leader's events end.
     fn comparable_events(&self, snapshot: &Snapshot) -> Result<Range<Sequence>, Error> {
         // A leader of an earlier release doesn't say where its events end, so use the snapshot's end.
-        let leader_end = snapshot.term.as_ref().map_or(snapshot.next, |it| it.end);
+        let leader_end = snapshot.term.as_ref().map_or(snapshot.next, |term_snapshot| term_snapshot.end);
         let end = self.replica.next_sequence().min(leader_end);
         let start = self.stream.first_sequence()?.min(end);
         Ok(start..end)
@@ -280,10 +290,8 @@ impl StreamCopy<'_> {
         let mut batch = Batch::default();
         let mut from = events.start;
         while from < events.end {
-            let Page { first, lengths, bytes } = self.fetch(rpc, snapshot, from..events.end).await?;
-            // Replace the batch's events with all events of the page.
-            let keep_from = first;
-            fill(&mut batch, first, &lengths, &bytes, keep_from);
+            let Page { first, lengths, bytes } = self.fetch_page(rpc, snapshot, from..events.end).await?;
+            unpack_events(&mut batch, first, &lengths, &bytes);
             if let Some(difference) = self.first_difference(&batch)? {
                 return Ok(Some(difference));
             }
@@ -298,20 +306,22 @@ impl StreamCopy<'_> {
 
     /// Fetches one page of the leader's events in this range. The page may end before the range does, and
     /// begins later if the leader's retention has removed the first events.
-    async fn fetch(
+    async fn fetch_page(
         &self,
         rpc: &Rpc,
         snapshot: &Snapshot,
         Range { start: from, end: to }: Range<Sequence>,
     ) -> Result<Page, Error> {
         let response = match &snapshot.term {
-            Some(it) => download(rpc, &Ask::Stored { term: it.term.id, from, to }).await.map(Into::into),
+            Some(theirs) => {
+                let ask = Ask::Stored { term: theirs.term.id, from, to };
+                download(rpc, &ask).await.map(Bytes::from)
+            }
             // A leader of an earlier release sends no term, and can't be asked to stop at `to`.
             None => rpc.ask(&Ask::Events { from }).await,
         };
-        let Record::Events { first, mut lengths, bytes } =
-            Record::decode(&response.ok_or_else(|| self.retry_later())?)?
-        else {
+        let Some(response) = response else { return Err(self.retry_later()) };
+        let Record::Events { first, mut lengths, bytes } = Record::decode(&response)? else {
             return Err(self.retry_later());
         };
         // Drop any events from `to` on. Their bytes stay in `bytes`, but only `lengths` says what is read.
@@ -321,22 +331,27 @@ impl StreamCopy<'_> {
     }
 
     /// Applies the rest of a snapshot once its events are stored: the consumers' states, the last page of
-    /// dead letters, and the positions. The checkpoint then continues in the log after the snapshot's record.
+    /// dead letters, and the consumers' progress. Then points the checkpoint at the log record at which the
+    /// snapshot was taken, so that this replica goes on reading after that record.
     fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
         self.replace_consumers(&progress)?;
         for (consumer, next, bytes) in snapshot.states {
             self.replica.save_state(&SavedState { consumer, next, bytes })?;
         }
-        for letter in snapshot.term.iter().flat_map(|it| &it.dead_letters) {
-            self.add_dead_letter(letter)?;
+        if let Some(term_snapshot) = &snapshot.term {
+            for letter in &term_snapshot.dead_letters {
+                self.add_dead_letter(letter)?;
+            }
         }
-        // Positions are written last, so that none passes a dead letter that the replica lacks.
-        for progress in &progress {
-            self.replica.apply(progress)?;
+        // Write the progress last, so that no consumer's position passes a dead letter that the replica
+        // lacks.
+        for consumer_progress in &progress {
+            self.replica.apply(consumer_progress)?;
         }
-        self.checkpoint.log = snapshot.log;
-        self.checkpoint.checksum = snapshot.term.and_then(|it| it.checksum);
+        let snapshot_record = snapshot.log;
+        self.checkpoint.last_record = snapshot_record;
+        self.checkpoint.checksum = snapshot.term.and_then(|term_snapshot| term_snapshot.checksum);
         self.checkpoint.is_interrupted = snapshot.is_interrupted;
         self.checkpoint.needs_snapshot = false;
         Ok(())

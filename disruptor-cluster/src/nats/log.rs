@@ -7,7 +7,7 @@
 //! This check alone isn't enough, because a former leader may have several records in flight. The new
 //! leader's first record takes the number of the first of them, which is rejected. The former leader's second
 //! record then has the expected number, and JetStream accepts it. Each record therefore also carries its
-//! leader's epoch, and `NatsCheckpoint::counts` tells readers which records to skip.
+//! leader's epoch, and `NatsCheckpoint::is_valid_record` tells readers which records to skip.
 //! For the same reason, a leader never sends two records with the same number in one epoch.
 //!
 //! A *record* is a message of that JetStream stream, and its *stamp* is its NATS headers. The *epoch*
@@ -91,8 +91,7 @@ impl Stored {
 #[derive(Debug)]
 pub(crate) enum Entry {
     Record(Stored),
-    /// It hasn't been written yet.
-    Next,
+    Unwritten,
     /// Retention has removed it, or NATS has lost it.
     Removed,
 }
@@ -144,7 +143,7 @@ impl Log {
     pub(crate) async fn get(&self, number: u64) -> Result<Entry, Error> {
         for _ in 0..MAX_MISSES {
             match self.ask("read the log", ATTEMPT_TIMEOUT, self.stream.direct_get(number)).await {
-                Ok(Ok(message)) => return Ok(read(message)),
+                Ok(Ok(message)) => return Ok(into_entry(message)),
                 // The record exists, so the NATS server that responded must be lagging. Retry after a short
                 // delay.
                 Ok(Err(error)) if matches!(error.kind(), DirectGetErrorKind::NotFound) => {
@@ -153,13 +152,13 @@ impl Log {
                 _ => break,
             }
         }
-        self.get_surely(number).await
+        self.get_from_log_leader(number).await
     }
 
     /// Returns the record `number` from the NATS server that leads the log, which never lags. The caller must
     /// know that the record `number - 1` was written. So if the log ends before `number - 1`, NATS has lost
     /// records, and this fails with `Error::Log`.
-    pub(crate) async fn get_surely(&self, number: u64) -> Result<Entry, Error> {
+    pub(crate) async fn get_from_log_leader(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?.ok_or_else(leaderless)?;
         let has_lost_previous_record = state.last_sequence + 1 < number;
         if has_lost_previous_record {
@@ -169,11 +168,11 @@ impl Log {
             return Ok(Entry::Removed);
         }
         if number > state.last_sequence {
-            return Ok(Entry::Next);
+            return Ok(Entry::Unwritten);
         }
         let message = self.ask("read the log", REQUEST_TIMEOUT, self.stream.get_raw_message(number)).await?;
         match message {
-            Ok(message) => Ok(read(message)),
+            Ok(message) => Ok(into_entry(message)),
             Err(error) if matches!(error.kind(), RawMessageErrorKind::NoMessageFound) => Ok(Entry::Removed),
             Err(error) => Err(Error::nats("read the log", error)),
         }
@@ -188,13 +187,13 @@ impl Log {
         let is_intact = if knows_checksum_of(checkpoint, last) {
             // The checkpoint is at the log's last record. Each checksum covers the one before, so comparing
             // the last record compares them all.
-            let entry = self.get_surely(last).await?;
-            matches!(entry, Entry::Record(it) if it.stamp.checksum() == checkpoint.checksum)
+            let entry = self.get_from_log_leader(last).await?;
+            matches!(entry, Entry::Record(record) if record.stamp.checksum() == checkpoint.checksum)
         } else {
-            // The checkpoint has no checksum for the last record, so check only that the log reaches
-            // `checkpoint.log`, the last record that the replica has read. Any other mismatch is detected
-            // when the replica reads the next valid record.
-            last >= checkpoint.log
+            // The checkpoint has no checksum for the last record, so check only that the log reaches the last
+            // record that the replica has read. Any other mismatch is detected when the replica reads the
+            // next valid record.
+            last >= checkpoint.last_record
         };
         Ok(Some(LogEnd { last, is_intact }))
     }
@@ -243,9 +242,9 @@ impl Log {
         if last == 0 {
             return Ok(None);
         }
-        match self.get_surely(last).await? {
+        match self.get_from_log_leader(last).await? {
             Entry::Record(stored) => Ok(stored.stamp.epoch),
-            Entry::Next | Entry::Removed => Ok(None),
+            Entry::Unwritten | Entry::Removed => Ok(None),
         }
     }
 
@@ -261,14 +260,16 @@ impl Log {
     }
 
     /// Returns the log's state, such as the numbers of its first and last records. Returns `None` if the
-    /// response came from a NATS server that knows no leader of the log, because such a server reports its
-    /// own copy, which may be far behind. That can happen even while the other servers have a leader, because
-    /// only the first response is passed on.
+    /// responding NATS server knows no leader of the log.
     async fn state(&self) -> Result<Option<stream::State>, Error> {
         let info = self.info().await?;
-        // A single NATS server reports no cluster, and has the only copy.
-        let is_led = info.cluster.is_none_or(|cluster| cluster.leader.is_some());
-        Ok(is_led.then_some(info.state))
+        match info.cluster {
+            // A server that knows no leader reports its own copy of the log, which may be far behind. Even if
+            // the other servers have a leader, this server may respond first, and only that response arrives.
+            Some(cluster) if cluster.leader.is_none() => Ok(None),
+            // The log has a leader, or there is no cluster and a single server has the only copy.
+            _ => Ok(Some(info.state)),
+        }
     }
 
     /// Returns what JetStream reports about the log. If JetStream has lost the log, this creates it again.
@@ -303,12 +304,12 @@ impl Log {
     async fn ask<T>(
         &self,
         what: &'static str,
-        limit: Duration,
-        answer: impl Future<Output = T>,
+        timeout: Duration,
+        response: impl Future<Output = T>,
     ) -> Result<T, Error> {
         let disconnect = self.cluster.disconnects().next();
         tokio::select! {
-            answer = tokio::time::timeout(limit, answer) => answer.map_err(|late| Error::nats(what, late)),
+            timed = tokio::time::timeout(timeout, response) => timed.map_err(|late| Error::nats(what, late)),
             () = disconnect => Err(Error::nats(what, "the connection was lost")),
         }
     }
@@ -321,18 +322,17 @@ pub(crate) fn leaderless() -> Error {
 
 /// Whether the checkpoint's checksum is that of the record with this number.
 fn knows_checksum_of(checkpoint: &NatsCheckpoint, number: u64) -> bool {
-    // `log` is the last record that the replica has read, but `checksum` belongs to the last one that it
-    // didn't skip. They are different records while `is_interrupted` is set: after a former leader's late
-    // record, all records are skipped until a new epoch begins.
-    checkpoint.log == number && checkpoint.checksum.is_some() && !checkpoint.is_interrupted
+    // While `is_interrupted` is set, the replica is skipping invalid records. A skip advances `last_record`
+    // but not `checksum`, so `checksum` then belongs to an earlier record.
+    checkpoint.last_record == number && checkpoint.checksum.is_some() && !checkpoint.is_interrupted
 }
 
 /// Counts the log's NATS servers that are known to be up: the one that has sent `info`, and those from which
 /// it has heard lately.
 fn live_servers(info: &stream::Info) -> usize {
     match &info.cluster {
-        // While the log has no leader, any NATS server may respond. Trust the list of replicas only if the
-        // response names a leader.
+        // While the log has no leader, any NATS server may respond. So trust `cluster.replicas`, which lists
+        // the other servers, only if the response names a leader.
         Some(cluster) if cluster.leader.is_some() => {
             1 + cluster.replicas.iter().filter(|other| is_heard(other)).count()
         }
@@ -345,7 +345,7 @@ fn is_heard(replica: &PeerInfo) -> bool {
     !replica.offline && replica.active < MAX_SILENCE
 }
 
-fn read(message: StreamMessage) -> Entry {
+fn into_entry(message: StreamMessage) -> Entry {
     Entry::Record(Stored::new(message.payload, &message.headers))
 }
 

@@ -55,8 +55,7 @@ pub(super) struct Node {
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) status_publisher: StatusPublisher,
     pub(super) healing: Healing,
-    /// When the status was last updated.
-    pub(super) renewed: Arc<Mutex<Instant>>,
+    pub(super) status_renewed_at: Arc<Mutex<Instant>>,
     /// What needs attention while this node leads.
     pub(super) warnings: Vec<String>,
     /// This replica's response to polls.
@@ -66,16 +65,15 @@ pub(super) struct Node {
     /// The time until which this node won't lead, because of a recent failure.
     unfit_until: Instant,
     /// Set when this node leaves permanently: the deadline for being removed from the voters.
-    pub(super) leaves_until: Option<Instant>,
+    pub(super) leave_deadline: Option<Instant>,
     /// Set while an operator's request to make this replica authoritative is pending: when it expires.
-    resolves_until: Option<Instant>,
-    /// Whether the host has the stream.
-    pub(super) is_given: bool,
+    resolve_deadline: Option<Instant>,
+    pub(super) host_has_stream: bool,
     /// Whether the host has been notified that this stream is restored.
     pub(super) is_restored: bool,
     /// The deadline until which this node keeps requesting a handover. It is kept when an error causes the
     /// stream to be reopened.
-    pub(super) asks_until: Instant,
+    pub(super) promotion_deadline: Instant,
 }
 
 /// What must happen to the stream next.
@@ -85,9 +83,9 @@ pub(super) enum Next {
     Open,
     /// Truncate the stream at this sequence first, because another node has assigned the later sequences to
     /// different events.
-    Cut(Sequence),
-    /// Move the stream aside, and start an empty replica at this sequence.
-    Reset(Sequence),
+    TruncateAt(Sequence),
+    /// Move the stream aside, and start an empty replica at the sequence `first`.
+    ResetToEmpty { first: Sequence },
     /// Lead the stream, because the log now names this node as the leader.
     Lead,
     /// Stop replicating.
@@ -101,19 +99,19 @@ impl Node {
         host: Box<dyn Host>,
         commands: mpsc::Receiver<Command>,
         status_publisher: StatusPublisher,
-        renewed: Arc<Mutex<Instant>>,
+        status_renewed_at: Arc<Mutex<Instant>>,
     ) -> Self {
         let ReplicaSettings { name, id, directory, options, consistency } = replica;
         Self {
             rpc: Rpc::new(cluster, &name, id),
             room: Room::default(),
             healing: Healing::default(),
-            renewed,
+            status_renewed_at,
             warnings: Vec::new(),
             standing: watch::Sender::default(),
             unfit_until: Instant::now(),
-            leaves_until: None,
-            resolves_until: None,
+            leave_deadline: None,
+            resolve_deadline: None,
             cluster: Arc::clone(cluster),
             name,
             id,
@@ -123,9 +121,9 @@ impl Node {
             host,
             commands,
             status_publisher,
-            is_given: false,
+            host_has_stream: false,
             is_restored: false,
-            asks_until: Instant::now(),
+            promotion_deadline: Instant::now(),
         }
     }
 
@@ -148,9 +146,8 @@ impl Node {
 
     /// Updates the published status, and logs a change of role or leader.
     pub(super) fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
-        // The application's handle reads `renewed`. If that time is too old, it assumes that this thread
-        // hangs.
-        *lock(&self.renewed) = Instant::now();
+        // If this time gets too old, the application's handle assumes that this thread hangs.
+        *lock(&self.status_renewed_at) = Instant::now();
         self.status_publisher.publish_damage(self.healing.damage().as_ref());
         for line in self.status_publisher.publish_status(is_available, change) {
             self.host.log(&line);
@@ -162,19 +159,23 @@ impl Node {
     ///
     /// `end` is the sequence after the replica's last event. `is_attached` says whether the log in JetStream
     /// continues from this replica's events.
-    pub(super) fn show(&mut self, checkpoint: &NatsCheckpoint, end: Sequence, is_attached: bool) -> Standing {
-        // A ballot identifies a leader's term. `ballot` is that of the last term that this replica has
-        // accepted. `rank` is that of the last term that it has caught up with, by which elections compare
-        // replicas.
+    pub(super) fn publish_standing(
+        &mut self,
+        checkpoint: &NatsCheckpoint,
+        end: Sequence,
+        is_attached: bool,
+    ) -> Standing {
+        // Elections compare replicas by this: the last term that the replica has caught up with, and `end`.
+        let history = History { ballot: checkpoint.rank(), end };
         let standing = Standing {
             node: self.own_name().to_owned(),
-            ballot: checkpoint.ballot(),
+            ballot: checkpoint.accepted_ballot(),
             epoch: checkpoint.epoch(),
-            history: History { ballot: checkpoint.rank(), end },
+            history,
             can_lead: self.is_ready(),
             is_attached,
             instance: Some(checkpoint.instance),
-            record: Some(checkpoint.record()),
+            ranked_record: Some(checkpoint.ranked_record()),
             divergence: checkpoint.divergence.clone(),
         };
         self.standing.send_replace(standing.clone());
@@ -186,10 +187,9 @@ impl Node {
     fn publish_voters(&mut self, checkpoint: &NatsCheckpoint) {
         let voters = self.voters_to_show(checkpoint);
         let warning = self.warning_to_show(checkpoint);
-        if checkpoint.is_leader()
-            && voters.len() > 0
-            && self.status_publisher.details.borrow().voters != voters.names
-        {
+        let leads_voters = checkpoint.is_leader() && voters.len() > 0;
+        let have_voters_changed = || self.status_publisher.details.borrow().voters != voters.names;
+        if leads_voters && have_voters_changed() {
             self.host.log(&format!("the voters are {}", voters.names.join(", ")));
         }
         self.status_publisher.details.send_modify(|details| {
@@ -202,15 +202,14 @@ impl Node {
     /// `instance`. So this node is left out if it has lost the directory with which it became a voter.
     fn voters_to_show(&self, checkpoint: &NatsCheckpoint) -> Roster {
         let voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
-        let this_disk_votes = voters.has(self.own_name(), Some(checkpoint.instance));
+        let this_disk_votes = voters.gives_vote_to(self.own_name(), Some(checkpoint.instance));
         if this_disk_votes { voters } else { voters.without(self.own_name()) }
     }
 
     /// Returns all warnings as one text, or `None` if there are none.
     fn warning_to_show(&self, checkpoint: &NatsCheckpoint) -> Option<String> {
         let mut warnings: Vec<&str> = Vec::new();
-        // `has_shrunk`: the stream once had at least three voters, and now has fewer.
-        if checkpoint.has_shrunk() && self.is_quorum() {
+        if checkpoint.has_shrunk_below_quorum() && self.is_quorum() {
             warnings.push(
                 "fewer than three replicas are left, so a power failure can lose acknowledged events; add a \
                  server",
@@ -228,15 +227,15 @@ impl Node {
         }
     }
 
-    /// Stops using the disk space that the stream normally leaves free, if the disk has room again. Returns
-    /// true only if this call has stopped it.
-    pub(super) fn check_room(&mut self) -> bool {
-        self.room.check(&self.directory)
+    /// Stops writing into the *reserve* if the disk has room again. The reserve is the space that a replica
+    /// normally leaves free. Returns true only if the replica was using the reserve, and has now stopped.
+    pub(super) fn stop_using_reserve_if_room(&mut self) -> bool {
+        self.room.stop_using_reserve_if_room(&self.directory)
     }
 
     /// Whether this node has had no recent failure, isn't leaving, and has a host without a problem.
     fn is_fit(&self) -> bool {
-        Instant::now() >= self.unfit_until && self.leaves_until.is_none() && self.host.problem().is_none()
+        Instant::now() >= self.unfit_until && self.leave_deadline.is_none() && self.host.problem().is_none()
     }
 
     /// Whether this node may stand for election. It needn't be ready to serve at once. `Barred` means that
@@ -255,8 +254,9 @@ impl Node {
 
     /// Tells the host that the replica is restored: it has the notes and saved states that belong to its
     /// events. Does nothing if the host has been told already.
-    pub(super) fn set_restored(&mut self) {
-        if !std::mem::replace(&mut self.is_restored, true) {
+    pub(super) fn tell_host_restored(&mut self) {
+        if !self.is_restored {
+            self.is_restored = true;
             self.host.restored();
         }
     }
@@ -270,14 +270,13 @@ impl Node {
 
     /// Handles a command, or `None` if the channel is closed. Returns whether the node should stop.
     ///
-    /// A request to lead, to leave or to resolve is only recorded here, with its deadline. The standby's loop
-    /// acts on it later.
+    /// `Promote`, `Leave` and `Resolve` only set a deadline here. The standby's loop acts on them later.
     pub(super) fn handle_command(&mut self, command: Option<Command>) -> bool {
-        let until = |limit: Duration| Instant::now() + limit.min(MAX_PROMOTION_TIMEOUT);
+        let deadline_in = |limit: Duration| Instant::now() + limit.min(MAX_PROMOTION_TIMEOUT);
         match command {
-            Some(Command::Promote(limit)) => self.asks_until = until(limit),
-            Some(Command::Leave(limit)) => self.leaves_until = Some(until(limit)),
-            Some(Command::Resolve(asked_at)) => self.resolves_until = Some(asked_at + RESOLVE_TIMEOUT),
+            Some(Command::Promote(limit)) => self.promotion_deadline = deadline_in(limit),
+            Some(Command::Leave(limit)) => self.leave_deadline = Some(deadline_in(limit)),
+            Some(Command::Resolve(asked_at)) => self.resolve_deadline = Some(asked_at + RESOLVE_TIMEOUT),
             // A scrub checks the files beside the stream. On NATS, that is only the checkpoint, which is
             // rewritten anyway whenever the log changes.
             Some(Command::Scrub) => {}
@@ -288,25 +287,25 @@ impl Node {
 
     /// Whether a request to promote this node is still pending, and the node could serve immediately.
     pub(super) fn wants_to_lead(&self) -> bool {
-        Instant::now() < self.asks_until && self.is_ready()
+        Instant::now() < self.promotion_deadline && self.is_ready()
     }
 
     /// Whether an operator has asked to make this replica's history authoritative. This also ends a request
     /// that has timed out.
-    pub(super) fn resolves(&mut self) -> bool {
-        self.expire_resolving();
-        self.resolves_until.is_some()
+    pub(super) fn is_chosen_by_operator(&mut self) -> bool {
+        self.expire_resolve_request();
+        self.resolve_deadline.is_some()
     }
 
-    fn expire_resolving(&mut self) {
-        if self.resolves_until.is_some_and(|until| Instant::now() >= until) {
-            self.end_resolving();
+    fn expire_resolve_request(&mut self) {
+        if self.resolve_deadline.is_some_and(|until| Instant::now() >= until) {
+            self.end_resolve_request();
         }
     }
 
     /// Ends an operator's request to make this replica authoritative, if there is one, and publishes that.
-    pub(super) fn end_resolving(&mut self) {
-        if self.resolves_until.take().is_some() {
+    pub(super) fn end_resolve_request(&mut self) {
+        if self.resolve_deadline.take().is_some() {
             self.status_publisher.details.send_modify(|details| details.is_resolving = false);
         }
     }
@@ -316,19 +315,22 @@ impl Node {
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
         let is_available = false;
         self.publish_status(is_available, |status| status.problem = Some(problem.to_string()));
-        // End an operator's request to resolve if it has timed out, so that the status stops showing it.
-        self.expire_resolving();
-        // A timeout is the usual case, and means that no command has arrived.
-        let command = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await;
-        let is_told_to_stop = command.is_ok_and(|command| self.handle_command(command));
-        is_told_to_stop || self.leaves_until.is_some_and(|until| Instant::now() >= until)
+        // Keep the status from showing an operator's request that has timed out.
+        self.expire_resolve_request();
+        if let Ok(command) = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await {
+            let is_told_to_stop = self.handle_command(command);
+            if is_told_to_stop {
+                return true;
+            }
+        }
+        self.leave_deadline.is_some_and(|until| Instant::now() >= until)
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
         // If the host still has the stream, make it drop its handles.
-        if self.is_given {
+        if self.host_has_stream {
             self.host.release();
         }
     }

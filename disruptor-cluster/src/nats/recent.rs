@@ -35,13 +35,14 @@ struct Cache {
 impl Cache {
     /// Evicts the oldest records until the rest fit into the limits and into the memory budget, and resizes
     /// the memory reservation to the rest.
-    fn fit(&mut self) {
+    fn evict_to_fit(&mut self) {
         loop {
             let bytes = self.records.iter().map(Stored::len).sum();
-            if self.records.len() <= MAX_RECORDS && bytes <= MAX_BYTES && self.memory.try_resize(bytes) {
+            let is_within_limits = self.records.len() <= MAX_RECORDS && bytes <= MAX_BYTES;
+            if is_within_limits && self.memory.try_resize(bytes) {
                 return;
             }
-            // The loop ends at the latest when the cache is empty, because shrinking always succeeds.
+            // The loop ends at the latest when the cache is empty, because `try_resize(0)` always succeeds.
             self.records.pop_front();
         }
     }
@@ -61,24 +62,26 @@ impl Recent {
             while let Some(message) = sent.next().await {
                 let mut cache = lock(&shared);
                 cache.records.push_back(Stored::new(message.payload, &message.headers.unwrap_or_default()));
-                cache.fit();
+                cache.evict_to_fit();
             }
         });
         Ok(Self { cache, _listener: Task(listener) })
     }
 
-    /// Returns the records after the one with the checksum `from`, up to and including the one with the
-    /// checksum `to`. Returns `None` if one is missing, or if there aren't exactly `count`. If the cache has
-    /// the record `to`, that record and all before it leave the cache, even if the result is `None`.
-    pub(super) fn take(&self, from: u32, to: u32, count: u64) -> Option<Vec<Stored>> {
+    /// Returns the `count` records that follow the replica's last record, and end with the one that the
+    /// leader has announced. `last_read` and `announced` are the checksums of those two records. Returns
+    /// `None` if a record is missing, or the count is wrong.
+    ///
+    /// The announced record and all before it leave the cache, even if the result is `None`.
+    pub(super) fn take(&self, last_read: u32, announced: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
-        let last = cache.records.iter().rposition(|it| it.stamp.checksum() == Some(to))?;
-        // The cache may have records that JetStream has rejected, but the chain can't. JetStream has accepted
-        // the record `to`, because the caller has `to` from the leader, which announces only accepted
-        // records. And a checksum covers all earlier records too, so `to` determines the whole chain.
-        let chain = find_chain(cache.records.drain(..=last), from, to);
+        let index = cache.records.iter().rposition(|record| record.stamp.checksum() == Some(announced))?;
+        // The cache may hold records that JetStream has rejected, but `find_chain` never returns one. It
+        // follows the checksums back from `announced`. The leader announces only accepted records, and each
+        // checksum covers all earlier records too.
+        let chain = find_chain(cache.records.drain(..=index), last_read, announced);
         // Give back the memory of the records that have left.
-        cache.fit();
+        cache.evict_to_fit();
         chain.filter(|records| records.len() as u64 == count)
     }
 }
@@ -116,7 +119,7 @@ mod tests {
         let record = || Stored::new(vec![0; 512 << 10].into(), &async_nats::HeaderMap::new());
         let records = std::iter::repeat_with(record).take(20).collect();
         let mut cache = Cache { records, memory: account.empty(Use::Replication) };
-        cache.fit();
+        cache.evict_to_fit();
         assert_eq!((cache.records.len(), account.used(Use::Replication)), (4, 2 << 20));
     }
 }

@@ -28,19 +28,20 @@ const MIN_FREE_BYTES: u64 = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct Room {
     pub(super) uses_reserve: bool,
-    /// The sequence of the leader's oldest event, as `seek` has learned it. The next `apply` uses it, and
-    /// resets it to 0.
-    released: Sequence,
+    /// The sequence of the leader's oldest event, as `plan_for_full_disk` has learned it. The next opening of
+    /// the stream uses it, and resets it to 0.
+    leaders_oldest_event: Sequence,
 }
 
 fn space(directory: &Path) -> Option<DiskSpace> {
     DiskSpace::measure(directory, Options::LEAVE_FREE_BYTES)
 }
 
-/// Whether the disk's free space is at least one and a half times the reserve, which is the space that a
-/// stream normally leaves free. Also true if the free space is unknown.
+/// Whether the disk has comfortably more free space than the reserve that a stream normally leaves free.
+/// `has_room_for` sets the margin. Also true if the free space is unknown.
 fn has_room(directory: &Path) -> bool {
-    space(directory).is_none_or(|it| it.has_room_for(0))
+    let bytes_to_write = 0;
+    space(directory).is_none_or(|it| it.has_room_for(bytes_to_write))
 }
 
 /// Asks the leader of this term for the sequence of its oldest event. Returns `None` if that fails.
@@ -52,13 +53,13 @@ async fn oldest_event_of_leader(rpc: &Rpc, term: u64) -> Option<Sequence> {
 }
 
 impl Room {
-    /// Adds to the stream's options what `seek` has decided about a full disk.
-    pub(super) fn apply(&mut self, options: Options, directory: &Path) -> Options {
-        // Let retention remove the events that the leader has removed, even if this replica's consumer groups
-        // still seem to need them. Their progress can't be replicated while the disk is full. The value
-        // applies to this opening only, and 0 releases nothing.
-        let oldest_of_leader = std::mem::take(&mut self.released);
-        let options = options.release_before(oldest_of_leader);
+    /// Adds to the stream's options what this replica has planned to do about a full disk.
+    pub(super) fn adjust_for_full_disk(&mut self, options: Options, directory: &Path) -> Options {
+        // Let retention remove the events that the leader has removed. This replica's consumer groups may
+        // still seem to need those events, because the groups' progress can't be replicated to a full disk.
+        // `take` resets the field to 0, so this applies only to the current opening of the stream.
+        let leaders_oldest_event = std::mem::take(&mut self.leaders_oldest_event);
+        let options = options.release_before(leaders_oldest_event);
         if self.uses_reserve
             && let Some(space) = space(directory)
         {
@@ -69,21 +70,21 @@ impl Room {
         options
     }
 
-    /// Decides how to get disk space after the journal has failed. `apply` carries the decision out when the
-    /// stream is next opened:
+    /// Decides how to get disk space after the journal has failed. The decision takes effect when the stream
+    /// is next opened:
     ///
     /// - If a leader serves (accepts events), this replica's retention removes what that leader has removed.
-    /// - If no leader serves, this replica uses its reserve.
+    /// - If no leader serves, this replica uses its reserve, the space that it normally leaves free.
     ///
-    /// This function waits. Call it before closing the stream, so that retention runs during the wait.
-    pub(super) async fn seek(&mut self, rpc: &Rpc, lease: Duration) {
-        // Listen for the heartbeat of a serving leader, for up to half of `lease`. The sleep makes this take
-        // at least `RETRY_DELAY`, which gives retention time to run.
-        let (serving, ()) = tokio::join!(rpc.serving_term(lease), tokio::time::sleep(RETRY_DELAY));
+    /// Call this before closing the stream. It takes at least `RETRY_DELAY`, so that retention can run.
+    pub(super) async fn plan_for_full_disk(&mut self, rpc: &Rpc, lease: Duration) {
+        let heartbeat_of_serving_leader = rpc.serving_term(lease);
+        let time_for_retention = tokio::time::sleep(RETRY_DELAY);
+        let (serving, ()) = tokio::join!(heartbeat_of_serving_leader, time_for_retention);
         match serving {
             Ok(Some(TermBeat { term, .. })) => {
                 if let Some(oldest) = oldest_event_of_leader(rpc, term).await {
-                    self.released = oldest;
+                    self.leaders_oldest_event = oldest;
                 }
             }
             // NATS has failed, so it is unknown whether a leader serves.
@@ -93,7 +94,7 @@ impl Room {
     }
 
     /// Stops using the reserve if the disk has room again. Returns true only if this call has stopped it.
-    pub(super) fn check(&mut self, directory: &Path) -> bool {
+    pub(super) fn stop_using_reserve_if_room(&mut self, directory: &Path) -> bool {
         if !self.uses_reserve || !has_room(directory) {
             return false;
         }

@@ -32,7 +32,8 @@ const LOG_ID: &str = "Disruptor-Log";
 pub(super) struct Beat {
     pub(super) epoch: u64,
     /// The number of its last record.
-    pub(super) log: u64,
+    #[serde(rename = "log")]
+    pub(super) last_record: u64,
     /// The sequence after the last event in the log.
     pub(super) next: Sequence,
 }
@@ -68,7 +69,8 @@ pub(super) struct Ack {
     pub(super) ballot: Ballot,
     pub(super) term: u64,
     /// The number of its last record.
-    pub(super) log: u64,
+    #[serde(rename = "log")]
+    pub(super) last_record: u64,
     /// The sequence after the standby's last event. Set once the standby has all the events that the leader
     /// had when elected.
     pub(super) next: Option<Sequence>,
@@ -90,6 +92,11 @@ pub(super) struct Ack {
 }
 
 impl Ack {
+    /// Whether the standby follows the log, and has all the events that its term's leader had when elected.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.next.is_some()
+    }
+
     /// Decodes an ack, and the fields that newer versions append. Those get their defaults if they are
     /// missing.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
@@ -145,21 +152,21 @@ impl Rpc {
 
     /// Returns the subject for requests, which go to the node chosen with `to_node`, or else to the leader. A
     /// damaged replica chooses a node in order to fetch intact events from it, which is called *salvage*.
-    fn requests(&self) -> String {
+    fn request_subject(&self) -> String {
         match &self.node {
-            Some(node) => format!("{}.{node}", self.own("salvage")),
-            None => self.shared("ask"),
+            Some(node) => format!("{}.{node}", self.own_subject("salvage")),
+            None => self.shared_subject("ask"),
         }
     }
 
-    /// Returns a subject without the log's id, as earlier versions use it. Pipelines with the same name share
-    /// such a subject, so the receiver must check each message with `is_own`.
-    fn shared(&self, kind: &str) -> String {
+    /// Returns a subject in the format of earlier versions, which lacks the log's id. Pipelines with the same
+    /// name share such a subject, so the receiver must check each message with `is_own`.
+    fn shared_subject(&self, kind: &str) -> String {
         format!("{}.{kind}", self.prefix)
     }
 
     /// Returns a subject that includes the log's id, so that no other pipeline with the same name uses it.
-    fn own(&self, kind: &str) -> String {
+    fn own_subject(&self, kind: &str) -> String {
         format!("{}.{kind}.{}", self.prefix, self.id)
     }
 
@@ -182,20 +189,20 @@ impl Rpc {
     }
 
     pub(super) async fn subscribe_beats(&self) -> Result<Subscriber, Error> {
-        self.subscribe(self.shared("beat")).await
+        self.subscribe(self.shared_subject("beat")).await
     }
 
     /// Subscribes to the requests for the leader or, after `to_node`, to those for that node.
     pub(super) async fn subscribe_asks(&self) -> Result<Subscriber, Error> {
-        self.subscribe(self.requests()).await
+        self.subscribe(self.request_subject()).await
     }
 
     pub(super) async fn subscribe_acks(&self) -> Result<Subscriber, Error> {
-        self.subscribe(self.own("ack")).await
+        self.subscribe(self.own_subject("ack")).await
     }
 
     pub(super) async fn subscribe_polls(&self) -> Result<Subscriber, Error> {
-        self.subscribe(self.own("poll")).await
+        self.subscribe(self.own_subject("poll")).await
     }
 
     /// Sends a message, unless NATS is down. While disconnected, the client would queue the message, and
@@ -210,7 +217,7 @@ impl Rpc {
     /// Sends the leader's heartbeat to all replicas. Earlier versions read only the first values of the
     /// tuple.
     pub(super) async fn beat(&self, beat: Beat, term: TermBeat, divergence: Option<&Divergence>) {
-        self.send(self.shared("beat"), &(beat, term, divergence)).await;
+        self.send(self.shared_subject("beat"), &(beat, term, divergence)).await;
     }
 
     /// Decodes a heartbeat. Returns `None` if it is malformed, or belongs to another pipeline with this name.
@@ -219,14 +226,13 @@ impl Rpc {
             return None;
         }
         let (beat, rest) = postcard::take_from_bytes(&message.payload).ok()?;
-        // `beat` is followed by the term and an optional divergence. Earlier versions omit the divergence, or
-        // both. `flatten` treats an omitted divergence like one that was sent as `None`.
-        Some(match decode_both::<TermBeat, Option<Divergence>>(rest) {
-            Some((term, divergence)) => {
-                Heartbeat { beat, term: Some(term), divergence: divergence.flatten() }
-            }
-            None => Heartbeat { beat, term: None, divergence: None },
-        })
+        // Earlier versions send nothing after `beat`, or only the term.
+        let Some((term, appended)) = decode_both::<TermBeat, Option<Divergence>>(rest) else {
+            return Some(Heartbeat { beat, term: None, divergence: None });
+        };
+        // An omitted divergence is treated like one that was sent as `None`.
+        let divergence = appended.flatten();
+        Some(Heartbeat { beat, term: Some(term), divergence })
     }
 
     /// Waits up to half of `lease` for the heartbeat of a leader that accepts events. `Err` means that no
@@ -254,7 +260,7 @@ impl Rpc {
     /// those are appended after it.
     pub(super) async fn ack(&self, ack: &Ack) {
         self.send(
-            self.own("ack"),
+            self.own_subject("ack"),
             &(ack, ack.instance, ack.is_incomplete, &ack.divergence, ack.uses_reserve),
         )
         .await;
@@ -273,7 +279,7 @@ impl Rpc {
 
     /// Subscribes to the requests of `call_roll`.
     pub(super) async fn subscribe_roll_calls(&self) -> Result<Subscriber, Error> {
-        self.subscribe(self.own("salvage")).await
+        self.subscribe(self.own_subject("salvage")).await
     }
 
     /// Sends an empty request to all nodes that listen on the subject `kind`. Returns the inbox for their
@@ -281,20 +287,21 @@ impl Rpc {
     async fn ask_all(&self, kind: &str) -> Option<Subscriber> {
         let inbox = self.client.new_inbox();
         let responses = self.client.subscribe(inbox.clone()).await.ok()?;
-        self.client.publish_with_reply(self.own(kind), inbox, Bytes::new()).await.ok()?;
+        self.client.publish_with_reply(self.own_subject(kind), inbox, Bytes::new()).await.ok()?;
         Some(responses)
     }
 
     /// Sends a request to the leader, or to the node chosen with `to_node`, and returns the response. Returns
     /// `None` if NATS fails, or no response comes in time.
     pub(super) async fn ask(&self, ask: &(impl Serialize + Sync)) -> Option<Bytes> {
-        let response = self.client.request_with_headers(self.requests(), self.headers(), encode(ask).into());
+        let subject = self.request_subject();
+        let response = self.client.request_with_headers(subject, self.headers(), encode(ask).into());
         Some(response.await.ok()?.payload)
     }
 
     /// Sends the leader a request that has no response.
     pub(super) async fn notify(&self, ask: &Ask) {
-        self.send(self.shared("ask"), ask).await;
+        self.send(self.shared_subject("ask"), ask).await;
     }
 
     pub(super) async fn respond(&self, to: async_nats::Subject, response: Bytes) {

@@ -57,27 +57,26 @@ impl Node {
             // Nothing is left to truncate or reset.
             *pending = Next::Open;
         }
-        // `read` returns the stored checkpoint, which has the id of the pipeline that these files belong to.
-        // It uses `self.id` only to create a missing checkpoint.
-        if NatsCheckpoint::read(&self.directory, self.id)?.id != self.id {
+        // The checkpoint says which pipeline these files belong to. A missing one is created with `self.id`.
+        let stored_id = NatsCheckpoint::read_or_create(&self.directory, self.id)?.id;
+        if stored_id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
         }
-        self.cut_or_reset(*pending).inspect_err(|error| self.healing.fail(error))?;
+        self.truncate_or_reset(*pending).inspect_err(|error| self.healing.note_failed_open(error))?;
         // Mark the truncation or reset as done, so that a retry after a later error doesn't repeat it.
         *pending = Next::Open;
         Ok(())
     }
 
-    /// Carries out `pending` on the closed stream. `Cut` truncates the stream, and `Reset` moves it aside and
-    /// starts an empty one.
-    fn cut_or_reset(&mut self, pending: Next) -> Result<(), Error> {
+    /// Carries out a `pending` truncation or reset on the closed stream.
+    fn truncate_or_reset(&mut self, pending: Next) -> Result<(), Error> {
         match pending {
-            // An earlier truncation that failed halfway may have moved the journal aside, so there is nothing
-            // to cut now. When the replica next catches up from the leader, it finds out whether it must
-            // still truncate, as it does after a restart.
-            Next::Cut(_) if !self.directory.join("journal").exists() => Ok(()),
-            Next::Cut(to) => self.cut(to),
-            Next::Reset(from) => self.reset(from),
+            // The journal can be missing if an earlier truncation has failed halfway, after moving the
+            // journal aside. Then there is nothing to truncate. If a truncation is still needed, the
+            // replica's next catch-up from the leader finds that out.
+            Next::TruncateAt(_) if !self.directory.join("journal").exists() => Ok(()),
+            Next::TruncateAt(to) => self.truncate(to),
+            Next::ResetToEmpty { first } => self.reset(first),
             Next::Open | Next::Lead | Next::Stop => Ok(()),
         }
     }
@@ -88,7 +87,7 @@ impl Node {
         self.ensure_not_on_raft()?;
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
         self.prepare(pending).await?;
-        let mut checkpoint = NatsCheckpoint::read(&self.directory, self.id)?;
+        let mut checkpoint = NatsCheckpoint::read_or_create(&self.directory, self.id)?;
         let (stream, mut source) = self.open_with_source()?;
         // From now on, saving a note waits until the note is replicated.
         let notes = source.watch_notes();
@@ -96,21 +95,19 @@ impl Node {
 
         let mut result = self.follow(&log, &stream, &mut source, &mut checkpoint).await;
         if matches!(result, Ok(Next::Lead)) {
-            // This node leads now, so it stops asking for a handover: the deadline for asking expires.
-            self.asks_until = Instant::now();
-            // The host must be told that the replica has its notes and saved states before it is told to
-            // lead.
-            self.set_restored();
+            // This node leads now, so end any pending request to promote it.
+            self.promotion_deadline = Instant::now();
+            // Before the host is told to lead, it must know that the replica has its notes and saved states.
+            self.tell_host_restored();
             result = self.lead(&log, &stream, &mut source, &mut checkpoint, notes).await;
         }
 
         self.report_closing(result.as_ref().err());
         if self.has_journal_failed(&result) {
             self.set_unfit();
-            // The disk may be full. `seek` decides how to get space at the next opening: by retention, or
-            // from the replica's reserve. It comes before the close, so that retention runs while it waits.
+            // The disk may be full. Plan before closing the stream, so that its retention can run meanwhile.
             let lease = self.lease();
-            self.room.seek(&self.rpc, lease).await;
+            self.room.plan_for_full_disk(&self.rpc, lease).await;
         }
         self.close_stream(&stream, source);
         result
@@ -124,13 +121,13 @@ impl Node {
         Ok(())
     }
 
-    /// Opens the stream, and the source that reads it for the replication. `healing` records a failure, in
-    /// case it shows damage. After a success, `healing` watches the stream for damage.
+    /// Opens the stream, and the `Source` from which replication reads. `self.healing` is told the result,
+    /// because it tracks damage to the stream's files.
     fn open_with_source(&mut self) -> Result<(Stream, Source), Error> {
-        let stream = self.open().inspect_err(|error| self.healing.fail(error))?;
+        let stream = self.open().inspect_err(|error| self.healing.note_failed_open(error))?;
         let source = Source::new(&stream, REPLICATE).map_err(Error::from);
-        let source = source.inspect_err(|error| self.healing.fail(error))?;
-        self.healing.watch(&stream);
+        let source = source.inspect_err(|error| self.healing.note_failed_open(error))?;
+        self.healing.note_opened(&stream);
         Ok((stream, source))
     }
 
@@ -138,12 +135,12 @@ impl Node {
     /// has the notes and saved states that belong to its events, this tells the host that too.
     fn give_to_host(&mut self, stream: &Stream, checkpoint: &NatsCheckpoint) {
         self.host.follow(stream.clone());
-        self.is_given = true;
+        self.host_has_stream = true;
         self.is_restored = false;
         // A replica that has never had a leader, or that must catch up from a snapshot, may still lack notes
         // or saved states.
         if checkpoint.leader.is_some() && !checkpoint.needs_snapshot {
-            self.set_restored();
+            self.tell_host_restored();
         }
     }
 
@@ -171,7 +168,7 @@ impl Node {
         // The stream can't close while it is waiting for the source to confirm its events.
         drop(source);
         self.host.release();
-        self.is_given = false;
+        self.host_has_stream = false;
         // This closes the stream for all handles. The clone is needed only because `close` consumes one.
         stream.clone().close();
     }

@@ -43,13 +43,14 @@ pub(super) async fn respond(cluster: Arc<Nats>, rpc: Rpc, journal: PathBuf) -> O
                 let request = request?;
                 let part_bytes = cluster.client().max_payload() / 2;
                 let response = next_part(&request.payload, &journal, &mut downloads, part_bytes).await;
-                if let Some((to, response)) = request.reply.zip(response) {
-                    rpc.respond(to, response.into()).await;
+                if let (Some(reply_to), Some(response)) = (request.reply, response) {
+                    rpc.respond(reply_to, response.into()).await;
                 }
             }
             call = roll_calls.next() => {
-                if let Some(to) = call?.reply {
-                    rpc.respond(to, name.clone().into()).await;
+                let call = call?;
+                if let Some(reply_to) = call.reply {
+                    rpc.respond(reply_to, name.clone().into()).await;
                 }
             }
         }
@@ -64,7 +65,7 @@ async fn next_part(
     downloads: &mut Downloads,
     part_bytes: usize,
 ) -> Option<Vec<u8>> {
-    downloads.forget_old();
+    downloads.forget_idle();
     let (ask, _) = rpc::decode_both::<Ask, ()>(request)?;
     match ask {
         // The request also names a leader's term. That is ignored, because the damaged replica checks by

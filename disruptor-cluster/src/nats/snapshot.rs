@@ -86,9 +86,8 @@ impl Snapshot {
         let next_letter = has_more.then_some(stored.len() as Sequence);
         let term_snapshot = TermSnapshot {
             term: checkpoint.term.clone().expect("this node leads"),
-            // `is_ranked` means that a majority has accepted the term. It also requires the events that the
-            // term's leader had when it was elected, but this node is that leader.
-            is_established: checkpoint.is_ranked(),
+            // On the leader, `is_ranked_by_last_term` means that a majority has accepted the term.
+            is_established: checkpoint.is_ranked_by_last_term(),
             checksum: checkpoint.checksum,
             end: source.limit(),
             dead_letters: stored,
@@ -106,13 +105,13 @@ impl Snapshot {
         // reach the replica later, through the log.
         let states = source.all_states()?.into_iter().filter(|state| state.next <= checkpoint.next);
         Ok(Self {
-            log: checkpoint.log,
+            log: checkpoint.last_record,
             next: checkpoint.next,
             leader: checkpoint.leader.clone(),
             is_interrupted: checkpoint.is_interrupted,
             progress: source.all_progress(checkpoint.next).into_iter().map(Into::into).collect(),
             states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
-            // Only the timers whose events retention has removed. The replica finds the others in the events.
+            // A replica finds timers in the events that it copies. So send only those whose events are gone.
             timers: source.old_timers()?,
             // These two fields are skipped when encoding. `take` sends them as separate values.
             term: None,
@@ -126,20 +125,18 @@ impl Snapshot {
         Self::decode(&bytes)
     }
 
-    /// Decodes the four values that `take` encodes: the snapshot, its `TermSnapshot`, `next_letter`, and the
-    /// whole term. Leaders of earlier versions send only the first value, or the first few.
+    /// Decodes the four values that `take` encodes: `snapshot`, `term_snapshot`, `next_letter`, and the whole
+    /// `Term` as JSON. Leaders of earlier versions send only the first value, or the first few.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (snapshot, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
         let Ok((mut term_snapshot, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
             return Some(snapshot);
         };
-        // The leader may have sent neither of the last two values, or only `next_letter`. A missing value
-        // becomes `None`.
-        let (next_letter, whole_term) =
-            rpc::decode_both::<Option<Sequence>, String>(rest).unwrap_or_default();
+        let Some((next_letter, whole_term)) = rpc::decode_both::<Option<Sequence>, String>(rest) else {
+            return Some(Self { term: Some(term_snapshot), next_letter: None, ..snapshot });
+        };
         if let Some(json) = whole_term {
-            // The binary encoding lacks the newer fields of `Term`, so replace the term with the complete
-            // one.
+            // `term_snapshot` was sent without the newer fields of `Term`. The JSON has all fields.
             term_snapshot.term = serde_json::from_str(&json).ok()?;
         }
         Some(Self { term: Some(term_snapshot), next_letter, ..snapshot })
@@ -200,7 +197,7 @@ impl Downloads {
         self.0.values().map(|download| download.bytes.len()).sum()
     }
 
-    pub(super) fn forget_old(&mut self) {
+    pub(super) fn forget_idle(&mut self) {
         self.0.retain(|_, download| download.asked.elapsed() < DOWNLOAD_IDLE_TIMEOUT);
     }
 }

@@ -33,6 +33,15 @@ pub(crate) struct Link {
     pub(crate) own: u32,
 }
 
+impl Link {
+    /// Parses two hexadecimal checksums with a space between them.
+    fn parse(header: &str) -> Option<Self> {
+        let (previous, own) = header.split_once(' ')?;
+        let parse_hex = |digits: &str| u32::from_str_radix(digits, 16).ok();
+        Some(Self { previous: parse_hex(previous)?, own: parse_hex(own)? })
+    }
+}
+
 /// Identifies a record of the log, by its number and its checksum.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mark {
@@ -49,6 +58,14 @@ pub(crate) struct Commit {
     pub(crate) next: Sequence,
     /// Whether a majority had caught up with the term, so that the record itself may be acknowledged.
     pub(crate) has_majority: bool,
+}
+
+impl Commit {
+    /// Parses a header such as `17 true`.
+    fn parse(header: &str) -> Option<Self> {
+        let (next, has_majority) = header.split_once(' ')?;
+        Some(Self { next: next.parse().ok()?, has_majority: has_majority.parse().ok()? })
+    }
 }
 
 /// What the headers of a record say.
@@ -69,7 +86,7 @@ impl Stamp {
         let term = term.map(|term| serde_json::to_string(term).expect("it is plain data"));
         let mut stamp = Self { epoch: Some(epoch), term, ..Self::default() };
         let previous = previous.unwrap_or(0);
-        stamp.link = Some(Link { previous, own: stamp.compute(previous, message) });
+        stamp.link = Some(Link { previous, own: stamp.compute_checksum(previous, message) });
         stamp
     }
 
@@ -83,7 +100,7 @@ impl Stamp {
 
     /// Returns the checksum of a record: the CRC-32C of the previous record's checksum, the epoch, the term
     /// and the message.
-    fn compute(&self, previous: u32, message: &[u8]) -> u32 {
+    fn compute_checksum(&self, previous: u32, message: &[u8]) -> u32 {
         let previous = previous.to_le_bytes();
         let epoch = self.epoch.unwrap_or(0).to_le_bytes();
         let term = self.term.as_deref().unwrap_or_default().as_bytes();
@@ -93,7 +110,7 @@ impl Stamp {
     /// Whether the message matches its checksum. A record without a checksum, as earlier versions write it,
     /// always matches.
     pub(crate) fn fits(&self, message: &[u8]) -> bool {
-        self.link.is_none_or(|link| link.own == self.compute(link.previous, message))
+        self.link.is_none_or(|link| link.own == self.compute_checksum(link.previous, message))
     }
 
     pub(crate) fn checksum(&self) -> Option<u32> {
@@ -108,15 +125,8 @@ impl Stamp {
     /// Parses a record's headers. A header that can't be parsed counts as missing.
     pub(crate) fn read(headers: &HeaderMap) -> Self {
         let text = |name| headers.get(name).map(|value| value.as_str());
-        let link = text(CHECKSUM).and_then(|both| {
-            let (previous, own) = both.split_once(' ')?;
-            let [previous, own] = [previous, own].map(|digits| u32::from_str_radix(digits, 16).ok());
-            Some(Link { previous: previous?, own: own? })
-        });
-        let commit = text(COMMITTED).and_then(|both| {
-            let (next, has_majority) = both.split_once(' ')?;
-            Some(Commit { next: next.parse().ok()?, has_majority: has_majority.parse().ok()? })
-        });
+        let link = text(CHECKSUM).and_then(Link::parse);
+        let commit = text(COMMITTED).and_then(Commit::parse);
         let number = |name| text(name).and_then(|digits| digits.parse().ok());
         let epoch = number(EPOCH);
         let generation = number(GENERATION).unwrap_or(0);

@@ -23,13 +23,13 @@ const SURPLUS_LEASES: u32 = 2;
 #[derive(Debug)]
 struct Peer {
     ack: Ack,
-    heard: Instant,
+    heard_at: Instant,
     appeared: Appearance,
     /// When the replica was last caught up, or last made progress.
-    kept_up: Instant,
+    kept_up_at: Instant,
     /// The highest `next` that it has acknowledged. Only exceeding this counts as progress, because a replica
     /// that keeps failing and reopening reports the same sequences again and again.
-    furthest: Option<Sequence>,
+    highest_acked_end: Option<Sequence>,
 }
 
 impl Peer {
@@ -37,7 +37,7 @@ impl Peer {
     fn may_inherit(&self, lease: Duration, now: Instant) -> bool {
         // The old voter may have confirmed any record that the log had when this replica appeared, so this
         // replica must have all of those records.
-        let has_all_records = self.ack.log >= self.appeared.log;
+        let has_all_records = self.ack.last_record >= self.appeared.last_record;
         // Without a delay, two running nodes with one name would keep taking the vote from each other.
         let min_age = lease / 2;
         has_all_records && now - self.appeared.at >= min_age
@@ -63,102 +63,130 @@ enum Newcomer<'a> {
 struct Appearance {
     at: Instant,
     /// The log's last record at that time.
-    log: u64,
+    last_record: u64,
 }
 
 /// The replicas of one term.
 #[derive(Debug)]
 pub(super) struct Voters {
-    own: String,
-    instance: u64,
+    leader_name: String,
+    leader_instance: u64,
     term: u64,
     peers: BTreeMap<String, Peer>,
-    /// The earliest time from which a replica's timeout is measured.
-    since: Instant,
+    /// The start of the term, or the end of the last outage. No replica's timeout begins before that.
+    timeouts_start: Instant,
 }
 
 impl Voters {
-    pub(super) fn new(own: String, instance: u64, term: u64, now: Instant) -> Self {
-        Self { own, instance, term, peers: BTreeMap::new(), since: now }
+    pub(super) fn new(leader_name: String, leader_instance: u64, term: u64, now: Instant) -> Self {
+        Self { leader_name, leader_instance, term, peers: BTreeMap::new(), timeouts_start: now }
     }
 
-    /// Records a standby's ack, and whether the standby keeps up. `next` is the sequence after the log's last
-    /// event, and `log` is the number of its last record.
-    pub(super) fn handle_ack(&mut self, ack: Ack, next: Sequence, log: u64, now: Instant) {
-        let mut peer = self.sender_of(ack, log, now);
+    /// Records a standby's ack, and whether the standby keeps up. `log_end` is the sequence after the log's
+    /// last event, and `last_record` is the number of its last record.
+    pub(super) fn handle_ack(&mut self, ack: Ack, log_end: Sequence, last_record: u64, now: Instant) {
+        let mut peer = self.updated_peer(ack, last_record, now);
+        let acked_end = peer.ack.next;
         // A standby keeps up if it gets further than ever before, or if it has nothing left to fetch.
-        let has_progressed = peer.ack.next > peer.furthest;
-        let has_all_events = peer.ack.next >= Some(next);
+        let has_progressed = acked_end > peer.highest_acked_end;
+        let has_all_events = acked_end.is_some_and(|end| end >= log_end);
         if peer.ack.term == self.term && (has_progressed || has_all_events) {
-            peer.kept_up = now;
+            peer.kept_up_at = now;
         }
-        peer.furthest = peer.furthest.max(peer.ack.next);
+        peer.highest_acked_end = peer.highest_acked_end.max(acked_end);
         self.peers.insert(peer.ack.node.clone(), peer);
     }
 
-    /// Returns the updated `Peer` for the sender of `ack`, without storing it. `log` is the number of the
-    /// log's last record.
-    fn sender_of(&self, ack: Ack, log: u64, now: Instant) -> Peer {
+    /// Returns the updated `Peer` for the sender of `ack`, without storing it. `last_record` is the number of
+    /// the log's last record.
+    fn updated_peer(&self, ack: Ack, last_record: u64, now: Instant) -> Peer {
         match self.peers.get(&ack.node) {
-            Some(known) if known.ack.instance == ack.instance => Peer { ack, heard: now, ..*known },
-            // The node is new, or has another replica than before. Its timeout runs from `self.since` until
-            // `handle_ack` finds that it keeps up, which this very ack may show.
+            Some(known) if known.ack.instance == ack.instance => Peer { ack, heard_at: now, ..*known },
+            // This is the first ack from the node, or the node's replica directory (`instance`) has changed.
             _ => {
-                let appeared = Appearance { at: now, log };
-                Peer { ack, heard: now, appeared, kept_up: self.since, furthest: None }
+                let appeared = Appearance { at: now, last_record };
+                // `handle_ack` sets `kept_up_at` to `now` if this ack shows that the replica keeps up.
+                Peer {
+                    ack,
+                    heard_at: now,
+                    appeared,
+                    kept_up_at: self.timeouts_start,
+                    highest_acked_end: None,
+                }
             }
         }
     }
 
     /// Restarts every replica's timeout after an outage during which no replica was reachable.
     pub(super) fn restart_timeouts(&mut self, now: Instant) {
-        self.since = now;
+        self.timeouts_start = now;
     }
 
-    /// Returns the standby that holds the vote of the name `node`. Returns `None` in three cases: `node` is
-    /// the leader, `node` has sent no ack, or the replica on `node` isn't the one that has the vote.
-    fn holder(&self, voters: &Roster, node: &str) -> Option<&Peer> {
-        self.peers.get(node).filter(|peer| node != self.own && voters.has(node, peer.ack.instance))
+    /// Returns the standby that runs on `node`, if that standby is a voter. Returns `None` if `node` is the
+    /// leader, has sent no ack, or runs a replica that isn't in `voters`.
+    fn voting_standby(&self, voters: &Roster, node: &str) -> Option<&Peer> {
+        self.peers
+            .get(node)
+            .filter(|peer| node != self.leader_name && voters.gives_vote_to(node, peer.ack.instance))
     }
 
     /// Returns the greatest value that a majority of the voters has reached in this term, or `None` if fewer
-    /// than a majority have a value. `own` is the leader's value, and `of` reads a standby's value from its
-    /// ack, if it has one yet.
-    fn reached<T: Ord>(&self, voters: &Roster, own: T, of: impl Fn(&Ack) -> Option<T>) -> Option<T> {
-        let peers = voters.names.iter().filter_map(|node| self.holder(voters, node));
-        let acks = peers.map(|peer| &peer.ack).filter(|ack| ack.term == self.term);
-        let own = voters.has(&self.own, Some(self.instance)).then_some(own);
-        let mut values: Vec<T> = acks.filter_map(of).chain(own).collect();
+    /// than a majority have a value. `value_of` reads a standby's value from its ack, if it has one yet.
+    fn reached_by_majority<T: Ord>(
+        &self,
+        voters: &Roster,
+        leader_value: T,
+        value_of: impl Fn(&Ack) -> Option<T>,
+    ) -> Option<T> {
+        let standbys = voters.names.iter().filter_map(|node| self.voting_standby(voters, node));
+        let acks_of_term = standbys.map(|peer| &peer.ack).filter(|ack| ack.term == self.term);
+        let mut values: Vec<T> = acks_of_term.filter_map(value_of).collect();
+        if voters.gives_vote_to(&self.leader_name, Some(self.leader_instance)) {
+            values.push(leader_value);
+        }
         // With a majority of N, the Nth highest value is the greatest that N voters have reached.
         values.sort_unstable();
-        values.into_iter().rev().nth(majority(voters.len()) - 1)
+        let mut highest_first = values.into_iter().rev();
+        highest_first.nth(majority(voters.len()) - 1)
     }
 
     /// Whether a majority has accepted this term. After that, leaders of earlier terms can't acknowledge any
     /// more events.
     pub(super) fn is_established(&self, voters: &Roster) -> bool {
         // Any ack of this term counts, so there is no value to compare.
-        self.reached(voters, (), |_| Some(())).is_some()
+        self.reached_by_majority(voters, (), |_| Some(())).is_some()
     }
 
     /// Returns the sequence below which a majority has all events on disk, or `None` until a majority has
-    /// caught up with this term. `next` is the sequence after the last event in the log.
-    pub(super) fn synced(&self, voters: &Roster, next: Sequence) -> Option<Sequence> {
-        self.reached(voters, next, |ack| Some(ack.next?.min(next)))
+    /// caught up with this term. `log_end` is the sequence after the last event in the log.
+    pub(super) fn synced(&self, voters: &Roster, log_end: Sequence) -> Option<Sequence> {
+        // `ack.next` is the end of a standby's synced events, or `None` until the standby has caught up.
+        let synced_end_of = |ack: &Ack| ack.next.map(|acked_end| acked_end.min(log_end));
+        self.reached_by_majority(voters, log_end, synced_end_of)
     }
 
-    /// Whether a majority has applied the record with this `number`. `own` is the leader's last record.
-    pub(super) fn has_record(&self, voters: &Roster, own: u64, number: u64) -> bool {
-        // A standby counts only once its ack has a `next`, which means that it has all the events that the
-        // leader had when it was elected.
-        self.reached(voters, own, |ack| ack.next.map(|_| ack.log)) >= Some(number)
+    /// Whether a majority of the voters has applied the log's record with this `number`.
+    pub(super) fn is_record_on_majority(
+        &self,
+        voters: &Roster,
+        leaders_last_record: u64,
+        number: u64,
+    ) -> bool {
+        let last_record_of = |ack: &Ack| ack.has_caught_up().then_some(ack.last_record);
+        let applied_by_majority = self.reached_by_majority(voters, leaders_last_record, last_record_of);
+        applied_by_majority.is_some_and(|last_record| last_record >= number)
     }
 
-    /// Whether more than `timeout` has passed since this voter was last caught up or made progress. For a
-    /// voter that has sent no ack, the time counts from `self.since`. The leader itself never lapses.
+    /// Whether more than `timeout` has passed since the voter `node` was last caught up or made progress.
     fn has_lapsed(&self, voters: &Roster, node: &str, timeout: Duration, now: Instant) -> bool {
-        let kept_up = self.holder(voters, node).map_or(self.since, |peer| peer.kept_up.max(self.since));
-        node != self.own && now - kept_up > timeout
+        if node == self.leader_name {
+            return false;
+        }
+        let timed_from = match self.voting_standby(voters, node) {
+            Some(peer) => peer.kept_up_at.max(self.timeouts_start),
+            None => self.timeouts_start,
+        };
+        now - timed_from > timeout
     }
 
     /// Returns the voters that haven't kept up for longer than `timeout`.
@@ -170,54 +198,59 @@ impl Voters {
     /// `timeout`. Otherwise returns `None`.
     pub(super) fn missing(&self, voters: &Roster, timeout: Duration, now: Instant) -> Option<Vec<String>> {
         let lapsed = self.lapsed(voters, timeout, now);
-        (voters.len() - lapsed.len() < majority(voters.len())).then_some(lapsed)
+        let keeping_up = voters.len() - lapsed.len();
+        if keeping_up >= majority(voters.len()) { None } else { Some(lapsed) }
     }
 
-    /// Returns the voters with full disks, or nothing if the voters that have room and keep up form a
-    /// majority. A disk counts as full once only its reserved space is left.
-    pub(super) fn needed_full(
+    /// Returns the voters whose disks are full, if the leader needs them for a majority. It doesn't need them
+    /// if enough other voters have room and keep up. A disk is full once only its reserved space is left.
+    pub(super) fn full_voters_needed_for_majority(
         &self,
         voters: &Roster,
         is_leader_full: bool,
         timeout: Duration,
         now: Instant,
     ) -> Vec<String> {
-        let is_full = |node: &&String| match self.holder(voters, node) {
+        let is_full = |node: &&String| match self.voting_standby(voters, node) {
             Some(peer) => peer.ack.uses_reserve,
             // The voter is the leader, or it has sent no ack and so isn't known to be full.
-            None => is_leader_full && **node == self.own,
+            None => is_leader_full && **node == self.leader_name,
         };
-        let is_able = |node: &&String| !is_full(node) && !self.has_lapsed(voters, node, timeout, now);
-        if voters.names.iter().filter(is_able).count() >= majority(voters.len()) {
+        let keeps_up = |node: &&String| !self.has_lapsed(voters, node, timeout, now);
+        let healthy_count = voters.names.iter().filter(|node| !is_full(node) && keeps_up(node)).count();
+        if healthy_count >= majority(voters.len()) {
             return Vec::new();
         }
         voters.names.iter().filter(is_full).cloned().collect()
     }
 
     /// Returns the last ack of each other replica that was heard within `timeout`.
-    fn present(&self, timeout: Duration, now: Instant) -> impl Iterator<Item = &Ack> {
-        let is_present = move |peer: &&Peer| peer.ack.node != self.own && now - peer.heard <= timeout;
+    fn recent_acks(&self, timeout: Duration, now: Instant) -> impl Iterator<Item = &Ack> {
+        let is_present =
+            move |peer: &&Peer| peer.ack.node != self.leader_name && now - peer.heard_at <= timeout;
         self.peers.values().filter(is_present).map(|peer| &peer.ack)
     }
 
     /// Whether a voter or another running replica may run an earlier release of this software. Such a release
     /// is recognised by its acks, which have no `instance`.
     pub(super) fn has_earlier_version(&self, voters: &Roster, lease: Duration, now: Instant) -> bool {
-        voters.has_earlier_version() || self.present(lease, now).any(|ack| ack.instance.is_none())
+        voters.has_earlier_version() || self.recent_acks(lease, now).any(|ack| ack.instance.is_none())
     }
 
     /// Returns the replica that could take over soonest: the one with the most events, among those that can
     /// lead and have caught up with this term.
     pub(super) fn successor(&self, lease: Duration, now: Instant) -> Option<String> {
-        let able = self.present(lease, now).filter(|ack| ack.term == self.term && ack.can_lead);
-        able.filter(|ack| ack.next.is_some()).max_by_key(|ack| ack.next).map(|ack| ack.node.clone())
+        let may_take_over = |ack: &&Ack| ack.can_lead && ack.term == self.term && ack.has_caught_up();
+        let candidates = self.recent_acks(lease, now).filter(may_take_over);
+        let furthest = candidates.max_by_key(|ack| ack.next)?;
+        Some(furthest.node.clone())
     }
 
     /// Returns the voters after the next change, or `None` if no change is due. Changing one voter at a time
     /// ensures that the old and new majorities overlap.
     ///
-    /// `recent_end` is where the log's events ended a short time ago. A replica must have the events below it
-    /// to become a voter.
+    /// To become a voter, a replica must have all events below `recent_end`, which is where the log's events
+    /// ended a short time ago.
     pub(super) fn change(
         &self,
         voters: &Roster,
@@ -228,13 +261,13 @@ impl Voters {
         if let Some(gone) = self.voter_to_remove(voters, lease, now) {
             return Some(voters.clone().without(gone));
         }
-        // The leader adds itself before any other replica, if the roster lacks its name or its instance.
-        let records_leader = voters.records(&self.own, Some(self.instance));
-        if !records_leader {
-            return Some(voters.clone().with(&self.own, Some(self.instance)));
+        // The roster must list the leader's name and directory id (`instance`) before any other replica is
+        // added.
+        if !voters.has_recorded(&self.leader_name, Some(self.leader_instance)) {
+            return Some(voters.clone().with(&self.leader_name, Some(self.leader_instance)));
         }
         let mut candidates =
-            self.present(lease, now).filter(|ack| self.is_candidate(voters, ack, recent_end));
+            self.recent_acks(lease, now).filter(|ack| self.is_candidate(voters, ack, recent_end));
         candidates.find_map(|ack| self.admit(voters, ack, lease, now))
     }
 
@@ -249,7 +282,8 @@ impl Voters {
             MIN_QUORUM_VOTERS => None,
             _ => Some(lease * SURPLUS_LEASES),
         };
-        let is_leaving = |node: &str| self.present(lease, now).any(|ack| ack.node == node && ack.is_leaving);
+        let is_leaving =
+            |node: &str| self.recent_acks(lease, now).any(|ack| ack.node == node && ack.is_leaving);
         let lags = |node: &str| max_lag.is_some_and(|max_lag| self.has_lapsed(voters, node, max_lag, now));
         voters.names.iter().map(String::as_str).find(|&node| is_leaving(node) || lags(node))
     }
@@ -258,17 +292,16 @@ impl Voters {
     /// recorded as a voter yet.
     fn is_candidate(&self, voters: &Roster, ack: &Ack, recent_end: Sequence) -> bool {
         let has_caught_up = ack.term == self.term && ack.next.is_some_and(|next| next >= recent_end);
-        has_caught_up && !ack.is_leaving && !voters.records(&ack.node, ack.instance)
+        has_caught_up && !ack.is_leaving && !voters.has_recorded(&ack.node, ack.instance)
     }
 
-    /// Returns the voters after adding the replica that sent `ack`, which has caught up, or `None` if that
-    /// replica must wait.
+    /// Returns the voters after adding the replica that sent `ack`, or `None` if that replica must wait. The
+    /// caller has checked that the replica has caught up, and that `voters.has_recorded` is false for it.
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
         let peer = &self.peers[node];
-        // `is_candidate` has ruled out fully recorded voters. So if the replica already votes, the roster has
-        // only its name. Add its instance.
-        if voters.has(node, ack.instance) {
+        // The replica may be a voter that is listed only by name. Then just add its directory's id.
+        if voters.gives_vote_to(node, ack.instance) {
             return Some(voters.clone().with(node, ack.instance));
         }
         // A replica that still lacks its application's data must not displace a voter that has the data.
@@ -293,20 +326,19 @@ impl Voters {
         if voters.has_name(&peer.ack.node) {
             return Newcomer::SameName;
         }
-        // `twin` is the name of a voter that has the same disk as `peer`.
+        // `twin` is the name of a voter whose disk has the same id (`instance`) as the disk of `peer`.
         let Some(twin) = voters.former_name(&peer.ack.node, peer.ack.instance) else {
             return Newcomer::Unrelated;
         };
-        // If `peer` has been silent since `twin` appeared, `peer` was renamed to `twin`, and already votes
-        // under that name. `peer` is then only the last ack under the old name.
-        let twin_came_later = self.peers.get(twin).is_some_and(|voter| voter.appeared.at >= peer.heard);
+        // So a node was either renamed or cloned. If `peer` has been silent since `twin` appeared, the node
+        // was renamed to `twin`, and `peer` is only the last ack under its old name.
+        let twin_came_later = self.peers.get(twin).is_some_and(|voter| voter.appeared.at >= peer.heard_at);
         if twin_came_later {
             return Newcomer::OldAck;
         }
-        // If `twin` is this leader, or was heard after `peer` appeared, both run at once, so `peer` has a
-        // copy of the disk. Otherwise `twin` was renamed to `peer`.
-        let twin_still_runs =
-            twin == self.own || self.holder(voters, twin).is_some_and(|voter| voter.heard > peer.appeared.at);
+        // If `twin` still runs, `peer` has a copy of its disk. Otherwise `twin` was renamed to `peer`.
+        let twin_still_runs = twin == self.leader_name
+            || self.voting_standby(voters, twin).is_some_and(|voter| voter.heard_at > peer.appeared.at);
         if twin_still_runs { Newcomer::Cloned } else { Newcomer::RenamedFrom(twin) }
     }
 }
@@ -328,7 +360,7 @@ mod tests {
 
     fn ack(node: &str, term: u64, next: Option<Sequence>) -> Ack {
         let instance = node.chars().next().map(u64::from);
-        Ack { node: node.into(), term, next, instance, log: LOG, ..Ack::default() }
+        Ack { node: node.into(), term, next, instance, last_record: LOG, ..Ack::default() }
     }
 
     #[test]
@@ -386,7 +418,9 @@ mod tests {
         let emptied = Ack { instance: Some(1), ..ack("b", 7, Some(10)) };
         voters.handle_ack(emptied.clone(), NEXT, LOG, start);
         assert!(!voters.is_established(&all));
-        for unfit in [Ack { log: 19, ..emptied.clone() }, Ack { is_incomplete: true, ..emptied.clone() }] {
+        for unfit in
+            [Ack { last_record: 19, ..emptied.clone() }, Ack { is_incomplete: true, ..emptied.clone() }]
+        {
             voters.handle_ack(unfit, NEXT, LOG, later);
             assert_eq!(voters.change(&all, 10, LEASE, later), None);
         }

@@ -83,9 +83,9 @@ impl RaftSettings {
             return Err(invalid_setting("node", &self.node, "use one of the names in `peers`"));
         }
         // Only IP addresses can be checked now. Host names would need a lookup.
-        let literal = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
-        for address in literal.chain(self.bind) {
-            self.check_protected(address)?;
+        let ip_addresses = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
+        for address in ip_addresses.chain(self.bind) {
+            self.check_loopback_or_tls(address)?;
         }
         Ok(())
     }
@@ -111,9 +111,8 @@ impl RaftSettings {
         Ok(())
     }
 
-    /// Fails if the address isn't on loopback and there are no `secrets`, without which connections have no
-    /// TLS.
-    fn check_protected(&self, address: SocketAddr) -> Result<(), Error> {
+    /// Requires `secrets` for any address beyond loopback, because only connections with `secrets` use TLS.
+    fn check_loopback_or_tls(&self, address: SocketAddr) -> Result<(), Error> {
         if address.ip().is_loopback() || !self.secrets.is_empty() {
             return Ok(());
         }
@@ -130,8 +129,8 @@ impl RaftSettings {
     /// Returns [`Error::Setting`] for an invalid setting.
     pub fn address(&self) -> Result<SocketAddr, Error> {
         self.check()?;
-        let address = self.look_up()?;
-        self.check_protected(address).map(|()| address)
+        let address = self.resolve_own_address()?;
+        self.check_loopback_or_tls(address).map(|()| address)
     }
 
     /// Like [`address`](Self::address), but waits for at most `limit` while this node's name doesn't resolve,
@@ -148,32 +147,35 @@ impl RaftSettings {
         self.check()?;
         let started = Instant::now();
         let address = loop {
-            match self.look_up_local() {
+            match self.resolve_local_address() {
                 Ok(address) => break address,
                 Err(error) if started.elapsed() >= limit => return Err(error),
                 Err(error) => on_wait(&error),
             }
             std::thread::sleep(LOOKUP_INTERVAL);
         };
-        self.check_protected(address)?;
+        self.check_loopback_or_tls(address)?;
         Ok(address)
     }
 
-    /// Resolves this node's address, and checks it with `check_local`.
-    fn look_up_local(&self) -> Result<SocketAddr, Error> {
-        let address = self.look_up()?;
+    /// Resolves this node's address, and fails if it finds that the address is another machine's.
+    fn resolve_local_address(&self) -> Result<SocketAddr, Error> {
+        let address = self.resolve_own_address()?;
         self.check_local(address)?;
         Ok(address)
     }
 
     /// Resolves this node's entry in `peers`. The caller must have run `check`, which ensures that the entry
     /// exists.
-    fn look_up(&self) -> Result<SocketAddr, Error> {
+    fn resolve_own_address(&self) -> Result<SocketAddr, Error> {
         let own = &self.peers[&self.node];
-        let mut found: Vec<_> = own.to_socket_addrs().into_iter().flatten().collect();
-        // Prefer IPv4, which sorts first. Gossip uses one address family, so all nodes must choose the same.
-        found.sort_by_key(SocketAddr::is_ipv6);
-        found.first().copied().ok_or_else(|| invalid_setting("peers", own, "use a host name that resolves"))
+        let unresolved = || invalid_setting("peers", own, "use a host name that resolves");
+        let addresses: Vec<SocketAddr> = own.to_socket_addrs().map_err(|_| unresolved())?.collect();
+        // Prefer IPv4. Gossip uses one address family, so all nodes must choose the same.
+        if let Some(ipv4) = addresses.iter().find(|address| address.is_ipv4()) {
+            return Ok(*ipv4);
+        }
+        addresses.first().copied().ok_or_else(unresolved)
     }
 
     /// Fails if this node's host name has resolved to an address of another machine, on which the node can't

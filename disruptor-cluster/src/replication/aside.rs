@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use disruptor_engine::replica::Source;
+use disruptor_engine::replica::{Source, fence_off};
 use disruptor_engine::{ConsumeError, Stream};
 
 use super::REPLICATE;
@@ -28,12 +28,15 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
         seconds += 1;
         aside = path_at(seconds);
     }
+    fence_off(directory);
     fs::rename(directory, &aside)?;
+    // Make the rename durable.
     File::open(parent)?.sync_all()?;
     Ok(aside)
 }
 
-/// Returns the earliest time for the name of a directory that is moved aside now, in seconds since 1970.
+/// Returns the lowest number that the next move may use in the name `NAME.aside-SECONDS`. Normally that is
+/// the current time, in seconds since 1970.
 fn earliest_seconds(directory: &Path) -> io::Result<u64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     // The names must sort in the order of the moves, even if the clock was set back.
@@ -48,8 +51,9 @@ pub fn moved_aside(directory: &Path) -> Vec<PathBuf> {
     try_moved_aside(directory).unwrap_or_default()
 }
 
-/// Like [`moved_aside`], but reports a failed listing. Use this if mistaking a failure for an empty list
-/// could lose data.
+/// Returns the directories that were moved aside from this path and still exist, oldest first. Unlike
+/// [`moved_aside`], this reports a failed listing. Use it if mistaking a failure for an empty list could lose
+/// data.
 ///
 /// # Errors
 /// Returns the OS error if the directory's parent exists, and can't be listed.
@@ -85,17 +89,19 @@ pub(crate) fn is_blank(stream: &Stream) -> bool {
     !may_have_data
 }
 
-/// Whether a stream has events, timers, dead letters, or a consumer other than that of the replication.
+/// Whether a stream has events, timers, dead letters, or a consumer other than replication's own
+/// (`REPLICATE`).
 fn has_data(stream: &Stream) -> Result<bool, ConsumeError> {
     let has_events = stream.first_sequence()? < stream.synced();
     if has_events {
         return Ok(true);
     }
-    // Retention may have removed all events, but timers, dead letters and consumers outlive them. The
-    // consumers include notes and groups. `Source` is the replication's reader, which can list all of these.
+    // Retention may have removed all events, but timers, dead letters and consumers outlive them. A
+    // `Source` can list all three. Its consumers include the groups and the notes (small saved values).
     let source = Source::new(stream, REPLICATE)?;
     let has_timers = !source.old_timers()?.is_empty();
-    let has_dead_letters = !source.dead_letters(0, 1)?.is_empty();
+    let (first_letter, max_bytes) = (0, 1);
+    let has_dead_letters = !source.dead_letters(first_letter, max_bytes)?.is_empty();
     let has_consumers = source.consumers().iter().any(|name| name != REPLICATE);
     Ok(has_timers || has_dead_letters || has_consumers)
 }

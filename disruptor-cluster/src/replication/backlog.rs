@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use disruptor_engine::replica::{Progress, SavedState, Source};
 use disruptor_engine::{HOLD_PREFIX, Sequence};
 
-use super::consumers::{ConsumerProgress, Letters, StatePart, Update, is_awaited};
+use super::consumers::{ConsumerProgress, Letters, StatePart, Update, is_group_or_awaited_note};
 use crate::Error;
 
 /// The maximum size of a consumer's progress, excluding its name and outcomes.
@@ -22,34 +22,39 @@ pub(crate) struct Backlog {
     updates: VecDeque<Update>,
     /// The updates that wait until the remaining dead letters have been read from the disk and sent. `None`
     /// if no dead letters remain.
-    after_letters: Option<VecDeque<Update>>,
+    waiting_behind_letters: Option<VecDeque<Update>>,
     /// The consumers whose last state was too large for the log, with that state's size.
     too_large: BTreeMap<String, u64>,
     /// The number of the next dead letter to add to the queue.
-    dead_letters: Sequence,
+    next_dead_letter: Sequence,
 }
 
 impl Backlog {
     /// Creates the backlog, given how many of the leader's dead letters are already in the log.
     pub(crate) fn new(dead_letters: Sequence) -> Self {
-        Self { dead_letters, ..Self::default() }
+        Self { next_dead_letter: dead_letters, ..Self::default() }
     }
 
-    /// Queues new changes as updates of at most about `size` bytes: first the removals and the dead letters,
-    /// then the positions, and then the states. `keep` is the log's retention in bytes.
-    pub(crate) fn gather(&mut self, source: &mut Source, size: usize, keep: u64) -> Result<(), Error> {
+    /// Queues what has changed in `source`, as updates of about `max_bytes` at most. The order is: removed
+    /// consumers, dead letters, each consumer's `progress` (its position and counts), and saved states.
+    pub(crate) fn gather(
+        &mut self,
+        source: &mut Source,
+        max_bytes: usize,
+        log_retention_bytes: u64,
+    ) -> Result<(), Error> {
         self.add_removals(source);
         // The states are read before the positions, so that no state in the log is ahead of its position.
         let states = source.new_states()?;
-        // Read all new progress, even past the events that the log has so far. A consumer's counts are valid
-        // only for its exact position, so a position can't be lowered to the log's end. Instead, `take`
-        // delays the position until the log has its events.
-        let progress = source.progress(Sequence::MAX, usize::MAX);
+        // Don't cap a position at the log's end: a consumer's counts are valid only for its exact position.
+        // Instead, the position waits in the backlog until its events have been sent to the log.
+        let (no_position_limit, no_byte_limit) = (Sequence::MAX, usize::MAX);
+        let progress = source.progress(no_position_limit, no_byte_limit);
         // Read the dead letters after the positions, but queue them first. Otherwise a position could reach
         // the log before the dead letter of an event that it has passed. A new leader wouldn't handle that
         // event again, so the dead letter would be lost.
-        self.begin_letters(source, size)?;
-        self.add_consumers(progress, states, size, keep);
+        self.add_first_page_of_letters(source, max_bytes)?;
+        self.add_consumers(progress, states, max_bytes, log_retention_bytes);
         Ok(())
     }
 
@@ -61,61 +66,70 @@ impl Backlog {
         }
     }
 
-    /// Queues the first page of new dead letters. If more remain, later updates wait in `after_letters`, and
-    /// `refill` queues the other pages.
-    fn begin_letters(&mut self, source: &Source, size: usize) -> Result<(), Error> {
-        let has_unread_letters = self.after_letters.is_some();
-        if has_unread_letters {
-            // `refill` is still reading earlier pages, and will go on to the new dead letters.
+    /// Queues the first page of new dead letters. If more pages remain, later updates wait behind them.
+    fn add_first_page_of_letters(&mut self, source: &Source, max_bytes: usize) -> Result<(), Error> {
+        if self.has_unread_letters() {
+            // Earlier pages are still being read, and that reading will go on to the new dead letters.
             return Ok(());
         }
-        let has_more_letters = self.add_letters(source, size)?;
-        self.after_letters = if has_more_letters { Some(VecDeque::new()) } else { None };
+        let has_more_letters = self.add_page_of_letters(source, max_bytes)?;
+        self.waiting_behind_letters = if has_more_letters { Some(VecDeque::new()) } else { None };
         Ok(())
     }
 
     /// Queues the next page of dead letters, once the previous page has been sent.
-    pub(crate) fn refill(&mut self, source: &Source, size: usize) -> Result<(), Error> {
-        let has_unread_letters = self.after_letters.is_some();
-        if !has_unread_letters || !self.updates.is_empty() {
+    pub(crate) fn refill_dead_letters(&mut self, source: &Source, max_bytes: usize) -> Result<(), Error> {
+        let is_previous_page_sent = self.updates.is_empty();
+        if !self.has_unread_letters() || !is_previous_page_sent {
             return Ok(());
         }
-        let has_more_letters = self.add_letters(source, size)?;
+        let has_more_letters = self.add_page_of_letters(source, max_bytes)?;
         if !has_more_letters {
             // That was the last page, so the updates that have waited for the dead letters may follow.
-            self.updates.extend(self.after_letters.take().into_iter().flatten());
+            let waiting_updates = self.waiting_behind_letters.take().unwrap_or_default();
+            self.updates.extend(waiting_updates);
         }
         Ok(())
     }
 
-    /// Returns the queue to which new updates are appended. While dead letters remain to be read, that is
-    /// `after_letters`, so that no position is sent before the dead letters of the events that it has passed.
+    fn has_unread_letters(&self) -> bool {
+        self.waiting_behind_letters.is_some()
+    }
+
+    /// Returns the queue for new updates. While dead letters remain to be read, new updates wait behind them.
+    /// Otherwise a consumer's position could be sent before the dead letter of an earlier event.
     fn queue(&mut self) -> &mut VecDeque<Update> {
-        self.after_letters.as_mut().unwrap_or(&mut self.updates)
+        self.waiting_behind_letters.as_mut().unwrap_or(&mut self.updates)
     }
 
     /// Queues the next page of dead letters, and returns whether more dead letters remain. The page goes
-    /// straight into `updates`, ahead of everything that waits in `after_letters`.
-    fn add_letters(&mut self, source: &Source, size: usize) -> Result<bool, Error> {
-        let page = Letters::read(source, self.dead_letters)?;
+    /// straight into `updates`, so it is sent before everything in `waiting_behind_letters`.
+    fn add_page_of_letters(&mut self, source: &Source, max_bytes: usize) -> Result<bool, Error> {
+        let page = Letters::read(source, self.next_dead_letter)?;
         for bytes in page.stored {
-            // A dead letter is wrapped in a `SavedState` only to be split into chunks in the same way. It has
-            // no consumer, and `next` holds the dead letter's number.
-            let letter = SavedState { consumer: String::new(), next: self.dead_letters, bytes };
-            self.updates.extend(StatePart::whole(letter).split(size).map(Update::DeadLetter));
-            self.dead_letters += 1;
+            // Wrap the dead letter in a `SavedState`, to reuse the code that splits a state into chunks. The
+            // `consumer` stays empty, and `next` holds the dead letter's number.
+            let letter = SavedState { consumer: String::new(), next: self.next_dead_letter, bytes };
+            self.updates.extend(StatePart::whole(letter).split(max_bytes).map(Update::DeadLetter));
+            self.next_dead_letter += 1;
         }
         Ok(page.has_more)
     }
 
-    /// Queues the positions, and then the states. A state may take a quarter of the `keep` bytes that the log
-    /// retains. A larger state isn't sent, and is noted in `too_large`. The exception is a state whose save
-    /// is acknowledged only once it is replicated, such as a group's: it is sent whatever its size.
-    fn add_consumers(&mut self, progress: Vec<Progress>, states: Vec<SavedState>, size: usize, keep: u64) {
-        let max_state_bytes = keep / 4;
+    /// Queues the consumers' progress, and then their states, as updates of about `max_bytes` at most.
+    fn add_consumers(
+        &mut self,
+        progress: Vec<Progress>,
+        states: Vec<SavedState>,
+        max_bytes: usize,
+        log_retention_bytes: u64,
+    ) {
+        // Limit a state to a quarter of what the replicated log retains. A larger state would push events out
+        // of that log before the standbys have read them.
+        let max_state_bytes = log_retention_bytes / 4;
         self.note_too_large(&states, max_state_bytes);
-        self.add_positions(progress, size);
-        self.add_states(states, size, max_state_bytes);
+        self.add_progress(progress, max_bytes);
+        self.add_states(states, max_bytes, max_state_bytes);
     }
 
     /// Brings `too_large` up to date for the consumers of these states.
@@ -128,39 +142,48 @@ impl Backlog {
         }
     }
 
-    /// Queues the positions, but leaves the holds out while a state is too large. A hold is a position that
-    /// only keeps retention from removing events.
-    fn add_positions(&mut self, mut progress: Vec<Progress>, size: usize) {
-        // A service advances its hold after each snapshot. If the snapshot is too large to send, standbys
-        // still need the events before it, so their hold must not advance.
+    /// Queues the consumers' progress. While any saved state is too large to send, the *holds* are left out.
+    /// A hold is a consumer whose only job is to keep retention from removing events.
+    fn add_progress(&mut self, mut progress: Vec<Progress>, max_bytes: usize) {
+        // The large state may be a service's snapshot, after which the service advances its hold. A standby
+        // lacks that snapshot, and so still needs the earlier events. Its hold must therefore stay behind.
         if !self.too_large.is_empty() {
             progress.retain(|it| !it.consumer.starts_with(HOLD_PREFIX));
         }
-        // Split a consumer's progress if it has many outcomes. `split` limits only the bytes of the outcomes,
-        // and only roughly, so half of `size` is left for the rest of the update.
-        let parts = progress.into_iter().flat_map(|it| it.split(size / 2));
-        self.add_progress(parts.collect(), size);
+        self.split_and_pack_progress(progress.into_iter(), max_bytes);
     }
 
-    /// Queues the states that may be sent, in chunks of at most `size` bytes.
-    fn add_states(&mut self, states: Vec<SavedState>, size: usize, max_state_bytes: u64) {
-        // The log rejects a record that is larger than its retention. So limit each chunk to
-        // `max_state_bytes`, which is a quarter of the retention. This matters for the states that `may_send`
-        // accepts whatever their size, such as a group's.
-        let max_chunk_bytes = usize::try_from(max_state_bytes).unwrap_or(size).max(1);
-        let chunk_bytes = size.min(max_chunk_bytes);
-        for state in states.into_iter().filter(|state| may_send(state, max_state_bytes)) {
-            self.queue().extend(StatePart::whole(state).split(chunk_bytes).map(Update::State));
+    /// Queues the consumers' progress, as updates of about `max_bytes` at most. A consumer's progress is
+    /// split if its *outcomes*, such as which events it has rejected, exceed about half an update.
+    fn split_and_pack_progress(&mut self, all: impl Iterator<Item = Progress>, max_bytes: usize) {
+        // The outcomes get only half, because `split` keeps to its limit only roughly, and doesn't count
+        // the other fields.
+        let max_outcome_bytes = max_bytes / 2;
+        let parts = all.flat_map(|progress| progress.split(max_outcome_bytes));
+        self.pack_progress(parts.collect(), max_bytes);
+    }
+
+    /// Queues the states that may be sent, in chunks of at most `max_bytes`.
+    fn add_states(&mut self, states: Vec<SavedState>, max_bytes: usize, max_state_bytes: u64) {
+        // `may_send` lets some states exceed `max_state_bytes`, such as a consumer group's. No single chunk
+        // may exceed that size, though, because the log rejects a record larger than its retention limit.
+        let state_limit = usize::try_from(max_state_bytes).unwrap_or(usize::MAX);
+        // `split` panics on a size of 0.
+        let chunk_bytes = max_bytes.min(state_limit.max(1));
+        for state in states {
+            if may_send(&state, max_state_bytes) {
+                self.queue().extend(StatePart::whole(state).split(chunk_bytes).map(Update::State));
+            }
         }
     }
 
-    /// Queues the positions, packed into updates of at most about `size` bytes.
-    fn add_progress(&mut self, all: Vec<Progress>, size: usize) {
+    /// Queues the consumers' progress, packed into updates of about `max_bytes` at most.
+    fn pack_progress(&mut self, all: Vec<Progress>, max_bytes: usize) {
         let mut packed: Vec<ConsumerProgress> = Vec::new();
         let mut packed_bytes = 0;
         for progress in all {
             let bytes = MAX_PROGRESS_BYTES + progress.consumer.len() + progress.outcomes.len();
-            if !packed.is_empty() && packed_bytes + bytes > size {
+            if !packed.is_empty() && packed_bytes + bytes > max_bytes {
                 self.queue().push_back(Update::Progress(std::mem::take(&mut packed)));
                 packed_bytes = 0;
             }
@@ -174,7 +197,7 @@ impl Backlog {
 
     /// Whether nothing is left to send: no update is queued, and no dead letter remains to be read.
     pub(crate) fn is_empty(&self) -> bool {
-        self.updates.is_empty() && self.after_letters.is_none()
+        self.updates.is_empty() && !self.has_unread_letters()
     }
 
     /// Returns the size of the queued states and dead letters. All other updates are small.
@@ -183,23 +206,26 @@ impl Backlog {
             Update::State(part) | Update::DeadLetter(part) => part.bytes.len(),
             _ => 0,
         };
-        self.updates.iter().chain(self.after_letters.iter().flatten()).map(bytes).sum()
+        self.updates.iter().chain(self.waiting_behind_letters.iter().flatten()).map(bytes).sum()
     }
 
-    /// Removes and returns the first update. `sent` is the sequence after the last event that was sent to the
-    /// log. Returns `None` if the update refers to an event at or after `sent`, which must reach the log
-    /// first.
-    pub(crate) fn take(&mut self, sent: Sequence) -> Option<Update> {
-        if self.updates.front()?.needs() <= sent { self.updates.pop_front() } else { None }
+    pub(crate) fn take_first(&mut self) -> Option<Update> {
+        self.updates.pop_front()
     }
 
-    /// Returns an update that hasn't reached the log to the front of the backlog. It is split if it exceeds
-    /// about `size` bytes, which happens when NATS has lowered its limit on the size of a message.
-    pub(crate) fn put_back(&mut self, update: Update, size: usize) {
+    /// Removes and returns the first update, but only if all events that it refers to have been sent to the
+    /// log. `sent` is the sequence after the last event that was sent.
+    pub(crate) fn take_ready(&mut self, sent: Sequence) -> Option<Update> {
+        if self.updates.front()?.needed_events_end() <= sent { self.updates.pop_front() } else { None }
+    }
+
+    /// Puts an update back at the front of the backlog, after it has failed to reach the log. NATS may have
+    /// lowered its limit on the size of a message, so the update is split if it exceeds about `max_bytes`.
+    pub(crate) fn put_back(&mut self, update: Update, max_bytes: usize) {
         let smaller: Vec<_> = match update {
-            Update::State(part) => part.split(size).map(Update::State).collect(),
-            Update::DeadLetter(part) => part.split(size).map(Update::DeadLetter).collect(),
-            Update::Progress(consumers) => repack(consumers, size),
+            Update::State(part) => part.split(max_bytes).map(Update::State).collect(),
+            Update::DeadLetter(part) => part.split(max_bytes).map(Update::DeadLetter).collect(),
+            Update::Progress(consumers) => repack(consumers, max_bytes),
             removed @ Update::Removed(_) => vec![removed],
         };
         for update in smaller.into_iter().rev() {
@@ -214,18 +240,18 @@ impl Backlog {
     }
 }
 
-/// Whether a state may go into the log. A large one would push events out of the log before standbys have
-/// read them, and the standbys would have to catch up from the leader. So a large state is sent only if it is
-/// awaited: its save is acknowledged only once it is replicated, as for groups and most notes.
+/// Whether a saved state may go into the replicated log.
+///
+/// A large state is left out, because it would push events out of the log before the standbys have read them.
+/// The exception is a state whose save is acknowledged only once it is replicated, such as a group's.
 fn may_send(state: &SavedState, max_state_bytes: u64) -> bool {
-    state.bytes.len() as u64 <= max_state_bytes || is_awaited(&state.consumer)
+    state.bytes.len() as u64 <= max_state_bytes || is_group_or_awaited_note(&state.consumer)
 }
 
-/// Packs the positions of one update into updates of at most about `size` bytes.
-fn repack(consumers: Vec<ConsumerProgress>, size: usize) -> Vec<Update> {
-    let parts = consumers.into_iter().flat_map(|it| Progress::from(it).split(size / 2));
+/// Packs the positions of one update into updates of about `max_bytes` at most.
+fn repack(consumers: Vec<ConsumerProgress>, max_bytes: usize) -> Vec<Update> {
     let mut scratch = Backlog::default();
-    scratch.add_progress(parts.collect(), size);
+    scratch.split_and_pack_progress(consumers.into_iter().map(Progress::from), max_bytes);
     scratch.updates.into()
 }
 
@@ -238,8 +264,8 @@ mod tests {
         let progress =
             |position| Progress { consumer: "risk".into(), from: 0, position, outcomes: vec![0; 400] };
         let mut backlog = Backlog::default();
-        backlog.add_progress((1..=5).map(progress).collect(), 1_000);
-        let mut take = |sent| backlog.take(sent).map(|update| update.needs());
+        backlog.pack_progress((1..=5).map(progress).collect(), 1_000);
+        let mut take = |sent| backlog.take_ready(sent).map(|update| update.needed_events_end());
         assert_eq!([1, 2, 3, 5, 5, 5].map(&mut take), [None, Some(2), None, Some(4), Some(5), None]);
     }
 
@@ -251,7 +277,8 @@ mod tests {
             let hold = Progress { consumer, from: 0, position: 7, outcomes: Vec::new() };
             let state = SavedState { consumer: "snapshot".into(), next: 7, bytes: vec![0; state_bytes] };
             backlog.add_consumers(vec![hold], vec![state], 1_000, 400);
-            let has_hold = std::iter::from_fn(|| backlog.take(7)).any(|it| matches!(it, Update::Progress(_)));
+            let has_hold =
+                std::iter::from_fn(|| backlog.take_ready(7)).any(|it| matches!(it, Update::Progress(_)));
             (has_hold, backlog.problem().is_some())
         };
         assert_eq!([101, 100].map(&mut replicates_hold), [(false, true), (true, false)]);

@@ -22,12 +22,13 @@ pub(crate) enum Update {
 }
 
 impl Update {
-    /// Returns the sequence below which a replica must have all events before it applies this.
-    pub(crate) fn needs(&self) -> Sequence {
+    /// Returns the sequence after the last event that this update depends on. A replica may apply the update
+    /// only once it has all events below that sequence.
+    pub(crate) fn needed_events_end(&self) -> Sequence {
         match self {
-            Self::Progress(consumers) => furthest(consumers),
+            Self::Progress(consumers) => highest_position(consumers),
             Self::State(part) => part.next,
-            // These wait for no event. A dead letter's `next` is its own number, and no event's sequence.
+            // These depend on no event. In a dead letter's part, `next` only numbers the dead letter.
             Self::DeadLetter(_) | Self::Removed(_) => 0,
         }
     }
@@ -57,11 +58,15 @@ impl StatePart {
     /// Returns chunks of at most `size` bytes. An empty state has one chunk, too.
     pub(crate) fn split(&self, size: usize) -> impl Iterator<Item = Self> {
         let length = self.bytes.len();
-        (0..length.max(1)).step_by(size).map(move |from| Self {
-            consumer: self.consumer.clone(),
-            offset: self.offset + from,
-            bytes: self.bytes[from..length.min(from + size)].to_vec(),
-            ..*self
+        let chunk_starts = (0..length.max(1)).step_by(size);
+        chunk_starts.map(move |start| {
+            let end = length.min(start + size);
+            Self {
+                consumer: self.consumer.clone(),
+                offset: self.offset + start,
+                bytes: self.bytes[start..end].to_vec(),
+                ..*self
+            }
         })
     }
 }
@@ -97,7 +102,7 @@ impl From<ConsumerProgress> for Progress {
 }
 
 /// Returns the highest of these positions, or 0.
-pub(crate) fn furthest(consumers: &[ConsumerProgress]) -> Sequence {
+pub(crate) fn highest_position(consumers: &[ConsumerProgress]) -> Sequence {
     consumers.iter().map(|it| it.position).max().unwrap_or(0)
 }
 
@@ -109,23 +114,25 @@ pub(crate) struct Letters {
 }
 
 impl Letters {
-    /// Reads the page that begins with the dead letter number `from`.
+    /// Reads a page of dead letters. `from` is the number of the first one.
     pub(crate) fn read(source: &Source, from: Sequence) -> Result<Self, Error> {
         let stored = source.dead_letters(from, LETTERS_PAGE_BYTES)?;
         if stored.is_empty() {
             return Ok(Self { stored, has_more: false });
         }
-        // Check whether another letter follows. With a limit of one byte, the read returns at most one
-        // letter.
-        let following = source.dead_letters(from + stored.len() as Sequence, 1)?;
+        let after_page = from + stored.len() as Sequence;
+        // With a limit of one byte, the read returns at most one letter.
+        let following = source.dead_letters(after_page, 1)?;
         Ok(Self { stored, has_more: !following.is_empty() })
     }
 }
 
-/// Whether a change to this consumer's state is acknowledged only once it is replicated. That holds for
-/// consumer groups and notes, which are stored as consumers with these name prefixes. The notes with a
-/// service's snapshot are exempt, because a standby can compute them from the events.
-pub(crate) fn is_awaited(consumer: &str) -> bool {
-    consumer.starts_with("_group-")
-        || (consumer.starts_with("_note-") && !consumer.starts_with(SNAPSHOT_NOTE_PREFIX))
+/// Whether a change to this consumer's state is acknowledged only once it is replicated. Consumer groups and
+/// *notes* (small named values that a stream saves) are stored as consumers, with a prefix in their names.
+pub(crate) fn is_group_or_awaited_note(consumer: &str) -> bool {
+    let is_group = consumer.starts_with("_group-");
+    let is_note = consumer.starts_with("_note-");
+    // A service's snapshot is a note too. Nothing waits for it, since a standby can compute it from events.
+    let is_snapshot = consumer.starts_with(SNAPSHOT_NOTE_PREFIX);
+    is_group || (is_note && !is_snapshot)
 }

@@ -87,13 +87,15 @@ impl Replication {
         outside_runtime(|| self.runtime.block_on(call()))
     }
 
-    /// Returns the current status. If the node is blocked, usually by its disk, the leader that it last knew
-    /// may have been replaced. A status that names a leader is then changed to name none, and to report the
-    /// blockage as a problem.
+    /// Returns the current status.
+    ///
+    /// If the node is blocked, usually by its disk, its status may name a leader that has since been
+    /// replaced. The result then names no leader, and reports the blockage as a problem.
     #[must_use]
     pub fn status(&self) -> Status {
         let status = self.status.borrow().clone();
-        if !self.is_blocked() || status.leader.is_none() {
+        let may_name_stale_leader = self.is_blocked() && status.leader.is_some();
+        if !may_name_stale_leader {
             return status;
         }
         let problem =
@@ -140,8 +142,9 @@ impl Replication {
     /// [`Scrub`](disruptor_engine::Scrub) checks the stream itself. The call returns immediately, and
     /// [`Details::scrubbed_at`] shows its success.
     pub fn scrub(&self) {
-        // Skip the scrub if other commands are waiting. A replica that is so busy gets another call later.
-        if self.commands.capacity() == self.commands.max_capacity() {
+        // Skip the scrub if other commands are waiting. A later call of `scrub` makes up for it.
+        let is_queue_empty = self.commands.capacity() == self.commands.max_capacity();
+        if is_queue_empty {
             let _ = self.commands.try_send(Command::Scrub);
         }
     }
@@ -153,7 +156,7 @@ impl Replication {
         self.details.borrow().is_resolving
     }
 
-    /// Waits until the state satisfies `check`, for at most `limit`. Returns the last state in both cases.
+    /// Waits until the status satisfies `check`, for at most `limit`. Returns the last status in both cases.
     pub fn wait(&self, limit: Duration, mut check: impl FnMut(&Status) -> bool) -> Status {
         let mut changes = self.status.clone();
         let start = Instant::now();
@@ -181,8 +184,10 @@ impl Replication {
         if self.status.borrow().role == Role::Leader {
             return;
         }
-        // Send errors are harmless. A full queue already asks the node to lead or to stop, because `Scrub` is
-        // sent only to an empty queue. If the thread has exited, the node can't lead.
+        // The send can fail in two ways, and both are harmless:
+        // - The queue is full. Then it already has a command to lead or to stop. The only other command,
+        //   `Scrub`, can't fill the queue, because it is sent only when the queue is empty.
+        // - The node's thread has exited. Then the node can't lead anyway.
         let _ = self.commands.try_send(Command::Promote(limit));
     }
 
@@ -200,7 +205,7 @@ impl Replication {
     /// node. Returns false on timeout.
     #[must_use]
     pub fn stop(self, limit: Duration) -> bool {
-        self.end(Command::Stop(limit), limit)
+        self.send_and_wait_until_stopped(Command::Stop(limit), limit)
     }
 
     /// Like [`stop`](Self::stop), for a replica that you [start](Self::start) again at once with other
@@ -209,7 +214,8 @@ impl Replication {
     pub fn stop_for_restart(self, limit: Duration) -> bool {
         // Only a node on NATS has a `StatusLease`, so its absence means Raft.
         let is_raft = self.lease.is_none();
-        self.end(if is_raft { Command::Restart(limit) } else { Command::Stop(limit) }, limit)
+        let command = if is_raft { Command::Restart(limit) } else { Command::Stop(limit) };
+        self.send_and_wait_until_stopped(command, limit)
     }
 
     /// Like [`stop`](Self::stop), without blocking the thread.
@@ -222,23 +228,23 @@ impl Replication {
     #[must_use]
     pub fn leave(self, limit: Duration) -> bool {
         let start = Instant::now();
-        let has_stopped = self.end(Command::Leave(limit), limit);
+        let has_stopped = self.send_and_wait_until_stopped(Command::Leave(limit), limit);
         // `has_stopped` alone doesn't prove the removal: a replica that can't be removed keeps trying until
         // `limit`, and then stops too. Only a stop before `limit` shows that it was removed.
         has_stopped && start.elapsed() < limit
     }
 
     /// Sends a command that stops the node, and returns whether it has stopped within a second after `limit`.
-    fn end(self, command: Command, limit: Duration) -> bool {
+    fn send_and_wait_until_stopped(self, command: Command, limit: Duration) -> bool {
         let mut status = self.status.clone();
-        let ended = async {
+        let stopped = async {
             // A thread that has exited needs no command.
             let _ = self.commands.send(command).await;
             until_stopped(&mut status).await;
         };
         // The node itself may work until `limit`, and needs a moment to exit after that.
-        let limit = limit.saturating_add(Duration::from_secs(1));
-        self.block_on(async || tokio::time::timeout(limit, ended).await.is_ok())
+        let max_wait = limit.saturating_add(Duration::from_secs(1));
+        self.block_on(async || tokio::time::timeout(max_wait, stopped).await.is_ok())
     }
 }
 

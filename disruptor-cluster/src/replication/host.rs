@@ -9,9 +9,9 @@ pub trait Host: Send + 'static {
     /// cluster has settled which of the replica's events are committed.
     fn follow(&mut self, stream: Stream);
 
-    /// Called once the replica has the notes and saved states that belong to its events. A new replica has to
-    /// fetch them first. The call happens once after each [`follow`](Self::follow), and before
-    /// [`lead`](Self::lead).
+    /// Called once the replica has not only its events, but also the matching [notes](Stream::save_note) and
+    /// saved states of consumers. A new replica has to fetch those first. The call happens once after each
+    /// [`follow`](Self::follow), and before [`lead`](Self::lead).
     fn restored(&mut self) {}
 
     /// Called when this node becomes the leader. At this point, all events from earlier leaders are

@@ -55,14 +55,18 @@ pub enum Consistency {
 pub fn copy_id(directory: &Path) -> Option<u64> {
     // Despite its name, `NatsCheckpoint` is the file `replica.json`, which replicas on Raft have too. A file
     // that can't be read counts as no replica.
-    checkpoint::NatsCheckpoint::stored(directory).ok().flatten().map(|checkpoint| checkpoint.id)
+    let Ok(Some(checkpoint)) = checkpoint::NatsCheckpoint::read_if_exists(directory) else { return None };
+    Some(checkpoint.id)
 }
 
-/// Returns the voters that the replica in this directory has stored on NATS, or none if they can't be read.
-/// [`Details::voters`] has them only once the replica has reached NATS.
+/// Returns the voters that a NATS replica has stored in this directory, or none if they can't be read. This
+/// works without a connection, whereas [`Details::voters`] is empty until the replica has reached NATS.
 #[doc(hidden)]
 #[must_use]
 pub fn stored_voters(directory: &Path) -> Vec<String> {
-    let checkpoint = checkpoint::NatsCheckpoint::stored(directory).ok().flatten();
-    checkpoint.and_then(|it| it.term).map(|term| term.voters.names).unwrap_or_default()
+    let Ok(Some(checkpoint)) = checkpoint::NatsCheckpoint::read_if_exists(directory) else {
+        return Vec::new();
+    };
+    let Some(term) = checkpoint.term else { return Vec::new() };
+    term.voters.names
 }

@@ -73,9 +73,8 @@ pub(crate) fn is_loss(error: &JournalError) -> bool {
     }
 }
 
-/// Like [`Salvage::open`], but doesn't report a missing journal if its files merely can't be opened, as when
-/// the process is out of file descriptors. That matters to a caller that gives up data if [`is_loss`] is true
-/// for the error.
+/// Opens a journal for salvage, and fails with `NoJournal` only if the journal is really lost. Callers
+/// give up data after that error, so a lack of file descriptors, for example, must not look like it.
 pub(crate) fn open_salvage(journal: &Path) -> Result<Salvage, JournalError> {
     match Salvage::open(journal) {
         Err(JournalError::NoJournal { .. }) => {}

@@ -53,8 +53,8 @@ impl Replicate {
     /// Returns a stage that replicates only the field passed as its argument, so that other stages can write
     /// other fields concurrently: `replicate(&raw, end_of_batch) = replicate.into_stage();`.
     pub fn into_stage<T: Encode + ?Sized>(mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
-        // Unlike the handler, this closure needn't detect redelivered events. Every error is fatal, so a
-        // batch is never retried.
+        // Unlike `on_event`, this closure needn't detect redelivered events. Every error is fatal, so a batch
+        // is never retried.
         move |event: &T, end_of_batch| {
             self.add_event(event)?;
             self.commit_if_due(end_of_batch)
@@ -67,10 +67,11 @@ impl Replicate {
         Ok(())
     }
 
-    /// Commits the buffered events at the end of the pipeline's batch, or earlier if there are as many as the
-    /// stream accepts at once (`self.ring`).
+    /// Commits the buffered events at the end of the pipeline's batch, or earlier if the buffer is full.
     fn commit_if_due(&mut self, end_of_batch: bool) -> Result<(), Fatal> {
-        let is_buffer_full = self.ends.len() == self.ring;
+        // The stream accepts at most `self.ring` events at once.
+        let buffered_events = self.ends.len();
+        let is_buffer_full = buffered_events == self.ring;
         if end_of_batch || is_buffer_full { self.commit().map_err(Fatal::new) } else { Ok(()) }
     }
 

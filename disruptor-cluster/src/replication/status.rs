@@ -52,7 +52,7 @@ impl Status {
         }
         Some(match self.role {
             Role::Leader => {
-                // Name this server, because several servers may log to one terminal.
+                // `self.leader` is this server's own name. Show it, as several servers may share a terminal.
                 let name = self.leader.as_ref().map(|name| format!(", as `{name}`")).unwrap_or_default();
                 format!("this server is the leader, in epoch {}{name}", self.epoch)
             }
@@ -150,8 +150,8 @@ impl StatusPublisher {
         self.status.subscribe()
     }
 
-    /// Shows this damage in the details, or clears it. Damage that `may_be_torn` isn't shown: the file is one
-    /// of two copies, a crash may have interrupted its write, and the stream uses the other copy.
+    /// Shows this damage in the details, or clears it. `may_be_torn` damage isn't shown: it may be just a
+    /// write that a crash has interrupted, and the stream uses a second copy of the affected file.
     pub(crate) fn publish_damage(&self, damage: Option<&Damage>) {
         let message = damage.filter(|damage| !damage.may_be_torn).map(|damage| &damage.message);
         if self.details.borrow().damage.as_ref() != message {
@@ -169,13 +169,18 @@ impl StatusPublisher {
         let before = self.status.borrow().clone();
         let mut status = before.clone();
         change(&mut status);
-        let mut lines = Vec::from_iter(status.describe_role_change(before.role));
+        let mut lines = Vec::new();
+        if let Some(line) = status.describe_role_change(before.role) {
+            lines.push(line);
+        }
         // A new leader is logged, and counted as a failover, only once the stream is available.
         let leader_change =
             if is_available { self.remember_leader(&status) } else { LeaderChange::Unchanged };
-        if leader_change != LeaderChange::Unchanged {
-            // This adds a line only on a standby. A new leader has got its line from the change of its role.
-            lines.extend(status.describe_standby());
+        // Only a standby gets a line here. A new leader has got its line from the change of its role.
+        if leader_change != LeaderChange::Unchanged
+            && let Some(line) = status.describe_standby()
+        {
+            lines.push(line);
         }
         self.details.send_modify(|details| {
             details.is_available = is_available;
@@ -189,9 +194,8 @@ impl StatusPublisher {
         lines
     }
 
-    /// Remembers the leader that the status names, and returns how it compares with the last one. This is
-    /// called only while the stream is available, so the status should name a leader. If it names none, the
-    /// last one stays remembered.
+    /// Compares the status's leader with the last one that was seen, and remembers it for the next call. The
+    /// caller ensures that the stream is available, so the status normally names a leader.
     fn remember_leader(&mut self, status: &Status) -> LeaderChange {
         if status.leader == self.last_leader {
             return LeaderChange::Unchanged;

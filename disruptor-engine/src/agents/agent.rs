@@ -124,8 +124,9 @@ impl<'a, M: MessageType> Context<'a, M> {
 
     /// Publishes a message that the current one has caused. `due` is when to publish it, or `None` for now.
     fn publish_when(&mut self, message: M, due: Option<SystemTime>) -> Result<(), PublishError> {
-        // The new message inherits the *root*, which identifies the first message in its chain of causes. A
-        // durable event has the root as its correlation id. An event without that id is a root itself.
+        // The new message inherits the current message's *root*: the first message in its chain of causes. In
+        // memory, the ring's `notes` record each message's root. A durable event names its root in its
+        // correlation id, and an event without that id is a root itself.
         let root = match &self.input {
             Input::Memory(notes) => Root::Sequence(notes.root(self.sequence)),
             Input::Durable(event) => {
@@ -172,7 +173,8 @@ impl<'a, M: MessageType> Context<'a, M> {
     #[cfg(feature = "tracing")]
     #[inline]
     pub(super) fn trace<R>(&mut self, agent: &str, handle: impl FnOnce(&mut Self) -> R) -> R {
-        /// In memory, every 64th root message is traced, with all its descendants.
+        /// An in-memory engine traces only every 64th *root*, which is a message that no other message has
+        /// caused. It also traces all messages that descend from that root.
         const ROOTS_PER_TRACE: Sequence = 64;
         if !tracing::enabled!(tracing::Level::INFO) {
             return handle(self);

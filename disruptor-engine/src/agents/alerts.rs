@@ -1,7 +1,6 @@
 //! Reports agents that are stuck, fall behind or keep failing.
 //!
-//! An agent can have several *workers*. The lists called `agents` have one item for each worker, and an agent
-//! without workers counts as its own worker.
+//! An agent can have several *workers*. An agent without workers counts as its own worker.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
-use super::shared::{Lags, Shared};
+use super::shared::{Shared, StatusSource};
 use super::{Backend, Engine, MessageType};
 use crate::health::{AlertLimits, AlertReason, Reading, Tracker};
 use crate::supervise::{Latency, Status as AgentStatus};
@@ -38,8 +37,8 @@ impl fmt::Display for Alert {
             AlertReason::Stuck => {
                 let busy_for = busy_for.unwrap_or_default();
                 write!(f, "agent `{name}` has been handling one message for {busy_for:.0?}")?;
-                let message = message.map_or(String::new(), |message| format!("number {message}, "));
-                write!(f, " ({message}{lag} messages wait, thread `{name}`)")
+                let which_message = message.map_or(String::new(), |number| format!("number {number}, "));
+                write!(f, " ({which_message}{lag} messages wait, thread `{name}`)")
             }
             AlertReason::Behind => write!(f, "agent `{name}` is {lag} messages behind"),
             AlertReason::Failing => {
@@ -62,13 +61,13 @@ pub(super) type Hook = Box<dyn FnMut(&Alert) + Send>;
 
 /// Reads the status of an engine's agents, as input for the alert rules.
 pub(super) struct Probe {
-    lags: Lags,
-    agents: Vec<Arc<Shared>>,
-    /// For each agent, the indices of the workers directly upstream.
+    source: StatusSource,
+    workers: Vec<Arc<Shared>>,
+    /// For each worker, the indices of the workers directly upstream.
     upstream: Vec<Vec<usize>>,
 }
 
-/// What a probe has read of one agent.
+/// What a probe has read of one worker.
 struct Probed {
     status: AgentStatus,
     reading: Reading,
@@ -76,7 +75,7 @@ struct Probed {
 }
 
 /// The problems of the last two rounds of checks, so that each is reported once, and again only if it clears
-/// and recurs. A problem is an agent's index and a reason.
+/// and recurs. A problem is a worker's index and a reason.
 #[derive(Default)]
 struct Problems {
     last_round: BTreeSet<(usize, AlertReason)>,
@@ -89,44 +88,46 @@ impl Problems {
     }
 
     /// Adds a problem to this round. Returns true if neither round had it yet.
-    fn insert(&mut self, agent: usize, reason: AlertReason) -> bool {
-        let is_first_in_round = self.this_round.insert((agent, reason));
-        is_first_in_round && !self.last_round.contains(&(agent, reason))
+    fn insert(&mut self, worker: usize, reason: AlertReason) -> bool {
+        let is_first_in_round = self.this_round.insert((worker, reason));
+        is_first_in_round && !self.last_round.contains(&(worker, reason))
     }
 }
 
 impl Probe {
     /// Reads the status of each worker, and derives from it the input for the alert rules.
-    fn read(&self) -> Vec<Probed> {
-        let statuses = self.lags.statuses(&self.agents);
+    fn read_workers(&self) -> Vec<Probed> {
+        let statuses = self.source.statuses(&self.workers);
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
-        let read = |(index, status): (usize, AgentStatus)| {
-            // An agent's lag includes the messages that its upstream agents haven't handled yet. It can't
-            // take those, so subtract them. `waiting` is the part of the lag that is this agent's own.
-            let held_back = self.upstream[index].iter().map(|upstream| lags[*upstream]).max().unwrap_or(0);
-            let waiting = status.lag.saturating_sub(held_back);
-            let latency = self.agents[index].recent_latency(&status.histogram);
-            let reading = Reading { waiting, latency: latency.map(|it| it.p99), ..Reading::from(&status) };
-            Probed { status, reading, recent_latency: latency }
-        };
-        statuses.into_iter().enumerate().map(read).collect()
+        let mut probed = Vec::with_capacity(statuses.len());
+        for (worker, status) in statuses.into_iter().enumerate() {
+            // A worker's lag includes the messages that its upstream workers haven't handled yet. It can't
+            // take those, so they don't count as waiting for it.
+            let upstream_lag = self.upstream[worker].iter().map(|index| lags[*index]).max().unwrap_or(0);
+            let waiting = status.lag.saturating_sub(upstream_lag);
+            let recent_latency = self.workers[worker].recent_latency(&status.histogram);
+            let p99 = recent_latency.map(|latency| latency.p99);
+            let reading = Reading { waiting, latency: p99, ..Reading::from(&status) };
+            probed.push(Probed { status, reading, recent_latency });
+        }
+        probed
     }
 
-    /// Evaluates the alert rules every second, until the sender of the `stops` channel is dropped.
-    pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stops: &Receiver<()>) {
-        let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.agents.len()];
+    /// Evaluates the alert rules every second, until the sender of `stop_signal` is dropped.
+    pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stop_signal: &Receiver<()>) {
+        let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.workers.len()];
         let mut problems = Problems::default();
-        while stops.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        while stop_signal.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             problems.begin_round();
             let now = Instant::now();
-            for (agent, probed) in self.read().into_iter().enumerate() {
-                let tracker = &mut trackers[agent];
+            for (worker, probed) in self.read_workers().into_iter().enumerate() {
+                let tracker = &mut trackers[worker];
                 // The tracker keeps earlier readings, because some rules depend on how they change over time.
                 tracker.record(probed.reading, now);
                 for violation in tracker.violations(&limits) {
                     let reason = violation.reason;
                     // Report a problem only when it appears, and not again in each round while it lasts.
-                    let is_new = problems.insert(agent, reason);
+                    let is_new = problems.insert(worker, reason);
                     if is_new {
                         hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });
                     }
@@ -139,17 +140,17 @@ impl Probe {
 impl<M: MessageType> Engine<M> {
     /// Returns a probe for all workers, which can read their status without borrowing the engine.
     pub(super) fn probe(&self) -> Probe {
-        let upstream = self.agents.iter().map(|worker| self.upstream_workers(&worker.agent)).collect();
-        Probe { lags: self.backend.lags(), agents: self.agents.clone(), upstream }
+        let upstream = self.workers.iter().map(|worker| self.upstream_workers(&worker.agent)).collect();
+        Probe { source: self.backend.status_source(), workers: self.workers.clone(), upstream }
     }
 
-    /// Returns the workers of the agents directly upstream of this agent, as indices into `self.agents`.
+    /// Returns the workers of the agents directly upstream of this agent, as indices into `self.workers`.
     fn upstream_workers(&self, agent: &str) -> Vec<usize> {
-        // `order` pairs each agent's name with the names of its direct upstream agents.
         let is_upstream = |worker: &Shared| {
-            self.order.iter().any(|(name, upstream)| name == agent && upstream.contains(&worker.agent))
+            let mut entries = self.upstream_by_agent.iter();
+            entries.any(|(name, upstream)| name == agent && upstream.contains(&worker.agent))
         };
-        (0..self.agents.len()).filter(|index| is_upstream(&self.agents[*index])).collect()
+        (0..self.workers.len()).filter(|index| is_upstream(&self.workers[*index])).collect()
     }
 
     /// Returns each agent's status, its input for the alert rules, and its direct upstream agents.
@@ -157,9 +158,12 @@ impl<M: MessageType> Engine<M> {
     #[must_use]
     pub fn readings(&self) -> Vec<(AgentStatus, Reading, Vec<String>)> {
         let probe = self.probe();
-        let names = |indices: &Vec<usize>| indices.iter().map(|at| self.agents[*at].name.clone()).collect();
-        let readings = probe.read().into_iter().zip(&probe.upstream);
-        readings.map(|(probed, upstream)| (probed.status, probed.reading, names(upstream))).collect()
+        let mut readings = Vec::with_capacity(self.workers.len());
+        for (probed, upstream) in probe.read_workers().into_iter().zip(&probe.upstream) {
+            let upstream_names = upstream.iter().map(|index| self.workers[*index].name.clone()).collect();
+            readings.push((probed.status, probed.reading, upstream_names));
+        }
+        readings
     }
 
     /// Returns the limits of the [alert hook](super::EngineBuilder::on_alert), or the default ones.

@@ -20,9 +20,9 @@ pub struct EngineBuilder<M: MessageType> {
     pub(super) ring: Option<usize>,
     /// The settings for the ring of an in-memory engine, as closures that are applied to the ring's builder
     /// when the engine starts.
-    pub(super) memory: Vec<ring::Configure<M>>,
+    pub(super) memory_ring_settings: Vec<ring::Configure<M>>,
     pub(super) durable: Option<(Log, Codec<M>)>,
-    pub(super) stream: Options,
+    pub(super) stream_options: Options,
     pub(super) alerts: Option<(AlertLimits, Hook)>,
     /// The cores and the priority for agents that have none of their own.
     pub(super) places: Places,
@@ -47,9 +47,9 @@ impl<M: MessageType> EngineBuilder<M> {
         Self {
             agents: Vec::new(),
             ring: None,
-            memory: Vec::new(),
+            memory_ring_settings: Vec::new(),
             durable: None,
-            stream: Options::new(),
+            stream_options: Options::new(),
             alerts: None,
             places: Places::default(),
             #[cfg(feature = "config")]
@@ -85,7 +85,7 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Sets the options of a durable engine's stream. The engine sets the [`order`](Options::order) option
     /// itself.
     pub fn stream(self, stream: Options) -> Self {
-        Self { stream, ..self }
+        Self { stream_options: stream, ..self }
     }
 
     /// Sets the number of slots in the ring, a power of two. The default is 8,192. Publishers block when that
@@ -97,7 +97,7 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Sets the wait strategy for the agents and publishers of an in-memory engine. The default is
     /// [`PhasedBackoff`](disruptor_runtime::wait::PhasedBackoff).
     pub fn wait<W: Wait + Clone>(mut self, wait: W) -> Self {
-        self.memory.push(Box::new(move |builder| {
+        self.memory_ring_settings.push(Box::new(move |builder| {
             builder.wait(wait.clone()).producer_wait(wait.clone());
         }));
         self
@@ -127,7 +127,7 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Requests huge pages for the ring of an in-memory engine. If the OS has none, the engine starts without
     /// them.
     pub fn huge_pages(mut self, wanted: bool) -> Self {
-        self.memory.push(Box::new(move |builder| {
+        self.memory_ring_settings.push(Box::new(move |builder| {
             builder.huge_pages(wanted);
         }));
         self

@@ -29,11 +29,11 @@ impl<M: MessageType> EngineBuilder<M> {
 
         self.override_ring(&config);
         self.override_places(&config);
-        self.stream = stream(self.stream.clone(), &config.stream);
+        self.stream_options = override_stream(self.stream_options.clone(), &config.stream);
         // The builder has alert limits only together with a hook, which `on_alert` sets. Without a hook, the
         // configuration's limits aren't applied.
         if let Some((limits, _)) = &mut self.alerts {
-            *limits = alerts(*limits, &config.alerts);
+            *limits = override_limits(*limits, &config.alerts);
         }
         self.override_agents(&config);
         Ok(())
@@ -42,14 +42,12 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Applies the ring's size, its wait strategy and its use of huge pages.
     fn override_ring(&mut self, config: &EngineConfig) {
         self.ring = config.ring.or(self.ring);
-        // Set the wait strategy for both kinds of engine. `memory` is a list of closures that will configure
-        // the ring of an in-memory engine, and `stream` has the options of a durable engine.
         if let Some(wait) = config.wait_strategy {
-            self.memory.push(Box::new(move |builder| wait.apply(builder)));
-            self.stream = self.stream.clone().wait(wait);
+            self.memory_ring_settings.push(Box::new(move |builder| wait.apply(builder)));
+            self.stream_options = self.stream_options.clone().wait(wait);
         }
         if let Some(wanted) = config.huge_pages {
-            self.memory.push(Box::new(move |builder| {
+            self.memory_ring_settings.push(Box::new(move |builder| {
                 builder.huge_pages(wanted);
             }));
         }
@@ -96,7 +94,8 @@ fn check_cores(config: &EngineConfig) -> Result<(), Error> {
 /// Fails if the machine lacks one of these cores. `pointer` says where the configuration lists them.
 fn check_core_list(config: &EngineConfig, pointer: &str, cores: &[usize]) -> Result<(), Error> {
     for &core in cores {
-        // This pins no thread. The `ThreadPlace` is created only because `core` checks that the core exists.
+        // `ThreadPlace::core` fails if the core doesn't exist. It is called only for that check, and pins no
+        // thread.
         if let Err(error) = ThreadPlace::default().core(core) {
             return Err(config.refuse(pointer, error.to_string()).into());
         }
@@ -119,7 +118,7 @@ fn apply_to_agent<M>(settings: &mut Settings<M>, config: &AgentConfig) {
 }
 
 /// Returns the limits, overridden by those that the configuration sets.
-fn alerts(mut limits: AlertLimits, config: &AlertConfig) -> AlertLimits {
+fn override_limits(mut limits: AlertLimits, config: &AlertConfig) -> AlertLimits {
     if let Some(busy_for) = config.busy_for {
         limits = limits.busy_for(busy_for.0);
     }
@@ -139,7 +138,7 @@ fn alerts(mut limits: AlertLimits, config: &AlertConfig) -> AlertLimits {
 }
 
 /// Returns the options, overridden by those that the configuration sets.
-fn stream(options: Options, config: &StreamConfig) -> Options {
+fn override_stream(options: Options, config: &StreamConfig) -> Options {
     let size = |size: Option<config::ByteSize>, old: usize| size.map_or(old, |size| size.0 as usize);
     Options {
         max_event: size(config.max_event, options.max_event),
@@ -214,10 +213,10 @@ mod tests {
         assert_eq!(shown.shortest_pause, options.shortest_pause);
         assert_eq!(shown.longest_pause, options.longest_pause);
         assert_eq!(shown.messages_per_snapshot, options.messages_per_snapshot);
-        assert_eq!(alerts(AlertLimits::default(), &example.alerts), AlertLimits::default());
+        assert_eq!(override_limits(AlertLimits::default(), &example.alerts), AlertLimits::default());
         let fresh = Options::new();
         assert_eq!(example.ring, Some(fresh.ring));
-        assert_eq!(format!("{:?}", stream(Options::new(), &example.stream)), format!("{fresh:?}"));
+        assert_eq!(format!("{:?}", override_stream(Options::new(), &example.stream)), format!("{fresh:?}"));
         assert_eq!(example.huge_pages, Some(false));
     }
 

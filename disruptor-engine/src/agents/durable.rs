@@ -51,9 +51,9 @@ pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
         agent: None,
         message: M::default(),
         is_decoded: false,
-        plan: None,
+        requested_plan: None,
         pause: None,
-        resumed: None,
+        last_ended_pause: None,
     };
     Supervisor::new(task, consumer, settings.retry(), Arc::clone(&progress))
         .events_per_snapshot(settings.messages_per_snapshot)
@@ -70,12 +70,12 @@ struct Durable<M: MessageType> {
     /// Whether `message` holds the decoded form of the most recently taken event.
     is_decoded: bool,
     /// The action that the last control message requested.
-    plan: Option<Plan>,
+    requested_plan: Option<Plan>,
     /// The control message that paused the agent, and a reader that scans ahead for the end of the pause. The
     /// agent's position stays before the pause message, so that the pause survives a restart.
     pause: Option<(Sequence, Consumer)>,
     /// The sequence of the pause message from which the agent was last resumed.
-    resumed: Option<Sequence>,
+    last_ended_pause: Option<Sequence>,
 }
 
 /// Returns the command in a control message if it is addressed to this agent.
@@ -94,30 +94,31 @@ fn read_until_resume(reader: &mut Consumer, agent: &str) -> Result<bool, Failure
 }
 
 impl<M: MessageType> Durable<M> {
-    /// Carries out a control message, if it is for this agent. To drain or reload, it only sets `plan`, which
-    /// the next `begin` returns to the supervisor.
+    /// Carries out a control message, if it is for this agent. `Drain` and `Reload` take effect when the
+    /// supervisor next asks for a plan.
     fn obey(&mut self, event: &Event<'_>) -> Taken {
         match control_for(event, &self.setup.settings.name) {
             Some(Control::Pause) => return self.pause_at(event.sequence),
-            Some(Control::Drain) => self.plan = Some(Plan::End),
-            Some(Control::Reload) => self.plan = Some(Plan::Restart),
-            // The message is for another agent, or it is a `Resume`, which `begin` looks for during a pause.
+            Some(Control::Drain) => self.requested_plan = Some(Plan::End),
+            Some(Control::Reload) => self.requested_plan = Some(Plan::Restart),
+            // The message is for another agent, or it is a `Resume`. A `Resume` needs no action here, because
+            // `begin` looks for it while the agent is paused.
             _ => {}
         }
         Taken::Skipped
     }
 
-    /// Pauses the agent at the pause message with this sequence, unless it was already resumed from it.
+    /// Pauses the agent at the `Pause` message with this sequence, unless that pause has already ended.
     fn pause_at(&mut self, sequence: Sequence) -> Taken {
-        // The pause message is deferred below, so it is delivered again when the pause has ended. It must not
-        // pause the agent a second time.
-        if self.resumed == Some(sequence) {
+        // The `Pause` message is delivered again after the pause, and must not pause the agent a second time.
+        if self.last_ended_pause == Some(sequence) {
             return Taken::Skipped;
         }
-        // The agent's own consumer stays here, so `begin` needs a second one to look for the resume message.
+        // The agent's own consumer doesn't move during the pause. So a second consumer reads ahead to find
+        // the `Resume` message.
         let later_events = Consumer::new(Arc::clone(&self.stream), Start::At(sequence + 1));
         self.pause = Some((sequence, later_events));
-        // Deferring keeps the position before the message, so the agent is still paused after a restart.
+        // `Deferred` keeps the position before the `Pause` message, so the pause survives a restart.
         Taken::Deferred
     }
 
@@ -153,7 +154,8 @@ impl<M: MessageType> Durable<M> {
         // For a sample of the messages, record the time from the event's timestamp until now.
         if progress.handled().is_multiple_of(MESSAGES_PER_SAMPLE) {
             let latency = event.time().elapsed().unwrap_or_default();
-            progress.measure(latency, 1);
+            let sampled_messages = 1;
+            progress.measure(latency, sampled_messages);
         }
         let is_replay = false;
         self.call_handler(event, is_replay).map_err(|reason| self.fail_message(reason))?;
@@ -169,9 +171,9 @@ impl<M: MessageType> Durable<M> {
             let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
             return Err(self.fail_message(reason + &hint));
         }
-        // Count the message here, because the supervisor counts only new messages.
+        // The supervisor doesn't count replayed messages, so count this one here.
         let (handled, withheld) = (1, 0);
-        self.setup.shared.progress.add(handled, withheld);
+        self.setup.shared.progress.count_events(handled, withheld);
         Ok(Taken::Passed)
     }
 
@@ -181,24 +183,22 @@ impl<M: MessageType> Durable<M> {
         let Setup { output, shared, .. } = &mut self.setup;
         let agent = self.agent.as_mut().expect("it was started");
         // In a replay, `output` drops what the handler publishes, because the stream already has it.
-        output.begin(is_replay);
+        output.begin_message(is_replay);
         let mut context = Context::durable(event, output);
         catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
     }
 
-    /// Drops the agent after its handler has failed, and returns the failure for the supervisor.
+    /// Drops the agent after its handler has failed, and returns the failure for the supervisor. If the
+    /// outbox then can't be flushed, that failure is returned instead of the handler's.
     #[inline]
     fn fail_message(&mut self, reason: String) -> Failure {
         self.agent = None;
-        // `output` notes what this attempt has published, so that a retry doesn't publish it again. It also
-        // decides whether the failure counts against the message.
-        let failure = self.setup.output.fail(reason);
-        // Flush the outbox before reporting the failure. Nothing flushes it during the backoff, and the retry
-        // needs room in the outbox for its own outputs.
-        if self.setup.shared.outbox() > 0
-            && let Err(sync_failure) = self.setup.output.sync(&self.stream)
+        let failure = self.setup.output.end_failed_attempt(reason);
+        // Flush the outbox now: the retry needs room in it, and nothing empties it during the backoff.
+        if self.setup.shared.outbox_len() > 0
+            && let Err(flush_failure) = self.setup.output.flush_and_await_commit(&self.stream)
         {
-            return sync_failure;
+            return flush_failure;
         }
         failure
     }
@@ -207,17 +207,18 @@ impl<M: MessageType> Durable<M> {
 impl<M: MessageType> Task for Durable<M> {
     fn start(&mut self, position: Sequence) -> Result<bool, Failure> {
         self.agent = None;
-        self.plan = None;
+        self.requested_plan = None;
         self.pause = None;
         // The stream may already have outputs of the messages from `position` on. Find those outputs, so that
         // handling the messages again doesn't publish them twice.
-        self.setup.output.restart(&self.stream, position)?;
+        self.setup.output.prepare_start(&self.stream, position)?;
         let new_agent = self.agent.insert(self.setup.factory.make());
         // An agent counts as stateful if it returns a snapshot.
         let has_state = new_agent.save().is_some();
-        // Refuse a stateful agent whose workers share messages by load, because a replay could give a message
-        // to another worker.
-        self.setup.route.check(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
+        // Workers with state must not share messages by load, because a replay could give a message to
+        // another worker.
+        let route = &self.setup.route;
+        route.refuse_state_if_by_load(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
         Ok(has_state)
     }
 
@@ -235,29 +236,28 @@ impl<M: MessageType> Task for Durable<M> {
         if self.setup.route.is_alone() {
             return Ok(());
         }
-        // `check` refuses stateful workers that share messages by load. The same check in `start` may have
-        // passed, because an agent that is still empty may report no state. The snapshot proves that it has
-        // state.
+        // Workers with state must not share messages by load. `start` has checked this already, but a new
+        // agent may report no state while it is empty. The snapshot proves that the agent has state.
         let has_state = true;
-        self.setup.route.check(has_state)
+        self.setup.route.refuse_state_if_by_load(has_state)
     }
 
+    /// Tells the supervisor what to do next: stay paused, end, restart, or take a message.
     #[inline]
     fn begin(&mut self) -> Result<Plan, Failure> {
-        // Publish as much of the outbox as the stream has room for.
-        self.setup.output.flush().map_err(|error| Failure::Wait(error.to_string()))?;
+        self.setup.output.flush_outbox().map_err(|error| Failure::Wait(error.to_string()))?;
         if let Some((paused_at, later_events)) = &mut self.pause {
             let is_resumed = read_until_resume(later_events, &self.setup.settings.name)?;
             if !is_resumed {
                 // Look again when the next event is committed.
                 return Ok(Plan::Pause(later_events.next_sequence()));
             }
-            self.resumed = Some(*paused_at);
+            self.last_ended_pause = Some(*paused_at);
             self.pause = None;
         }
-        // Unless a control message has asked to drain or reload, take one message. `is_full` says why only
-        // one.
-        Ok(self.plan.unwrap_or(Plan::Batch(1)))
+        // A control message may have requested an end or a restart. Otherwise take just one message, because
+        // downstream agents see a message only when its batch has ended.
+        Ok(self.requested_plan.unwrap_or(Plan::Batch(1)))
     }
 
     #[inline]
@@ -268,8 +268,7 @@ impl<M: MessageType> Task for Durable<M> {
             // A replay only rebuilds the state, so it doesn't obey old control messages again.
             return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
         }
-        // Until `decode` succeeds, `self.message` isn't this event, and `gave_up` must not pass it to the
-        // user's hook.
+        // Until `decode` succeeds, `self.message` isn't this event, and mustn't reach the dead-letter hook.
         self.is_decoded = false;
         if self.setup.settings.given_up.contains(&sequence) {
             return self.skip_given_up(sequence, is_replay);
@@ -299,25 +298,26 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn wake_within(&self) -> Option<Duration> {
-        // `begin` flushes the outbox. So while outputs wait there, it must be called even if no event
-        // arrives.
-        (self.setup.shared.outbox() > 0).then_some(OUTBOX_POLL_INTERVAL)
+        // While outputs wait in the outbox, the supervisor must wake up even if no event arrives, so that it
+        // calls `begin`, which publishes them.
+        if self.setup.shared.outbox_len() > 0 { Some(OUTBOX_POLL_INTERVAL) } else { None }
     }
 
     fn must_store(&self) -> bool {
-        // If the journal has lost outputs, ask for a store. That calls `sync`, which reports the loss, and
-        // the supervisor then handles the messages since the stored position again.
-        self.setup.output.has_lost()
+        // If the stream has lost messages that this agent has published, ask the supervisor to store the
+        // position now. The supervisor calls `sync` first, which reports the loss. The supervisor then
+        // delivers the messages since the last stored position again.
+        self.setup.output.has_lost_outputs()
     }
 
     fn sync(&mut self) -> Result<(), Failure> {
-        self.setup.output.sync(&self.stream)
+        self.setup.output.flush_and_await_commit(&self.stream)
     }
 
     fn stored(&mut self, position: Sequence) {
-        // The messages before the stored position won't be retried. So forget which of them this worker has
-        // claimed, and which of their outputs are in the stream.
-        self.setup.route.settle_before(position);
+        // The messages before the stored position won't be retried. So forget what only a retry needs: which
+        // of those messages this worker took, and which of their outputs are in the stream.
+        self.setup.route.forget_claims_before(position);
         self.setup.output.forget_before(position);
     }
 }

@@ -2,7 +2,7 @@
 
 use disruptor_journal::BoxError;
 
-use super::memory::{End, Place, handle_messages};
+use super::memory::{End, Setup, handle_messages};
 use super::ring::AgentPoller;
 use super::{Agent, MessageType};
 
@@ -13,7 +13,7 @@ pub(super) trait Factory<M: MessageType>: Send + Sync {
 
     /// Creates an agent, and feeds it in-memory messages. The loop knows the agent's type, so the compiler
     /// can inline the handler.
-    fn handle_in_memory(&self, place: &mut Place<M>, poller: &mut AgentPoller<M>) -> Result<End, BoxError>;
+    fn handle_in_memory(&self, setup: &mut Setup<M>, poller: &mut AgentPoller<M>) -> Result<End, BoxError>;
 }
 
 impl<M: MessageType, A: Agent<M> + 'static, F: Fn() -> A + Send + Sync> Factory<M> for F {
@@ -21,7 +21,7 @@ impl<M: MessageType, A: Agent<M> + 'static, F: Fn() -> A + Send + Sync> Factory<
         Box::new(self())
     }
 
-    fn handle_in_memory(&self, place: &mut Place<M>, poller: &mut AgentPoller<M>) -> Result<End, BoxError> {
-        handle_messages(place, self(), poller)
+    fn handle_in_memory(&self, setup: &mut Setup<M>, poller: &mut AgentPoller<M>) -> Result<End, BoxError> {
+        handle_messages(setup, self(), poller)
     }
 }

@@ -7,9 +7,12 @@ use std::time::Duration;
 use crate::room::wait_for_room;
 
 /// The number of urgent messages that may overtake a waiting normal message before that message has its turn.
-pub(super) const URGENT_IN_A_ROW: u32 = 8;
+pub(super) const MAX_URGENT_IN_A_ROW: u32 = 8;
 
-/// The delay between attempts. The first few attempts only yield.
+/// Until this many attempts have failed, a publisher only yields between attempts.
+const ATTEMPTS_BEFORE_SLEEP: u32 = 100;
+
+/// The delay between the later attempts.
 const PAUSE: Duration = Duration::from_micros(50);
 
 /// The lane in which a publisher waits.
@@ -25,32 +28,32 @@ pub(super) enum Lane {
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
     /// Set once the engine has an urgent publisher, or is stopping. Until then, publishers bypass the lanes.
-    are_used: AtomicBool,
+    are_required: AtomicBool,
     /// Set when the engine stops. Agents may still publish.
     is_closed: AtomicBool,
     waiting: [AtomicU32; 2],
     /// The number of consecutive urgent messages that were published while normal messages were waiting.
-    in_a_row: AtomicU32,
+    urgent_in_a_row: AtomicU32,
 }
 
 impl Lanes {
     /// Whether publishers must go through the lanes, because the engine has an urgent publisher or is
     /// stopping.
     #[inline]
-    pub(super) fn are_used(&self) -> bool {
-        self.are_used.load(Ordering::Relaxed)
+    pub(super) fn are_required(&self) -> bool {
+        self.are_required.load(Ordering::Relaxed)
     }
 
     /// Notes that the engine has an urgent publisher, so that all publishers must use the lanes.
-    pub(super) fn add_urgent(&self) {
-        self.are_used.store(true, Ordering::Relaxed);
+    pub(super) fn note_urgent_publisher(&self) {
+        self.are_required.store(true, Ordering::Relaxed);
     }
 
     /// Marks the engine as stopping. Publishers outside the engine check `is_closed`, and then fail.
     pub(super) fn close(&self) {
         self.is_closed.store(true, Ordering::Relaxed);
         // A publisher that bypasses the lanes doesn't look at `is_closed`, so make all of them use the lanes.
-        self.are_used.store(true, Ordering::Relaxed);
+        self.are_required.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -59,40 +62,44 @@ impl Lanes {
 
     /// Repeats `attempt`, which returns `None` while the ring is full, until it returns a value. Meanwhile,
     /// this publisher counts as waiting in `lane`, and makes no attempt while it is the other lane's turn.
-    pub(super) fn publish<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
-        let waits = Waits::begin(&self.waiting[lane as usize]);
+    pub(super) fn retry_in_turn<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
+        let waiting_guard = WaitingGuard::begin(&self.waiting[lane as usize]);
         let mut attempts: u32 = 0;
         loop {
             if self.is_turn_of(lane)
-                && let Some(done) = attempt()
+                && let Some(result) = attempt()
             {
-                drop(waits);
-                self.count(lane);
-                return done;
+                drop(waiting_guard);
+                self.record_turn(lane);
+                return result;
             }
             attempts += 1;
-            if attempts < 100 { thread::yield_now() } else { thread::sleep(PAUSE) }
+            if attempts < ATTEMPTS_BEFORE_SLEEP { thread::yield_now() } else { thread::sleep(PAUSE) }
         }
     }
 
-    /// Repeats `attempt`, which returns `None` while the ring is full, until it returns a value. It makes no
-    /// attempt while it is the other lane's turn. This is the async version of `publish`.
+    /// The async version of `retry_in_turn`. Repeats `attempt`, which returns `None` while the ring is full,
+    /// until it returns a value. The urgent and the normal lane take turns at making attempts.
     ///
-    /// The counters are updated only if the lanes are in use. Until then, there is no urgent publisher to
-    /// take turns with.
-    pub(super) async fn publish_async<T>(&self, lane: Lane, mut attempt: impl FnMut() -> Option<T>) -> T {
-        let attempts = wait_for_room(|| {
+    /// While `are_required` is false, the engine has no urgent publisher to take turns with. The task then
+    /// neither counts as waiting nor records its turn.
+    pub(super) async fn retry_in_turn_async<T>(
+        &self,
+        lane: Lane,
+        mut attempt: impl FnMut() -> Option<T>,
+    ) -> T {
+        let attempt_in_turn = || {
             // A task counts as waiting only during an attempt, and not in the pauses between attempts.
             // Otherwise, a task that is never polled again would block the other lane forever.
-            let _waits =
-                if self.are_used() { Some(Waits::begin(&self.waiting[lane as usize])) } else { None };
+            let waiting_count = &self.waiting[lane as usize];
+            let _waiting_guard = self.are_required().then(|| WaitingGuard::begin(waiting_count));
             if self.is_turn_of(lane) { attempt() } else { None }
-        });
-        let done = attempts.await;
-        if self.are_used() {
-            self.count(lane);
+        };
+        let result = wait_for_room(attempt_in_turn).await;
+        if self.are_required() {
+            self.record_turn(lane);
         }
-        done
+        result
     }
 
     /// Whether a publisher of this lane may try now. Urgent publishers go first, until a normal one has been
@@ -107,7 +114,7 @@ impl Lanes {
     /// Whether a normal publisher waits, and has been overtaken too often.
     #[inline]
     fn is_normal_overdue(&self) -> bool {
-        self.in_a_row.load(Ordering::Relaxed) >= URGENT_IN_A_ROW && self.has_waiting(Lane::Normal)
+        self.urgent_in_a_row.load(Ordering::Relaxed) >= MAX_URGENT_IN_A_ROW && self.has_waiting(Lane::Normal)
     }
 
     #[inline]
@@ -115,28 +122,28 @@ impl Lanes {
         self.waiting[lane as usize].load(Ordering::Relaxed) > 0
     }
 
-    /// Updates `in_a_row` after a message was published. A normal message resets the count. An urgent message
-    /// adds to it only if it has overtaken a waiting normal one.
-    fn count(&self, lane: Lane) {
+    /// Records that a message was published in `lane`. `urgent_in_a_row` counts the urgent messages that have
+    /// overtaken a waiting publisher of the normal lane, and each normal message resets it.
+    fn record_turn(&self, lane: Lane) {
         if lane == Lane::Normal {
-            self.in_a_row.store(0, Ordering::Relaxed);
-        } else if self.waiting[Lane::Normal as usize].load(Ordering::Relaxed) > 0 {
-            self.in_a_row.fetch_add(1, Ordering::Relaxed);
+            self.urgent_in_a_row.store(0, Ordering::Relaxed);
+        } else if self.has_waiting(Lane::Normal) {
+            self.urgent_in_a_row.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 /// A guard that counts a publisher as waiting. Dropping it decrements the count, even if the attempt panics.
-struct Waits<'a>(&'a AtomicU32);
+struct WaitingGuard<'a>(&'a AtomicU32);
 
-impl<'a> Waits<'a> {
+impl<'a> WaitingGuard<'a> {
     fn begin(waiting: &'a AtomicU32) -> Self {
         waiting.fetch_add(1, Ordering::Relaxed);
         Self(waiting)
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -150,13 +157,13 @@ mod tests {
     fn urgent_messages_go_first_and_every_ninth_place_is_for_a_normal_one() {
         let lanes = Lanes::default();
         // Both lanes have a waiting publisher all the time.
-        let _normal = Waits::begin(&lanes.waiting[0]);
-        let _urgent = Waits::begin(&lanes.waiting[1]);
+        let _normal = WaitingGuard::begin(&lanes.waiting[0]);
+        let _urgent = WaitingGuard::begin(&lanes.waiting[1]);
         let order: Vec<_> = (0..18)
             .map(|_| {
                 let lane = if lanes.is_turn_of(Lane::Urgent) { Lane::Urgent } else { Lane::Normal };
                 assert!(lanes.is_turn_of(lane), "one of them can always go on");
-                lanes.count(lane);
+                lanes.record_turn(lane);
                 lane
             })
             .collect();

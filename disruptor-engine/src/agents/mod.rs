@@ -45,7 +45,7 @@ pub use metrics::Metrics;
 pub use options::AgentOptions;
 pub use publisher::{Refused, TypedPublisher};
 use publisher::{StreamPublisher, Target};
-use shared::{Lags, Shared};
+use shared::{Shared, StatusSource};
 
 use crate::supervise::{AgentState, Status};
 use crate::{ControlError, Message, Receipt, StopError, Stream};
@@ -89,12 +89,12 @@ pub struct Engine<M: MessageType> {
     /// messages from outside the engine once the engine stops.
     lanes: Arc<Lanes>,
     /// The name of each agent, and the agents directly upstream.
-    order: Vec<(String, Vec<String>)>,
+    upstream_by_agent: Vec<(String, Vec<String>)>,
     /// One entry for each worker. An agent that isn't split into workers has one entry.
-    agents: Vec<Arc<Shared>>,
+    workers: Vec<Arc<Shared>>,
     threads: Vec<JoinHandle<()>>,
-    /// Dropping this stops the alert thread.
-    alerts: Option<Sender<()>>,
+    /// The alert thread runs until this is dropped.
+    alert_thread_guard: Option<Sender<()>>,
     alert_limits: AlertLimits,
 }
 
@@ -114,13 +114,17 @@ impl<M: MessageType> Backend<M> {
         TypedPublisher::new(target, Arc::clone(lanes))
     }
 
-    /// Returns a handle that computes how far each agent is behind.
-    fn lags(&self) -> Lags {
+    fn status_source(&self) -> StatusSource {
         match self {
-            Self::Memory(ring) => Lags::Memory(ring.monitor.clone()),
-            Self::Durable(stream, _) => Lags::Durable(Arc::clone(stream.core())),
+            Self::Memory(ring) => StatusSource::Memory(ring.monitor.clone()),
+            Self::Durable(stream, _) => StatusSource::Durable(Arc::clone(stream.core())),
         }
     }
+}
+
+/// Whether a worker is behind, is handling a message, or has outputs left to publish.
+fn has_work(worker: &Status) -> bool {
+    worker.lag > 0 || worker.message.is_some() || worker.outbox > 0
 }
 
 impl<M: MessageType> Engine<M> {
@@ -130,16 +134,15 @@ impl<M: MessageType> Engine<M> {
     }
 
     fn new(backend: Backend<M>, agents: &[AgentOptions<M>]) -> Self {
+        let with_upstream =
+            |agent: &AgentOptions<M>| (agent.settings.name.clone(), agent.settings.after.clone());
         Self {
             backend,
             lanes: Arc::default(),
-            order: agents
-                .iter()
-                .map(|agent| (agent.settings.name.clone(), agent.settings.after.clone()))
-                .collect(),
-            agents: Vec::new(),
+            upstream_by_agent: agents.iter().map(with_upstream).collect(),
+            workers: Vec::new(),
             threads: Vec::new(),
-            alerts: None,
+            alert_thread_guard: None,
             alert_limits: AlertLimits::default(),
         }
     }
@@ -162,7 +165,7 @@ impl<M: MessageType> Engine<M> {
     /// Returns the state of each agent.
     #[must_use]
     pub fn agents(&self) -> Vec<Status> {
-        self.backend.lags().statuses(&self.agents)
+        self.backend.status_source().statuses(&self.workers)
     }
 
     /// Whether all agents have handled all messages, including those that they have published themselves.
@@ -170,7 +173,7 @@ impl<M: MessageType> Engine<M> {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         match &self.backend {
-            Backend::Memory(ring) => ring.is_idle(&self.agents),
+            Backend::Memory(ring) => ring.is_idle(&self.workers),
             Backend::Durable(stream, _) => self.is_idle_on_stream(stream),
         }
     }
@@ -181,18 +184,17 @@ impl<M: MessageType> Engine<M> {
         if stream.committed() != end || !self.are_agents_done() {
             return false;
         }
-        // An agent may have published while the others were checked.
+        // An agent may have published during the check above, so make sure that the stream hasn't grown.
         stream.next_sequence() == end
     }
 
     /// Whether all agents have started, and have nothing left to handle or to publish.
     fn are_agents_done(&self) -> bool {
         // The lag of an agent that is starting doesn't yet include the messages that it must replay.
-        if self.agents.iter().any(|agent| agent.progress.is_starting()) {
+        if self.workers.iter().any(|worker| worker.progress.is_starting()) {
             return false;
         }
-        // `message` is the one being handled, and `outbox` counts those that the agent has yet to publish.
-        self.agents().into_iter().all(|agent| agent.lag == 0 && agent.message.is_none() && agent.outbox == 0)
+        !self.agents().iter().any(has_work)
     }
 
     /// Tells an agent, with all its workers, to pause, resume, drain or reload. The command is ordered with
@@ -205,11 +207,11 @@ impl<M: MessageType> Engine<M> {
     /// # Errors
     /// Returns a [`ControlError`].
     pub fn control(&self, agent: &str, control: Control) -> Result<Receipt, ControlError> {
-        if !self.order.iter().any(|(name, _)| name == agent) {
-            let known = self.order.iter().map(|(name, _)| name.clone()).collect();
+        if !self.upstream_by_agent.iter().any(|(name, _)| name == agent) {
+            let known = self.upstream_by_agent.iter().map(|(name, _)| name.clone()).collect();
             return Err(ControlError::Unknown { agent: agent.to_owned(), known });
         }
-        // A reload asks for a new running agent, but a drained agent stays stopped until the engine restarts.
+        // A drained agent stays stopped until the engine restarts, so it can't be reloaded.
         if control == Control::Reload && self.is_agent_drained(agent) {
             return Err(ControlError::Drained { agent: agent.to_owned() });
         }
@@ -225,9 +227,8 @@ impl<M: MessageType> Engine<M> {
     /// Whether all workers of this agent have stopped, although the engine hasn't told them to stop. That is
     /// the state in which `Control::Drain` leaves them.
     fn is_agent_drained(&self, agent: &str) -> bool {
-        let mut workers = self.agents.iter().filter(|worker| worker.agent == agent);
-        // `stops` is true once the engine has told the worker to stop.
-        workers.all(|worker| worker.progress.state() == AgentState::Stopped && !worker.stops())
+        let mut workers = self.workers.iter().filter(|worker| worker.agent == agent);
+        workers.all(|worker| worker.progress.state() == AgentState::Stopped && !worker.is_told_to_stop())
     }
 
     /// Passes a command to an agent of an in-memory engine. Fails for a drain of an agent that has downstream
@@ -238,15 +239,14 @@ impl<M: MessageType> Engine<M> {
         agent: &str,
         control: Control,
     ) -> Result<Receipt, ControlError> {
-        // A paused agent doesn't read the ring, so its workers are resumed directly. `resume` ends every
-        // pause that was published before `next`, even one that the worker hasn't reached yet.
+        // A paused agent doesn't read the ring, so its workers are resumed directly.
         if control == Control::Resume {
-            let next = ring.monitor.published();
-            for worker in self.agents.iter().filter(|worker| worker.agent == agent) {
-                worker.resume(next);
+            let next_sequence = ring.monitor.published();
+            for worker in self.workers.iter().filter(|worker| worker.agent == agent) {
+                worker.end_pauses_before(next_sequence);
             }
             // No control message is published, so the receipt is that of the last message.
-            return Ok(Receipt::in_memory(next - 1));
+            return Ok(Receipt::in_memory(next_sequence - 1));
         }
         // Refuse to drain an agent that has downstream agents. They would go on to receive messages that the
         // drained agent hasn't handled.
@@ -260,7 +260,8 @@ impl<M: MessageType> Engine<M> {
 
     /// Returns the name of the first agent that is directly downstream of this one, if there is one.
     fn first_agent_after(&self, agent: &str) -> Option<&str> {
-        let (later, _) = self.order.iter().find(|(_, upstream)| upstream.iter().any(|name| name == agent))?;
+        let includes_agent = |names: &[String]| names.iter().any(|name| name == agent);
+        let (later, _) = self.upstream_by_agent.iter().find(|(_, upstream)| includes_agent(upstream))?;
         Some(later.as_str())
     }
 
@@ -279,16 +280,15 @@ impl<M: MessageType> Engine<M> {
         // Reject messages from outside the engine. The agents may still publish.
         self.lanes.close();
         if let Backend::Memory(ring) = &self.backend
-            && !ring.drain(&self.agents, deadline)
+            && !ring.drain(&self.workers, deadline)
         {
-            return Err(self.busy());
+            return Err(self.stop_timeout_error());
         }
         self.tell_to_stop();
-        if !self.agents.iter().all(|agent| agent.wait_for_end(deadline)) {
-            return Err(self.busy());
+        if !self.workers.iter().all(|worker| worker.wait_until_stopped(deadline)) {
+            return Err(self.stop_timeout_error());
         }
-        // Dropping the sender stops the alert thread.
-        self.alerts = None;
+        self.alert_thread_guard = None;
         for thread in self.threads.drain(..) {
             // Panics in an agent are caught, so the thread has exited normally.
             let _ = thread.join();
@@ -297,21 +297,18 @@ impl<M: MessageType> Engine<M> {
     }
 
     /// Returns the error of a stop that has timed out, with the agents that still have work.
-    fn busy(&self) -> StopError {
-        let busy = self.agents().into_iter().filter(|agent| {
-            agent.state != AgentState::Stopped
-                && (agent.lag > 0 || agent.message.is_some() || agent.outbox > 0)
-        });
-        StopError { agents: busy.map(|agent| agent.name).collect() }
+    fn stop_timeout_error(&self) -> StopError {
+        let is_busy = |agent: &Status| has_work(agent) && agent.state != AgentState::Stopped;
+        StopError { agents: self.agents().into_iter().filter(is_busy).map(|agent| agent.name).collect() }
     }
 
     /// Tells all agents to stop, and doesn't wait for them.
     fn tell_to_stop(&self) {
-        for agent in &self.agents {
-            agent.stop();
+        for worker in &self.workers {
+            worker.tell_to_stop();
         }
         if let Backend::Memory(ring) = &self.backend {
-            // `agent.stop` doesn't wake an in-memory agent that waits for a message, so halt the ring too.
+            // A worker that waits for a message waits in the ring, so halt the ring to wake it.
             ring.monitor.halt();
         }
     }
@@ -326,15 +323,15 @@ impl<M: MessageType> fmt::Debug for Engine<M> {
 /// Tells the agents to stop, but doesn't wait for them, because an agent may be stuck.
 impl<M: MessageType> Drop for Engine<M> {
     fn drop(&mut self) {
-        // If an earlier call of `stop` has timed out, some agents were told to stop (`stops`), but are still
-        // busy. Look for them before `tell_to_stop`, which sets that flag for all agents.
+        // If an earlier `stop` has timed out, some workers were told to stop but are still running. Look for
+        // them before `tell_to_stop` below, after which every running worker would match.
         let has_outlived_stop =
-            |agent: &Arc<Shared>| agent.stops() && agent.progress.state() != AgentState::Stopped;
+            |worker: &Arc<Shared>| worker.is_told_to_stop() && worker.progress.state() != AgentState::Stopped;
         if let Backend::Durable(stream, _) = &self.backend
-            && self.agents.iter().any(has_outlived_stop)
+            && self.workers.iter().any(has_outlived_stop)
         {
-            // The busy agents must not write once the engine is gone. This makes all writes to the consumers'
-            // files fail as soon as the stream is closed.
+            // Those workers must not write once the engine is gone. `fence` guards all writes to the
+            // consumers' files, and `revoke` makes them fail as soon as the stream is closed.
             stream.core().consumers.fence.revoke();
         }
         self.tell_to_stop();

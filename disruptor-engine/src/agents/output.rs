@@ -2,7 +2,7 @@
 //!
 //! Each output is published once, even if the message that caused it is handled several times. In a durable
 //! engine, the outputs of all messages before the stored position are already committed. Replaying those
-//! messages therefore publishes nothing. Outputs of later messages may already be in the log. They are
+//! messages therefore publishes nothing. Outputs of later messages may already be in the journal. They are
 //! recognized by their ids, `agent/NAME/CAUSE/INDEX`.
 //!
 //! An output's *cause* is the sequence of the message that the agent was handling, and its *index* is its
@@ -32,42 +32,52 @@ pub(super) const OUTBOX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How often an agent that waits for a commit checks whether it should stop.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A cause that stands for no message.
+const NO_CAUSE: Sequence = -1;
+
 /// Publishes for one agent.
 pub(super) struct Output<M: MessageType> {
     agent: Arc<str>,
     publisher: TypedPublisher<M>,
-    outbox: VecDeque<Waiting<M>>,
+    outbox: VecDeque<Queued<M>>,
     outbox_capacity: usize,
     when_full: WhenFull,
     shared: Arc<Shared>,
-    /// The message that caused the agent's most recent output, or -1.
+    /// The message that caused the agent's most recent output, or `NO_CAUSE`.
     cause: Sequence,
     /// The number of messages that the agent has published for `cause` in this attempt.
-    index: usize,
-    /// The last message that failed, or -1.
+    next_index: usize,
+    /// The last message that failed, or `NO_CAUSE`.
     failed_cause: Sequence,
     /// The number of outputs that the agent published for that message before it failed.
-    failed_outputs: usize,
+    failed_output_count: usize,
     /// Whether the current message is part of a replay.
     is_replay: bool,
-    /// The cause and index of each output that is already in the log although its cause isn't handled yet.
-    /// `None` until the log has been read.
-    in_log: Option<BTreeSet<(Sequence, usize)>>,
+    /// The cause and index of each output that is already in the journal although its cause isn't handled
+    /// yet. `None` until the journal has been read.
+    outputs_in_journal: Option<BTreeSet<(Sequence, usize)>>,
     /// The receipt of the last output, which may not be committed yet.
     last_receipt: Option<Receipt>,
     /// Whether the journal has lost outputs since the position was stored.
-    has_lost: bool,
+    has_lost_outputs: bool,
     /// Set if publishing failed for a reason that has nothing to do with the message.
-    is_excused: bool,
+    has_unrelated_error: bool,
 }
 
 /// A message in the outbox.
-struct Waiting<M> {
+struct Queued<M> {
     message: Option<M>,
     cause: Sequence,
     index: usize,
     root: Root<'static>,
     due: Option<SystemTime>,
+}
+
+/// Returns the cause and the index in an output's id, `agent/NAME/CAUSE/INDEX`. `prefix` is `agent/NAME/`.
+/// Returns `None` for any other id.
+fn parse_output_id(id: &str, prefix: &str) -> Option<(Sequence, usize)> {
+    let (cause, index) = id.strip_prefix(prefix)?.split_once('/')?;
+    Some((cause.parse().ok()?, index.parse().ok()?))
 }
 
 impl<M: MessageType> Output<M> {
@@ -79,38 +89,38 @@ impl<M: MessageType> Output<M> {
             outbox_capacity: settings.outbox_messages,
             when_full: settings.when_full,
             shared,
-            // In `cause` and `failed_cause`, -1 stands for no message.
-            cause: -1,
-            index: 0,
-            failed_cause: -1,
-            failed_outputs: 0,
+            cause: NO_CAUSE,
+            next_index: 0,
+            failed_cause: NO_CAUSE,
+            failed_output_count: 0,
             is_replay: false,
-            in_log: None,
+            outputs_in_journal: None,
             last_receipt: None,
-            has_lost: false,
-            is_excused: false,
+            has_lost_outputs: false,
+            has_unrelated_error: false,
         }
     }
 
-    /// Prepares for the next message of a durable agent. During a replay, the agent's outputs are dropped,
-    /// because they are already in the log.
+    /// Prepares for the next message of a durable agent. If the message is replayed, whatever the agent
+    /// publishes for it is dropped, because the journal already has those outputs.
     #[inline]
-    pub(super) fn begin(&mut self, is_replay: bool) {
+    pub(super) fn begin_message(&mut self, is_replay: bool) {
         self.is_replay = is_replay;
-        self.is_excused = false;
+        self.has_unrelated_error = false;
     }
 
-    /// Ends a failed attempt at a message. Returns `Failure::Wait`, which is retried without limit, if
-    /// publishing failed for a reason that has nothing to do with the message (`is_excused`). Otherwise
-    /// returns `Failure::Attempt`, which counts towards making the message a dead letter.
-    pub(super) fn fail(&mut self, reason: String) -> Failure {
+    /// Ends a failed attempt at a message, and records which outputs the retry must skip. Normally returns
+    /// `Failure::Attempt`, which counts towards making the message a dead letter. Returns `Failure::Wait`,
+    /// which is retried without limit, if publishing failed for a reason unrelated to the message.
+    pub(super) fn end_failed_attempt(&mut self, reason: String) -> Failure {
         self.record_failed_outputs();
         let reason = self.explain_full_outbox(reason);
-        let is_excused = std::mem::take(&mut self.is_excused);
-        if is_excused { Failure::Wait(reason) } else { Failure::Attempt(reason) }
+        let is_unrelated = std::mem::take(&mut self.has_unrelated_error);
+        if is_unrelated { Failure::Wait(reason) } else { Failure::Attempt(reason) }
     }
 
-    /// Records how many outputs the current cause has had, so that its retry doesn't publish them again.
+    /// After a failure, records how many outputs the agent has published for the message `self.cause`, so
+    /// that a retry of that message doesn't publish them again.
     fn record_failed_outputs(&mut self) {
         // There is no current cause if the agent has published nothing since its start or its last failure.
         let has_current_cause = self.cause >= 0;
@@ -120,13 +130,13 @@ impl<M: MessageType> Output<M> {
         let has_failed_before = self.failed_cause == self.cause;
         if has_failed_before {
             // An earlier attempt may have got further than this one.
-            self.failed_outputs = self.failed_outputs.max(self.index);
+            self.failed_output_count = self.failed_output_count.max(self.next_index);
         } else {
             self.failed_cause = self.cause;
-            self.failed_outputs = self.index;
+            self.failed_output_count = self.next_index;
         }
         // Clear the cause, so that `publish` numbers the retry's outputs from 0 again.
-        self.cause = -1;
+        self.cause = NO_CAUSE;
     }
 
     /// Returns `reason`, the text of the handler's error. If the outbox is full and `reason` quotes
@@ -143,8 +153,11 @@ impl<M: MessageType> Output<M> {
         reason.replace(&PublishError::Full.to_string(), &with_fix)
     }
 
-    /// Publishes a message caused by `cause`, either now or at its due time. It is skipped if an earlier
-    /// attempt has published it, and waits in the outbox if the ring is full.
+    /// Publishes `message`, an output of the agent while it handles the message `cause`. `root` is the first
+    /// message in the chain of causes, and `due` delays the output.
+    ///
+    /// The output is skipped in a replay, or if an earlier attempt has published it. If the ring is full, it
+    /// waits in the outbox.
     pub(super) fn publish(
         &mut self,
         cause: Sequence,
@@ -158,28 +171,29 @@ impl<M: MessageType> Output<M> {
         // The outputs of each cause are numbered from 0.
         if cause != self.cause {
             self.cause = cause;
-            self.index = 0;
+            self.next_index = 0;
         }
         // The publisher leaves the message in its `Option` after an error, so that it can go to the outbox.
         let mut message = Some(message);
         if !self.was_published_before() {
             self.publish_or_queue(&mut message, root, due)?;
         }
-        self.index += 1;
+        self.next_index += 1;
         Ok(())
     }
 
     /// Whether an earlier attempt has already published the next output of the current cause.
     #[inline]
     fn was_published_before(&self) -> bool {
-        let output = (self.cause, self.index);
-        let is_in_log = self.in_log.as_ref().is_some_and(|outputs| outputs.contains(&output));
-        let is_from_failed_attempt = self.failed_cause == self.cause && self.index < self.failed_outputs;
-        is_in_log || is_from_failed_attempt
+        let output = (self.cause, self.next_index);
+        let is_in_journal = self.outputs_in_journal.as_ref().is_some_and(|outputs| outputs.contains(&output));
+        let is_from_failed_attempt =
+            self.failed_cause == self.cause && self.next_index < self.failed_output_count;
+        is_in_journal || is_from_failed_attempt
     }
 
-    /// Publishes the next output of the current cause, or puts it in the outbox if the ring is full. If the
-    /// outbox is full too, `when_full` decides.
+    /// Publishes `message`, or queues it in the outbox if the ring is full. If the outbox is full too,
+    /// `when_full` decides whether to drop the message or to fail.
     #[inline]
     fn publish_or_queue(
         &mut self,
@@ -187,26 +201,27 @@ impl<M: MessageType> Output<M> {
         root: Root<'_>,
         due: Option<SystemTime>,
     ) -> Result<(), PublishError> {
-        // The outbox goes first, so that the outputs keep their order.
-        let is_outbox_empty = self.flush()?;
+        // Publish the queued messages first, so that the agent's messages keep their order.
+        let is_outbox_empty = self.flush_outbox()?;
         if is_outbox_empty && self.try_publish(message, &root, due)? {
             return Ok(());
         }
         if self.outbox.len() < self.outbox_capacity {
-            let (cause, index) = (self.cause, self.index);
+            let (cause, index) = (self.cause, self.next_index);
             let root = root.into_owned();
-            self.outbox.push_back(Waiting { message: message.take(), cause, index, root, due });
-            self.shared.set_outbox(self.outbox.len());
+            self.outbox.push_back(Queued { message: message.take(), cause, index, root, due });
+            self.shared.set_outbox_len(self.outbox.len());
             Ok(())
         } else if self.when_full == WhenFull::Drop {
-            self.shared.drop_message();
+            self.shared.count_dropped_output();
             Ok(())
         } else {
-            Err(self.excuse(PublishError::Full))
+            Err(self.note_error(PublishError::Full))
         }
     }
 
-    /// Publishes the next output of the current cause. Returns false if the ring is full.
+    /// Publishes `message` as the next output of the handled message `self.cause`. Returns false, and leaves
+    /// the message in its `Option`, if the ring is full.
     #[inline]
     fn try_publish(
         &mut self,
@@ -215,73 +230,77 @@ impl<M: MessageType> Output<M> {
         due: Option<SystemTime>,
     ) -> Result<bool, PublishError> {
         let agent = Arc::clone(&self.agent);
-        let origin = Origin { agent: &agent, cause: self.cause, index: self.index, root: root.clone(), due };
-        match self.publisher.publish_for(message, &origin) {
+        let (cause, index) = (self.cause, self.next_index);
+        let origin = Origin { agent: &agent, cause, index, root: root.clone(), due };
+        match self.publisher.try_publish_output(message, &origin) {
             Ok(receipt) => {
-                self.remember(receipt);
+                self.replace_last_receipt(receipt);
                 Ok(true)
             }
             Err(PublishError::Full) => Ok(false),
-            Err(error) => Err(self.excuse(error)),
+            Err(error) => Err(self.note_error(error)),
         }
     }
 
     /// Publishes the messages in the outbox. Returns whether the outbox is now empty.
     #[inline]
-    pub(super) fn flush(&mut self) -> Result<bool, PublishError> {
-        if self.outbox.is_empty() { Ok(true) } else { self.flush_outbox() }
+    pub(super) fn flush_outbox(&mut self) -> Result<bool, PublishError> {
+        if self.outbox.is_empty() { Ok(true) } else { self.publish_queued() }
     }
 
     /// Publishes the outbox's messages in order. Returns false if the ring fills up first.
-    fn flush_outbox(&mut self) -> Result<bool, PublishError> {
-        while let Some(mut waiting) = self.outbox.pop_front() {
+    fn publish_queued(&mut self) -> Result<bool, PublishError> {
+        while let Some(mut queued) = self.outbox.pop_front() {
             let agent = Arc::clone(&self.agent);
-            let Waiting { cause, index, ref root, due, .. } = waiting;
+            let Queued { cause, index, ref root, due, .. } = queued;
             let origin = Origin { agent: &agent, cause, index, root: root.clone(), due };
-            match self.publisher.publish_for(&mut waiting.message, &origin) {
-                Ok(receipt) => self.remember(receipt),
+            match self.publisher.try_publish_output(&mut queued.message, &origin) {
+                Ok(receipt) => self.replace_last_receipt(receipt),
                 Err(error) => {
-                    self.outbox.push_front(waiting);
-                    self.shared.set_outbox(self.outbox.len());
-                    return if error == PublishError::Full { Ok(false) } else { Err(self.excuse(error)) };
+                    self.outbox.push_front(queued);
+                    self.shared.set_outbox_len(self.outbox.len());
+                    return if error == PublishError::Full { Ok(false) } else { Err(self.note_error(error)) };
                 }
             }
         }
-        self.shared.set_outbox(0);
+        self.shared.set_outbox_len(0);
         Ok(true)
     }
 
-    /// Keeps the receipt of the last output. Its commit shows that the earlier outputs are committed too,
-    /// unless the journal has been reopened in between. In that case, this waits for the previous receipt.
-    fn remember(&mut self, receipt: Receipt) {
+    /// Keeps the receipt of the newest output, in place of the previous receipt. One receipt is normally
+    /// enough: once an output is committed, so are all earlier outputs.
+    fn replace_last_receipt(&mut self, receipt: Receipt) {
         let from_before_reopening = self.last_receipt.take_if(|it| it.is_of_other_journal(&receipt));
         if let Some(previous) = from_before_reopening {
-            // The new receipt can't show whether the earlier outputs were lost, so find that out now.
-            self.has_lost |= previous.wait().is_err();
+            // The journal was reopened between the two outputs, so the previous one may be lost even if the
+            // new one is committed. Wait for the previous receipt to find out.
+            self.has_lost_outputs |= previous.wait().is_err();
         }
         self.last_receipt = Some(receipt);
     }
 
-    pub(super) fn has_lost(&self) -> bool {
-        self.has_lost
+    pub(super) fn has_lost_outputs(&self) -> bool {
+        self.has_lost_outputs
     }
 
-    /// Waits until all outputs are committed. If some are lost, this returns `Failure::Rewind`, so that the
-    /// supervisor redelivers the messages from the stored position on, which publishes those outputs again.
-    pub(super) fn sync(&mut self, stream: &StreamCore) -> Result<(), Failure> {
+    /// Waits until all the agent's outputs are committed, including those still queued in the outbox.
+    ///
+    /// Returns `Failure::Rewind` if the journal has lost an output. The agent then restarts at its stored
+    /// position, handles the messages from there again, and so publishes the lost output again.
+    pub(super) fn flush_and_await_commit(&mut self, stream: &StreamCore) -> Result<(), Failure> {
         // This loop doesn't spin, because `try_settle_outputs` waits briefly before it returns false.
         while !self.try_settle_outputs()? {
             // When stopping, don't wait for a disk that can't be written.
-            if self.shared.stops() && stream.is_unavailable() {
+            if self.shared.is_told_to_stop() && stream.is_unavailable() {
                 return Err(Failure::Wait(CommitError::Timeout.to_string()));
             }
         }
-        if self.has_lost { Err(Failure::Rewind(CommitError::Lost.to_string())) } else { Ok(()) }
+        if self.has_lost_outputs { Err(Failure::Rewind(CommitError::Lost.to_string())) } else { Ok(()) }
     }
 
     /// Flushes the outbox, and waits briefly. Returns true once every output is committed or lost.
     fn try_settle_outputs(&mut self) -> Result<bool, Failure> {
-        let is_outbox_empty = self.flush().map_err(|error| Failure::Wait(error.to_string()))?;
+        let is_outbox_empty = self.flush_outbox().map_err(|error| Failure::Wait(error.to_string()))?;
         if !is_outbox_empty {
             std::thread::sleep(OUTBOX_POLL_INTERVAL);
             return Ok(false);
@@ -289,78 +308,81 @@ impl<M: MessageType> Output<M> {
         Ok(self.settle_last_receipt())
     }
 
-    /// Waits briefly until the last output is committed or lost, notes a loss, and forgets the receipt.
-    /// Returns false, and keeps the receipt, if the outcome is still unknown.
+    /// Waits briefly until the last output is committed or lost. Returns false if that is still unknown.
     fn settle_last_receipt(&mut self) -> bool {
         let Some(receipt) = &self.last_receipt else { return true };
         match receipt.wait_within(COMMIT_POLL_INTERVAL) {
             Ok(_) => {}
             Err(CommitError::Timeout) => return false,
-            Err(_) => self.has_lost = true,
+            Err(_) => self.has_lost_outputs = true,
         }
         self.last_receipt = None;
         true
     }
 
-    /// Prepares for a start of a durable agent at `position`. The log may already have outputs whose cause is
-    /// at or after `position`. This lists them in `in_log`, so that they aren't published twice.
-    pub(super) fn restart(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
+    /// Prepares for a start of a durable agent at `position`. The agent may have handled messages from
+    /// `position` on before. This finds their outputs in the journal, so that they aren't published twice.
+    pub(super) fn prepare_start(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
         if self.has_reported_loss() {
             self.forget_outputs();
         }
-        // Read the log only at the first start, and again after the journal has lost outputs. After an
-        // ordinary failure, `failed_outputs` tells the retry which outputs to skip.
-        if self.in_log.is_some() {
+        // Search the journal only at the first start, and after it has lost outputs. After an ordinary
+        // failure, this `Output` still knows which outputs the retry must skip.
+        if self.outputs_in_journal.is_some() {
             return Ok(());
         }
         if stream.is_unavailable() {
             return Err(Failure::Wait("the stream's journal can't be written now".to_owned()));
         }
-        let found = self.read_log(stream, position).map_err(|error| Failure::Wait(error.to_string()))?;
-        self.in_log = Some(found);
+        let found = self
+            .find_outputs_in_journal(stream, position)
+            .map_err(|error| Failure::Wait(error.to_string()))?;
+        self.outputs_in_journal = Some(found);
         Ok(())
     }
 
-    /// Whether `sync` has reported lost outputs, so that the supervisor has rewound.
+    /// Whether the journal has lost outputs, and `flush_and_await_commit` has already reported that. The
+    /// report makes the agent restart at its stored position.
     fn has_reported_loss(&self) -> bool {
-        // `sync` reports a loss once no output waits for the ring or for its commit.
-        self.has_lost && self.outbox.is_empty() && self.last_receipt.is_none()
+        // `flush_and_await_commit` reports a loss only once the outbox is empty and no receipt is left.
+        self.has_lost_outputs && self.outbox.is_empty() && self.last_receipt.is_none()
     }
 
     /// Forgets which outputs were published, and that some of them were lost.
     fn forget_outputs(&mut self) {
-        self.has_lost = false;
-        self.in_log = None;
-        self.cause = -1;
-        self.failed_cause = -1;
-        self.failed_outputs = 0;
+        self.has_lost_outputs = false;
+        self.outputs_in_journal = None;
+        self.cause = NO_CAUSE;
+        self.failed_cause = NO_CAUSE;
+        self.failed_output_count = 0;
     }
 
-    /// Returns the cause and the index of this agent's outputs in the log, for the causes from `position` on.
-    /// An output always follows its cause, so the log is read only from there.
-    fn read_log(
+    /// Searches the stream's journal for the outputs that this agent has published while it handled the
+    /// messages from `position` on. Returns each output's cause (the handled message) and its index among the
+    /// outputs of that cause.
+    fn find_outputs_in_journal(
         &self,
         stream: &StreamCore,
         position: Sequence,
     ) -> Result<BTreeSet<(Sequence, usize)>, disruptor_journal::Error> {
         let journal = stream.tail();
         let prefix = format!("agent/{}/", self.agent);
-        let cause_and_index = |event: Event<'_>| {
-            let (cause, index) = event.id()?.strip_prefix(&prefix)?.split_once('/')?;
-            let cause: Sequence = cause.parse().ok()?;
-            let index: usize = index.parse().ok()?;
-            if cause >= position { Some((cause, index)) } else { None }
-        };
+        // An output always comes after its cause, so there is no need to read before `position`.
         let mut events = journal.follow(position.max(journal.first_sequence()?))?;
         let mut found = BTreeSet::new();
-        // Read the end of the log only once, or fast publishers could keep this loop from ending. Messages
-        // that are added later can't be outputs from before the agent's start.
+        // Read `end` only once, or fast publishers could keep the loop from ending. Messages that are added
+        // later can't be outputs from before the agent's start.
         let end = stream.next_sequence();
         while events.next_sequence() < end
             && let Some(stored) = events.next_event()?
         {
-            if let Some(event) = Event::decode(stored.sequence, stored.bytes).filter(Event::has_fields) {
-                found.extend(cause_and_index(event));
+            if let Some(event) = Event::decode(stored.sequence, stored.bytes)
+                && event.has_fields()
+                && let Some(id) = event.id()
+                && let Some((cause, index)) = parse_output_id(id, &prefix)
+                && cause >= position
+            {
+                found.insert((cause, index));
             }
         }
         Ok(found)
@@ -368,21 +390,21 @@ impl<M: MessageType> Output<M> {
 
     /// Forgets the outputs of messages that won't be redelivered.
     pub(super) fn forget_before(&mut self, position: Sequence) {
-        if let Some(outputs) = &mut self.in_log {
+        if let Some(outputs) = &mut self.outputs_in_journal {
             *outputs = outputs.split_off(&(position, 0));
         }
     }
 
-    /// Sets `is_excused` if the error isn't the current message's fault, so that it doesn't count as a failed
-    /// attempt. Returns the error unchanged.
-    fn excuse(&mut self, error: PublishError) -> PublishError {
+    /// Returns a publishing error unchanged. If the message being handled isn't to blame for the error, this
+    /// sets `has_unrelated_error`, so that the failure doesn't use up one of the message's attempts.
+    fn note_error(&mut self, error: PublishError) -> PublishError {
         let is_unrelated_to_message = match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,
-            // In an in-memory engine, the agent itself may keep the ring full, so waiting may not help.
+            // In memory, the agent itself may keep the ring full, so unlimited retries might never end.
             PublishError::Full => !self.publisher.is_in_memory(),
             _ => false,
         };
-        self.is_excused |= is_unrelated_to_message;
+        self.has_unrelated_error |= is_unrelated_to_message;
         error
     }
 }
@@ -404,10 +426,10 @@ mod tests {
         let mut output = Output::new(&Settings::new("risk".to_owned()), publisher, Arc::clone(&shared));
         for index in 0..6 {
             let root = Root::Sequence(0);
-            output.outbox.push_back(Waiting { message: Some(1), cause: 0, index, root, due: None });
+            output.outbox.push_back(Queued { message: Some(1), cause: 0, index, root, due: None });
         }
-        shared.set_outbox(6);
-        assert_eq!(output.flush(), Ok(false));
-        assert_eq!(shared.outbox(), 2);
+        shared.set_outbox_len(6);
+        assert_eq!(output.flush_outbox(), Ok(false));
+        assert_eq!(shared.outbox_len(), 2);
     }
 }

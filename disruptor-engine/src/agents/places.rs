@@ -27,12 +27,12 @@ pub(super) struct Places {
 }
 
 /// The list of cores for the agents that have none of their own. It is empty if there is no such list.
-struct SharedCores<'a> {
+struct CorePool<'a> {
     list: &'a [usize],
     taken: usize,
 }
 
-impl SharedCores<'_> {
+impl CorePool<'_> {
     /// Takes the next core. Returns `None` if there is no list, and fails if the list is used up.
     fn take_next(&mut self) -> Result<Option<usize>, String> {
         if self.list.is_empty() {
@@ -49,17 +49,18 @@ impl SharedCores<'_> {
 impl Places {
     /// Returns the core and the priority of each thread, in the order of the agents and their workers.
     /// `workers` has the names of each agent's workers, and each worker is one thread.
-    pub(super) fn of<M: MessageType>(
+    pub(super) fn place_all_workers<M: MessageType>(
         &self,
         agents: &[AgentOptions<M>],
         workers: &Workers,
     ) -> Result<Vec<ThreadPlace>, Error> {
+        // If an agent lists no cores of its own, each of its workers takes the next core from `pool`.
         let list = if let Cores::List(cores) = &self.cores { &cores[..] } else { &[] };
-        let mut shared = SharedCores { list, taken: 0 };
+        let mut pool = CorePool { list, taken: 0 };
         let mut places = Vec::new();
         for agent in agents {
             let name = &agent.settings.name;
-            self.place_workers(agent, workers[name].len(), &mut shared, &mut places)
+            self.place_workers(agent, workers[name].len(), &mut pool, &mut places)
                 .map_err(|problem| Error::Agent { agent: name.clone(), problem })?;
         }
         // This picks cores only for the threads that have none yet.
@@ -70,12 +71,12 @@ impl Places {
     }
 
     /// Appends a place, which is a core and a priority, for each of an agent's `count` workers. They get the
-    /// agent's own cores, or the next `shared` ones if it has none. With neither, they get no core.
+    /// agent's own cores, or the next ones of `pool` if it has none. With neither, they get no core.
     fn place_workers<M: MessageType>(
         &self,
         agent: &AgentOptions<M>,
         count: usize,
-        shared: &mut SharedCores<'_>,
+        pool: &mut CorePool<'_>,
         places: &mut Vec<ThreadPlace>,
     ) -> Result<(), String> {
         let own = &agent.settings.cores;
@@ -87,7 +88,7 @@ impl Places {
         for worker in 0..count {
             let core = match own.get(worker) {
                 Some(&core) => Some(core),
-                None => shared.take_next()?,
+                None => pool.take_next()?,
             };
             places.push(thread_place(core, priority).map_err(|error| error.to_string())?);
         }

@@ -1,8 +1,8 @@
 //! Publishing messages of the user's own type.
 //!
 //! While the ring is full, publishers wait for slots in two *lanes*, urgent and normal, which take turns. The
-//! lanes are *used* only once the engine has an urgent publisher or is stopping. Until then, publishers may
-//! bypass them. A stopping engine *closes* the lanes, which rejects all messages except those of its agents.
+//! lanes are *required* only once the engine has an urgent publisher or is stopping. Until then, publishers
+//! may bypass them. A stopping engine *closes* the lanes, which rejects all messages but those of its agents.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct TypedPublisher<M: MessageType> {
     lane: Lane,
     /// The result of the slow path. If the slow path returned it by value, the compiler would pass every
     /// receipt through memory, which would cost as much as the publish itself.
-    result: Option<Result<Receipt, PublishError>>,
+    slow_result: Option<Result<Receipt, PublishError>>,
 }
 
 pub(super) enum Target<M: MessageType> {
@@ -45,7 +45,7 @@ pub struct Refused<M> {
 
 impl<M: MessageType> TypedPublisher<M> {
     pub(super) fn new(target: Target<M>, lanes: Arc<Lanes>) -> Self {
-        Self { target, lanes, lane: Lane::Normal, result: None }
+        Self { target, lanes, lane: Lane::Normal, slow_result: None }
     }
 
     /// Gives this publisher priority for free slots while the ring is full and other publishers are waiting.
@@ -54,7 +54,7 @@ impl<M: MessageType> TypedPublisher<M> {
     /// Urgent messages overtake those in the ring only for an agent with
     /// [`urgent_first`](super::AgentOptions::urgent_first).
     pub fn urgent(mut self) -> Self {
-        self.lanes.add_urgent();
+        self.lanes.note_urgent_publisher();
         self.lane = Lane::Urgent;
         self
     }
@@ -67,21 +67,21 @@ impl<M: MessageType> TypedPublisher<M> {
     #[inline(always)]
     pub fn publish(&mut self, message: M) -> Result<Receipt, PublishError> {
         match &mut self.target {
-            Target::Memory(memory) if !self.lanes.are_used() => {
+            Target::Memory(memory) if !self.lanes.are_required() => {
                 memory.publish(message).map(Receipt::in_memory).ok_or(PublishError::Closed)
             }
             _ => {
-                // The result comes back in a field. A return value would slow down the fast path above.
+                // `publish_slowly` leaves its result in a field. Returning it would slow down the arm above.
                 self.publish_slowly(message);
-                self.result.take().expect("just set")
+                self.slow_result.take().expect("just set")
             }
         }
     }
 
-    /// The slow path of `publish`, which leaves its result in `self.result`.
+    /// The slow path of `publish`, which leaves its result in `self.slow_result`.
     #[inline(never)]
     fn publish_slowly(&mut self, message: M) {
-        self.result = Some(self.publish_in_lane(message, Message::default()));
+        self.slow_result = Some(self.publish_in_lane(message, Message::default()));
     }
 
     /// Publishes a message with the fields of this envelope, such as an [id](Message::id). The payload of the
@@ -152,8 +152,8 @@ impl<M: MessageType> TypedPublisher<M> {
     ) -> Result<Option<Receipt>, PublishError> {
         let messages = messages.into_iter();
         match &mut self.target {
-            Target::Memory(memory) if !self.lanes.are_used() => memory.publish_batch(messages),
-            Target::Durable(stream) if !self.lanes.are_used() => stream.publish_batch(messages),
+            Target::Memory(memory) if !self.lanes.are_required() => memory.publish_batch(messages),
+            Target::Durable(stream) if !self.lanes.are_required() => stream.publish_batch(messages),
             // The engine has an urgent publisher or is stopping, so each message goes through the lanes.
             _ => {
                 let mut last = None;
@@ -165,28 +165,27 @@ impl<M: MessageType> TypedPublisher<M> {
         }
     }
 
-    /// Publishes a message that an agent sends while it handles another one, which `origin` describes. Agents
+    /// Publishes output number `origin.index` of an agent that handles the message `origin.cause`. Agents
     /// never block and don't use lanes, so this fails if the ring is full. The message stays in its `Option`
     /// after an error.
-    pub(super) fn publish_for(
+    pub(super) fn try_publish_output(
         &mut self,
         message: &mut Option<M>,
         origin: &Origin<'_>,
     ) -> Result<Receipt, PublishError> {
         match &mut self.target {
-            // `due` delays the message, and only a durable engine can do that.
+            // Only a durable engine can delay a message.
             Target::Memory(_) if origin.due.is_some() => Err(PublishError::InMemory),
-            Target::Memory(memory) => memory.try_publish(message, Some(&origin.root)),
+            Target::Memory(memory) => memory.try_publish_with_root(message, &origin.root),
             Target::Durable(stream) => {
                 let Origin { agent, cause, index, root, due } = origin;
-                // `cause` is the sequence of the handled message, and `index` counts what the agent has
-                // already published for it. Handling that message again produces the same ids, by which
-                // `Output` recognises what the stream already has. `root` is the first message in the chain
-                // of causes.
+                // If the agent handles `cause` again, this output gets the same id. By that id, the agent can
+                // tell that the stream already has the output.
                 let id = format!("agent/{agent}/{cause}/{index}");
                 let causation = cause.to_string();
                 let envelope = Message {
                     id: Some(&id),
+                    // `root` is the first message in the chain of causes.
                     correlation: Some(&root.text()),
                     causation: Some(&causation),
                     due: *due,
@@ -205,15 +204,14 @@ impl<M: MessageType> TypedPublisher<M> {
     /// slots in two lanes, urgent and normal, which take turns.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        // While the lanes aren't used, a durable engine's stream does the waiting for room itself. Closing
-        // the lanes marks them as used, so `attempt` below rejects the message if the engine is stopping.
-        let may_skip_lanes = !lanes.are_used();
+        let may_skip_lanes = !lanes.are_required();
         if may_skip_lanes && let Target::Durable(stream) = target {
+            // The stream waits for room by itself.
             return stream.publish(&message, envelope);
         }
-        // The lanes repeat the attempt while the ring is full. Only one that succeeds consumes the message.
+        // While the ring is full, each attempt leaves the message in its `Option`.
         let mut message = Some(message);
-        lanes.publish(*lane, || target.attempt(lanes, *lane, &mut message, envelope))
+        lanes.retry_in_turn(*lane, || target.publish_if_room(lanes, *lane, &mut message, envelope))
     }
 
     /// The async version of `publish_in_lane`: the task sleeps until a slot is free.
@@ -223,33 +221,32 @@ impl<M: MessageType> TypedPublisher<M> {
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        // While the lanes are neither used nor closed, a durable engine's stream does the waiting for room
-        // itself.
-        let may_skip_lanes = !lanes.are_used() && !lanes.is_closed();
+        let may_skip_lanes = !lanes.are_required() && !lanes.is_closed();
         if may_skip_lanes && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target {
             let payload = (codec.encode)(buffer, &message).map_err(not_encoded)?;
+            // The stream waits for room by itself.
             return publisher.publish_async(Message { payload, ..envelope }).await;
         }
-        // The lanes repeat the attempt while the ring is full. Only one that succeeds consumes the message.
+        // While the ring is full, each attempt leaves the message in its `Option`.
         let mut message = Some(message);
-        lanes.publish_async(*lane, || target.attempt(lanes, *lane, &mut message, envelope)).await
+        let attempt = || target.publish_if_room(lanes, *lane, &mut message, envelope);
+        lanes.retry_in_turn_async(*lane, attempt).await
     }
 }
 
 impl<M: MessageType> Target<M> {
     /// Tries to publish a message from outside the engine. Returns `None` if the ring is full.
-    fn attempt(
+    fn publish_if_room(
         &mut self,
         lanes: &Lanes,
         lane: Lane,
         message: &mut Option<M>,
         envelope: Message<'_>,
     ) -> Option<Result<Receipt, PublishError>> {
-        unless_full(if lanes.is_closed() {
-            Err(PublishError::Closed)
-        } else {
-            self.try_publish(lane, message, envelope)
-        })
+        if lanes.is_closed() {
+            return Some(Err(PublishError::Closed));
+        }
+        unless_full(self.try_publish(lane, message, envelope))
     }
 
     /// Publishes without waiting. After an error, the message is still in its `Option`. Only an engine in
@@ -262,7 +259,7 @@ impl<M: MessageType> Target<M> {
     ) -> Result<Receipt, PublishError> {
         match self {
             Self::Memory(memory) if lane == Lane::Urgent => memory.try_publish_urgent(message),
-            Self::Memory(memory) => memory.try_publish(message, None),
+            Self::Memory(memory) => memory.try_publish(message),
             Self::Durable(stream) => {
                 stream.try_publish(message.as_ref().expect("it wasn't published"), envelope)
             }
@@ -276,7 +273,7 @@ impl<M: MessageType> Clone for TypedPublisher<M> {
             Target::Memory(memory) => Target::Memory(memory.clone()),
             Target::Durable(stream) => Target::Durable(stream.clone()),
         };
-        Self { target, lanes: Arc::clone(&self.lanes), lane: self.lane, result: None }
+        Self { target, lanes: Arc::clone(&self.lanes), lane: self.lane, slow_result: None }
     }
 }
 
@@ -314,12 +311,14 @@ impl<M> StreamPublisher<M> {
         let mut bytes = Vec::new();
         let mut ends = Vec::new();
         for message in messages {
-            bytes.extend_from_slice((self.codec.encode)(&mut self.buffer, &message).map_err(not_encoded)?);
+            let payload = (self.codec.encode)(&mut self.buffer, &message).map_err(not_encoded)?;
+            bytes.extend_from_slice(payload);
             ends.push(bytes.len());
         }
         if ends.is_empty() {
             return Ok(None);
         }
+        // Each payload starts where the previous one ends.
         let starts = [0].into_iter().chain(ends.iter().copied());
         let payloads = starts.zip(&ends).map(|(start, end)| Message::new(&bytes[start..*end]));
         self.publisher.publish_batch(payloads).map(Some)

@@ -14,13 +14,18 @@ pub(super) type Workers = BTreeMap<String, Vec<String>>;
 /// Returns the workers that an agent had before: the consumers `AGENT_0`, `AGENT_1` and so on, up to the
 /// first name that has no position or that belongs to another agent.
 fn former_workers(stream: &Stream, agent: &str, workers: &Workers) -> Vec<Arc<Named>> {
-    let is_of_other =
-        |name: &String| workers.iter().any(|(other, names)| other != agent && names.contains(name));
-    (0..)
-        .map(|index| format!("{agent}_{index}"))
-        .take_while(|name| !is_of_other(name))
-        .map_while(|name| stream.core().consumers.get(&name).filter(|it| it.position().is_some()))
-        .collect()
+    let mut former = Vec::new();
+    loop {
+        let name = format!("{agent}_{}", former.len());
+        let is_of_other_agent = workers.iter().any(|(other, names)| other != agent && names.contains(&name));
+        if is_of_other_agent {
+            return former;
+        }
+        match stream.core().consumers.get(&name) {
+            Some(worker) if worker.position().is_some() => former.push(worker),
+            _ => return former,
+        }
+    }
 }
 
 /// Adapts an agent's consumers to a changed number of workers: all workers resume at the slowest one's
@@ -56,16 +61,18 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
     Ok(())
 }
 
-/// Whether the workers have saved a snapshot, and have handled a message. A snapshot alone isn't enough: a
-/// first start may have been interrupted while it created the workers. Their number then differs at the next
-/// start, although no state depends on it.
+/// Whether the workers have built up state, so that their number must not change.
+///
+/// That takes both a snapshot and a handled message. An interrupted first start may have created only some of
+/// the workers. They may have snapshots, but if they have handled nothing, the next start can add the rest.
 fn have_built_state(workers: &[Arc<Named>]) -> bool {
-    let has_state = workers.iter().any(|worker| worker.snapshot().is_some());
-    has_state && workers.iter().any(has_handled_a_message)
+    let has_snapshot = workers.iter().any(|worker| worker.state_end().is_some());
+    has_snapshot && workers.iter().any(has_handled_a_message)
 }
 
 fn has_handled_a_message(worker: &Arc<Named>) -> bool {
-    // `counts` has the events before the position, by what happened to them. Events from before the
-    // consumer's start count as expired, so only the other counts show that the worker has done anything.
-    worker.counts().is_some_and(|(_, counts)| counts.total() > counts.expired)
+    let Some((_position, counts)) = worker.position_and_counts() else { return false };
+    // The total covers every message before the worker's position, even those from before the worker's start.
+    // Those count as `expired`, so they must be left out.
+    counts.total() > counts.expired
 }

@@ -12,49 +12,52 @@ use super::settings::{Settings, Share};
 /// The messages of one agent or worker.
 pub(super) struct Route<M: MessageType> {
     settings: Arc<Settings<M>>,
-    /// The index of this worker, and the total number of workers.
-    index: u64,
-    count: u64,
+    worker_index: u64,
+    worker_count: u64,
     /// For [`Share::ByLoad`]: the sequences that this worker has claimed, in order. After a failure, the
-    /// worker sees these messages again. `taken` says only that some worker has them, and this list says
-    /// which are its own.
-    own: Vec<Sequence>,
-    taken: Arc<Taken>,
+    /// worker sees these messages again. `first_unclaimed` says only that some worker has them, and this list
+    /// says which are its own.
+    own_claims: Vec<Sequence>,
+    first_unclaimed: Arc<FirstUnclaimed>,
 }
 
-/// The first sequence that none of an agent's workers has taken yet. The workers share this counter.
+/// The first sequence that none of an agent's workers has claimed yet. The workers share this counter.
 #[derive(Debug, Default)]
-pub(super) struct Taken(AtomicI64);
+pub(super) struct FirstUnclaimed(AtomicI64);
 
-impl Taken {
+impl FirstUnclaimed {
     pub(super) fn from(first: Sequence) -> Self {
         Self(first.into())
     }
 
-    /// Takes a message for the calling worker. Returns false if it is already taken.
-    ///
-    /// The counter is the first sequence that isn't taken. Every worker sees all messages in order, so the
-    /// worker that moves the counter past a message owns that message.
-    fn take(&self, sequence: Sequence) -> bool {
+    /// Claims a message for the calling worker. Returns false if it is already claimed. Every worker sees all
+    /// messages in order, so the worker that moves this counter past a message owns that message.
+    fn try_claim(&self, sequence: Sequence) -> bool {
         // Relaxed: the message itself is passed through the ring or the stream.
-        let is_taken = self.0.load(Ordering::Relaxed) > sequence;
-        if is_taken {
+        let is_claimed = self.0.load(Ordering::Relaxed) > sequence;
+        if is_claimed {
             return false;
         }
         // Relaxed: as above. The old value shows whether another worker has been faster since the load.
-        let first_untaken = self.0.fetch_max(sequence + 1, Ordering::Relaxed);
-        first_untaken <= sequence
+        let first_unclaimed = self.0.fetch_max(sequence + 1, Ordering::Relaxed);
+        first_unclaimed <= sequence
     }
 }
 
 impl<M: MessageType> Route<M> {
-    pub(super) fn new(settings: Arc<Settings<M>>, index: usize, count: usize, taken: Arc<Taken>) -> Self {
-        Self { settings, index: index as u64, count: count as u64, own: Vec::new(), taken }
+    pub(super) fn new(
+        settings: Arc<Settings<M>>,
+        worker_index: usize,
+        worker_count: usize,
+        first_unclaimed: Arc<FirstUnclaimed>,
+    ) -> Self {
+        let (worker_index, worker_count) = (worker_index as u64, worker_count as u64);
+        Self { settings, worker_index, worker_count, own_claims: Vec::new(), first_unclaimed }
     }
 
     /// Rejects stateful agents that share messages by load, because a replay could send a message to a
     /// different worker.
-    pub(super) fn check(&self, has_state: bool) -> Result<(), BoxError> {
+    pub(super) fn refuse_state_if_by_load(&self, has_state: bool) -> Result<(), BoxError> {
         if has_state && self.settings.share.is_by_load() {
             return Err("an agent with state needs `workers_by_key` instead of `workers_by_load`".into());
         }
@@ -63,12 +66,12 @@ impl<M: MessageType> Route<M> {
 
     /// Whether the agent has no other worker.
     pub(super) fn is_alone(&self) -> bool {
-        self.count == 1
+        self.worker_count == 1
     }
 
     /// Whether this worker takes every message: it is the only worker, and the agent has no filter.
     pub(super) fn takes_all(&self) -> bool {
-        self.count == 1 && self.settings.accepts.is_none()
+        self.is_alone() && self.settings.accepts.is_none()
     }
 
     /// Whether a message is for this worker. With [`Share::ByLoad`], this call also claims the message.
@@ -79,7 +82,7 @@ impl<M: MessageType> Route<M> {
         {
             return false;
         }
-        self.count == 1 || self.takes_share(sequence, message)
+        self.worker_count == 1 || self.takes_share(sequence, message)
     }
 
     /// Whether a message belongs to this worker rather than to another worker of the agent.
@@ -89,30 +92,30 @@ impl<M: MessageType> Route<M> {
             Share::ByKey(key) => spread(key(message)),
             Share::ByLoad => return self.takes_by_load(sequence),
         };
-        number % self.count == self.index
+        number % self.worker_count == self.worker_index
     }
 
-    /// Claims a message, unless a worker has done so. Returns whether it is this worker's.
+    /// Claims a message for this worker, if no worker has it yet. Returns whether this worker owns it.
     fn takes_by_load(&mut self, sequence: Sequence) -> bool {
-        if self.taken.take(sequence) {
-            self.own.push(sequence);
+        if self.first_unclaimed.try_claim(sequence) {
+            self.own_claims.push(sequence);
             return true;
         }
-        // The message is already taken, but perhaps by this worker, which sees it again after a failure.
-        self.own.binary_search(&sequence).is_ok()
+        // The message is already claimed, but perhaps by this worker, which sees it again after a failure.
+        self.own_claims.binary_search(&sequence).is_ok()
     }
 
     /// Forgets which messages this worker has claimed. Call this once none of them can be redelivered, as at
     /// the end of an in-memory agent's batch.
-    pub(super) fn settle(&mut self) {
-        self.own.clear();
+    pub(super) fn forget_claims(&mut self) {
+        self.own_claims.clear();
     }
 
-    /// Forgets this worker's claims below `position`, the stored position, because those messages won't be
-    /// redelivered. Later claims stay in `own`: their messages may be retried, and no other worker will take
-    /// them.
-    pub(super) fn settle_before(&mut self, position: Sequence) {
-        self.own.retain(|sequence| *sequence >= position);
+    /// Forgets that this worker has claimed the messages before `position`, the stored position, because they
+    /// won't be redelivered. Later claims must stay: this worker may have to retry those messages, and no
+    /// other worker will take them.
+    pub(super) fn forget_claims_before(&mut self, position: Sequence) {
+        self.own_claims.retain(|sequence| *sequence >= position);
     }
 }
 

@@ -18,28 +18,31 @@ use crate::supervise::{AgentState, Latency, LatencyHistogram, Progress, Status, 
 /// How often the baseline for an agent's recent latencies is renewed.
 const BASELINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Computes the lag of agents.
+/// The ring or the stream against which a status measures the lag of a worker.
 #[derive(Clone)]
-pub(super) enum Lags {
+pub(super) enum StatusSource {
     Memory(Monitor),
     Durable(Arc<StreamCore>),
 }
 
-impl Lags {
-    /// Returns the status of each agent.
-    pub(super) fn statuses(&self, agents: &[Arc<Shared>]) -> Vec<Status> {
-        let status = |agent: &Arc<Shared>| match self {
+impl StatusSource {
+    pub(super) fn statuses(&self, workers: &[Arc<Shared>]) -> Vec<Status> {
+        workers.iter().map(|worker| worker.complete_status(self.progress_status(worker))).collect()
+    }
+
+    /// Builds a worker's status from `worker.progress`, and from how far the worker is in the ring or stream.
+    fn progress_status(&self, worker: &Shared) -> Status {
+        match self {
             Self::Memory(monitor) => {
-                // The ring's monitor has a stage with the agent's name. Its backlog is the agent's lag.
-                let backlog = monitor.stage(&agent.name).map_or(0, |stage| stage.backlog as Sequence);
-                // The `max` keeps `position` from being negative.
-                let end = monitor.published().max(backlog);
-                let position = end - backlog;
-                agent.complete(agent.progress.status_at(position, end))
+                // Each worker is a stage of the ring.
+                let lag = monitor.stage(&worker.name).map_or(0, |stage| stage.backlog as Sequence);
+                // `end` is at least `lag`, so that `position` can't be negative.
+                let end = monitor.published().max(lag);
+                let position = end - lag;
+                worker.progress.status_at(position, end)
             }
-            Self::Durable(core) => agent.complete(agent.progress.status_in(core)),
-        };
-        agents.iter().map(status).collect()
+            Self::Durable(core) => worker.progress.status_in(core),
+        }
     }
 }
 
@@ -52,24 +55,24 @@ pub(super) struct Shared {
     pub(super) agent: String,
     pub(super) progress: Arc<Progress>,
     pub(super) thread: ThreadFiles,
-    stops: AtomicBool,
+    is_told_to_stop: AtomicBool,
     /// Stops the supervisor of a durable agent.
     stopper: Option<Stopper>,
     /// For in-memory engines: every pause message before this sequence has been followed by a resume.
-    resumed: AtomicI64,
+    pauses_ended_before: AtomicI64,
     dropped: AtomicU64,
-    outbox: AtomicUsize,
+    outbox_len: AtomicUsize,
     /// For in-memory engines: the agent's most recent dead letters.
-    recent_dead: Mutex<BTreeSet<Sequence>>,
-    last_look: Mutex<Look>,
+    dead_letters: Mutex<BTreeSet<Sequence>>,
+    last_seen: Mutex<Sighting>,
     baseline: Mutex<Baseline>,
 }
 
 /// What the last status check has seen.
 #[derive(Debug)]
-struct Look {
-    /// The message that the agent was handling, or -1.
-    message: Sequence,
+struct Sighting {
+    /// The message that the agent was handling, if any.
+    message: Option<Sequence>,
     /// When a check first saw that message.
     since: Instant,
 }
@@ -89,26 +92,26 @@ impl Shared {
             agent: agent.to_owned(),
             progress: Arc::new(Progress::since(name, started)),
             thread: ThreadFiles::default(),
-            stops: AtomicBool::new(false),
+            is_told_to_stop: AtomicBool::new(false),
             stopper,
-            resumed: AtomicI64::new(0),
+            pauses_ended_before: AtomicI64::new(0),
             dropped: AtomicU64::new(0),
-            outbox: AtomicUsize::new(0),
-            recent_dead: Mutex::default(),
-            last_look: Mutex::new(Look { message: -1, since: Instant::now() }),
+            outbox_len: AtomicUsize::new(0),
+            dead_letters: Mutex::default(),
+            last_seen: Mutex::new(Sighting { message: None, since: Instant::now() }),
             baseline: Mutex::new(Baseline { latencies: LatencyHistogram::default(), copied_at: started }),
         }
     }
 
     #[inline]
-    pub(super) fn stops(&self) -> bool {
-        self.stops.load(Ordering::Relaxed)
+    pub(super) fn is_told_to_stop(&self) -> bool {
+        self.is_told_to_stop.load(Ordering::Relaxed)
     }
 
     /// Tells the agent to stop. An in-memory agent that waits for a message waits in the ring, so the caller
     /// must also halt the ring.
-    pub(super) fn stop(&self) {
-        self.stops.store(true, Ordering::Relaxed);
+    pub(super) fn tell_to_stop(&self) {
+        self.is_told_to_stop.store(true, Ordering::Relaxed);
         if let Some(stopper) = &self.stopper {
             stopper.stop();
         }
@@ -116,99 +119,100 @@ impl Shared {
         self.progress.wake();
     }
 
-    /// Returns the percentiles of the latencies that `all`, the agent's cumulative histogram, has gained
-    /// since the baseline was copied. If that copy is older than `BASELINE_INTERVAL`, `all` then replaces it.
-    pub(super) fn recent_latency(&self, all: &LatencyHistogram) -> Option<Latency> {
+    /// Returns the percentiles of the recent latencies: those in `histogram` that aren't in `self.baseline`.
+    /// The baseline is an earlier copy of the histogram, and is renewed when it is `BASELINE_INTERVAL` old.
+    pub(super) fn recent_latency(&self, histogram: &LatencyHistogram) -> Option<Latency> {
         let mut baseline = lock(&self.baseline);
-        let latency = all.since(&baseline.latencies).summary();
+        let latency = histogram.since(&baseline.latencies).summary();
         if baseline.copied_at.elapsed() >= BASELINE_INTERVAL {
-            *baseline = Baseline { latencies: all.clone(), copied_at: Instant::now() };
+            *baseline = Baseline { latencies: histogram.clone(), copied_at: Instant::now() };
         }
         latency
     }
 
     /// Records, for the status, how many of the agent's outputs are waiting to be published.
-    pub(super) fn set_outbox(&self, messages: usize) {
-        self.outbox.store(messages, Ordering::Relaxed);
+    pub(super) fn set_outbox_len(&self, messages: usize) {
+        self.outbox_len.store(messages, Ordering::Relaxed);
     }
 
-    pub(super) fn outbox(&self) -> usize {
-        self.outbox.load(Ordering::Relaxed)
+    pub(super) fn outbox_len(&self) -> usize {
+        self.outbox_len.load(Ordering::Relaxed)
     }
 
     /// Counts an output that was dropped because the agent's outbox was full.
-    pub(super) fn drop_message(&self) {
+    pub(super) fn count_dropped_output(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Records a dead letter of an in-memory agent. Downstream agents ask `gave_up_on`, and skip the message.
-    pub(super) fn give_up(&self, message: Sequence, ring_slots: usize) {
-        let mut recent_dead = lock(&self.recent_dead);
+    /// Records a dead letter of an in-memory agent, so that downstream agents skip the message.
+    pub(super) fn record_dead_letter(&self, message: Sequence, ring_slots: usize) {
+        let mut dead_letters = lock(&self.dead_letters);
         // Downstream agents are at most `ring_slots` messages behind, so forget all older dead letters.
         let oldest_needed = message - ring_slots as Sequence;
-        *recent_dead = recent_dead.split_off(&oldest_needed);
-        recent_dead.insert(message);
-        drop(recent_dead);
+        *dead_letters = dead_letters.split_off(&oldest_needed);
+        dead_letters.insert(message);
+        drop(dead_letters);
         self.progress.count_dead();
     }
 
-    /// Whether an in-memory agent dead-lettered this message. The caller must have seen in the agent's
-    /// progress word that the agent is past the message. Otherwise the Relaxed count `dead` may be stale.
+    /// Whether an in-memory agent dead-lettered this message. The caller must already have seen that the
+    /// agent's position in the ring is past the message. Otherwise `progress.dead()`, a Relaxed count of the
+    /// dead letters, may be stale.
     #[inline]
-    pub(super) fn gave_up_on(&self, message: Sequence) -> bool {
-        // Checking the count first spares an agent without dead letters the lock.
-        self.progress.dead() > 0 && lock(&self.recent_dead).contains(&message)
+    pub(super) fn has_dead_lettered(&self, message: Sequence) -> bool {
+        // Check the count first, to avoid the lock if there are no dead letters.
+        self.progress.dead() > 0 && lock(&self.dead_letters).contains(&message)
     }
 
-    /// Blocks a paused in-memory agent until [`resume`](Self::resume) ends the pause, or until the agent is
-    /// told to stop. `pause` is the sequence of the control message that has paused the agent.
-    pub(super) fn wait_for_resume(&self, pause: Sequence) {
+    /// Blocks an in-memory agent that the control message at `paused_at` has paused, until that pause ends or
+    /// the agent is told to stop.
+    pub(super) fn wait_for_resume(&self, paused_at: Sequence) {
         self.progress.set_state(AgentState::Paused);
-        self.progress.wait(Duration::MAX, |_| self.resumed.load(Ordering::Relaxed) > pause || self.stops());
+        let has_pause_ended = || paused_at < self.pauses_ended_before.load(Ordering::Relaxed);
+        self.progress.wait(Duration::MAX, |_| has_pause_ended() || self.is_told_to_stop());
         self.progress.set_state(AgentState::Running);
     }
 
-    /// Ends all of an in-memory agent's pauses before this sequence, including pauses that the agent hasn't
-    /// reached yet.
-    pub(super) fn resume(&self, before: Sequence) {
-        self.resumed.store(before, Ordering::Relaxed);
+    /// Resumes an in-memory agent. This cancels every `Pause` message before `sequence`, even one that the
+    /// agent hasn't reached yet.
+    pub(super) fn end_pauses_before(&self, sequence: Sequence) {
+        self.pauses_ended_before.store(sequence, Ordering::Relaxed);
         self.progress.wake();
     }
 
     /// Waits until the agent has stopped. Returns false if the deadline passes first.
-    pub(super) fn wait_for_end(&self, deadline: Option<Instant>) -> bool {
+    pub(super) fn wait_until_stopped(&self, deadline: Option<Instant>) -> bool {
         let limit = deadline.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()));
         self.progress.wait(limit, |state| state == AgentState::Stopped)
     }
 
-    /// Completes a status from `progress` with the fields that only `Shared` knows.
-    fn complete(&self, status: Status) -> Status {
-        // `status.busy_for` is the time spent on the whole batch so far. Narrow it down to the current
-        // message. `time_of_message` may overestimate, so cap it at the batch's time.
-        let busy_for = status.busy_for.map(|batch_time| self.time_of_message(status.message).min(batch_time));
+    /// Takes a status that was built from `self.progress`, and fills in the fields that only `Shared` knows.
+    fn complete_status(&self, status: Status) -> Status {
+        let time_on_batch = status.busy_for;
+        // Report the time spent on the current message, not on its whole batch. The estimate may be too high,
+        // but the message can't have taken longer than the batch.
+        let busy_for = time_on_batch.map(|limit| self.estimate_time_on(status.message).min(limit));
         Status {
             busy_for,
-            outbox: self.outbox(),
+            outbox: self.outbox_len(),
             dropped: self.dropped.load(Ordering::Relaxed),
             thread: self.thread.read(),
             ..status
         }
     }
 
-    /// Estimates how long the agent has been handling `message`, from what the status checks have seen, and
-    /// records this check. The agent doesn't record a start time, because reading the clock can take longer
-    /// than handling a message.
-    fn time_of_message(&self, message: Option<Sequence>) -> Duration {
-        let mut last_look = lock(&self.last_look);
-        if message == Some(last_look.message) {
-            // An earlier check saw the same message, so the agent has been at it at least since then.
-            return last_look.since.elapsed();
+    /// Estimates how long the agent has been handling `message`. The agent records no start time, because
+    /// reading the clock can take longer than handling a message. So this function remembers in `last_seen`
+    /// which message it was last called with, and when it first saw that message.
+    fn estimate_time_on(&self, message: Option<Sequence>) -> Duration {
+        let mut last_seen = lock(&self.last_seen);
+        if message.is_some() && message == last_seen.message {
+            // An earlier call saw the same message, so the agent has been handling it at least since then.
+            return last_seen.since.elapsed();
         }
-        // -1 stands for no message. A check without a message never takes the branch above.
-        let this_look = Look { message: message.unwrap_or(-1), since: Instant::now() };
-        let earlier_look = std::mem::replace(&mut *last_look, this_look);
-        // This check is the first to see the message. The agent began it after `earlier_look`, so the time
-        // since then is an upper bound.
-        earlier_look.since.elapsed()
+        // At `last_seen.since`, the agent wasn't handling this message yet, so it began no earlier than that.
+        let earliest_start = last_seen.since;
+        *last_seen = Sighting { message, since: Instant::now() };
+        earliest_start.elapsed()
     }
 }

@@ -15,7 +15,7 @@ use super::builder::{EngineBuilder, Log};
 use super::options::AgentOptions;
 use super::output::Output;
 use super::resize::Workers;
-use super::routing::{Route, Taken};
+use super::routing::{FirstUnclaimed, Route};
 use super::settings::Settings;
 use super::shared::Shared;
 use super::{Backend, Engine, MessageType, durable, memory, resize, ring};
@@ -36,14 +36,14 @@ fn shared_states(workers: &Workers, started: Instant) -> SharedStates {
     states
 }
 
-/// Opens a consumer for each worker of a durable agent, after applying a changed number of workers. Also
-/// returns the slowest worker's position.
+/// Opens a consumer for each worker of a durable agent. Returns them, and the slowest worker's position.
 fn open_consumers<M: MessageType>(
     stream: &Stream,
     settings: &Settings<M>,
     workers: &Workers,
 ) -> Result<(Vec<Consumer>, Sequence), Error> {
     if settings.workers.is_some() {
+        // The number of workers may have changed since the last start.
         resize::apply(stream, &settings.name, workers)?;
     }
     let consumers = workers[&settings.name].iter().map(|name| stream.named(name, Start::First));
@@ -62,10 +62,10 @@ fn open_consumers<M: MessageType>(
 /// Creates the state that a durable worker shares with the engine.
 fn durable_state(worker: &str, agent: &str, started: Instant, consumer: &Consumer) -> Arc<Shared> {
     let shared = Arc::new(Shared::new(worker, agent, started, Some(consumer.stopper())));
-    // A worker that resumes may have messages to replay. Until its thread has found out how many, its status
-    // doesn't include them, so it counts as starting.
-    let resumes = consumer.next_sequence() > 0;
-    shared.progress.set_starting(resumes);
+    // A worker that resumes may have to replay earlier messages. Until its thread has counted them, the lag
+    // in its status is too low, so the worker is marked as starting.
+    let may_need_replay = consumer.next_sequence() > 0;
+    shared.progress.set_starting(may_need_replay);
     shared
 }
 
@@ -78,25 +78,24 @@ struct InMemory {
 }
 
 impl InMemory {
-    /// Returns everything that one worker needs in order to run. A new worker has no saved `state`, and no
-    /// `dead` message, which is one that it has given up on but will see again.
+    /// Returns everything that one worker needs in order to run.
     fn setup<M: MessageType>(
         &self,
         settings: &Arc<Settings<M>>,
         shared: &Arc<Shared>,
         route: Route<M>,
         output: Output<M>,
-    ) -> memory::Place<M> {
-        memory::Place {
+    ) -> memory::Setup<M> {
+        memory::Setup {
             route,
             output,
-            before: self.upstream_states[&settings.name].clone(),
+            upstream: self.upstream_states[&settings.name].clone(),
             settings: Arc::clone(settings),
             shared: Arc::clone(shared),
-            ring: self.slots,
+            ring_slots: self.slots,
             notes: Arc::clone(&self.notes),
-            state: None,
-            dead: None,
+            snapshot: None,
+            unreported_dead_letter: None,
             overtaking: if settings.is_urgent_first { Some(memory::Overtaking::default()) } else { None },
         }
     }
@@ -106,8 +105,8 @@ fn agent_error(agent: &str, problem: &str) -> Error {
     Error::Agent { agent: agent.to_owned(), problem: problem.to_owned() }
 }
 
-/// Fails if an agent uses `after`. This is for a stream that the user has opened: the order of consumers is
-/// an option for opening a stream, so the engine can no longer set it.
+/// Fails if an agent uses the option `after`. Call this if the user has opened the stream: `after` orders the
+/// stream's consumers, and that order can be set only while opening a stream.
 fn refuse_option_after<M: MessageType>(agents: &[AgentOptions<M>]) -> Result<(), Error> {
     let Some(agent) = agents.iter().find(|agent| !agent.settings.after.is_empty()) else { return Ok(()) };
     let problem = "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
@@ -130,20 +129,20 @@ fn worker_names<M: MessageType>(agent: &Settings<M>) -> Result<Vec<String>, Erro
     }
 }
 
-/// Returns an agent's part of the order of workers, in the syntax of a pipeline's chains. That is
-/// `< OWN >`, or `< UPSTREAM -> OWN >` if the agent waits for other agents.
+/// Describes which workers an agent's own workers wait for, in the syntax of a pipeline's chains:
+/// `< UPSTREAM -> OWN >`, or just `< OWN >` if the agent waits for no other agent.
 fn chain<M: MessageType>(agent: &Settings<M>, workers: &Workers) -> String {
     let own: Vec<&str> = workers[&agent.name].iter().map(String::as_str).collect();
     if agent.after.is_empty() {
-        return format!("< {} >", group(&own));
+        return format!("< {} >", chain_step(&own));
     }
     let upstream: Vec<&str> =
         agent.after.iter().flat_map(|name| &workers[name]).map(String::as_str).collect();
-    format!("< {} -> {} >", group(&upstream), group(&own))
+    format!("< {} -> {} >", chain_step(&upstream), chain_step(&own))
 }
 
 /// Writes the names of workers as one step of a chain: `a`, or `(a, b)` for several.
-fn group(names: &[&str]) -> String {
+fn chain_step(names: &[&str]) -> String {
     match names {
         [name] => (*name).to_owned(),
         _ => format!("({})", names.join(", ")),
@@ -159,7 +158,7 @@ impl<M: MessageType> EngineBuilder<M> {
     pub fn start(mut self) -> Result<Engine<M>, Error> {
         #[cfg(feature = "config")]
         self.apply_config()?;
-        let workers = self.workers()?;
+        let workers = self.checked_workers()?;
         let alerts = self.alerts.take();
         let mut engine = if self.durable.is_some() {
             self.start_durable(&workers)?
@@ -168,14 +167,14 @@ impl<M: MessageType> EngineBuilder<M> {
         };
         if let Some((limits, hook)) = alerts {
             engine.alert_limits = limits;
-            let probe = engine.probe();
-            // Nothing is ever sent on this channel. The thread stops when the engine drops the sender.
+            let status_reader = engine.probe();
+            // Nothing is ever sent on this channel. The alert thread stops when the engine drops the sender.
             let (stop_on_drop, stop_signal) = channel();
-            let watch = move || probe.watch(limits, hook, &stop_signal);
+            let watch = move || status_reader.watch(limits, hook, &stop_signal);
             // This thread is never joined, because the user's hook might not return.
             background::spawn(thread::Builder::new().name("alerts".to_owned()), watch)
                 .map_err(Error::Thread)?;
-            engine.alerts = Some(stop_on_drop);
+            engine.alert_thread_guard = Some(stop_on_drop);
         }
         Ok(engine)
     }
@@ -183,14 +182,15 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Opens the stream, unless the user has, and starts a thread with a named consumer for each worker.
     fn start_durable(self, workers: &Workers) -> Result<Engine<M>, Error> {
         let started = Instant::now();
+        // `order` tells the stream which consumers wait for which, as set by the agents' option `after`.
         let has_order = self.settings().any(|agent| !agent.after.is_empty());
         let order = if has_order { Some(self.order(workers)) } else { None };
-        // `self.stream` is the stream's `Options`. `ring` is the capacity of the stream's queue, in events.
-        let ring = self.ring.unwrap_or(self.stream.ring);
+        // `ring` is the capacity of the stream's queue, in events.
+        let ring = self.ring.unwrap_or(self.stream_options.ring);
         // `start` calls this function only if `durable` is set.
         let (log, codec) = self.durable.expect("checked before");
         let stream = match log {
-            Log::Directory(directory) => Options { order, ring, ..self.stream }.open(directory)?,
+            Log::Directory(directory) => Options { order, ring, ..self.stream_options }.open(directory)?,
             Log::Open(stream) => {
                 // `order` can't be applied to a stream that is already open.
                 refuse_option_after(&self.agents)?;
@@ -200,17 +200,19 @@ impl<M: MessageType> EngineBuilder<M> {
 
         let mut engine = Engine::new(Backend::Durable(stream.clone(), codec), &self.agents);
         // The CPU affinity and priority of each worker's thread, in the order of the loops below.
-        let mut places = self.places.of(&self.agents, workers)?.into_iter();
+        let mut places = self.places.place_all_workers(&self.agents, workers)?.into_iter();
         for AgentOptions { settings, factory } in self.agents {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
             let (consumers, slowest_position) = open_consumers(&stream, &settings, workers)?;
             // Workers that share messages by load claim each one by advancing this common counter.
-            let taken = Arc::new(Taken::from(slowest_position));
+            let first_unclaimed = Arc::new(FirstUnclaimed::from(slowest_position));
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
                 let shared = durable_state(name, &settings.name, started, &consumer);
+                let route =
+                    Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&first_unclaimed));
                 let setup = durable::Setup {
-                    route: Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken)),
+                    route,
                     output: engine.output(&settings, &shared),
                     settings: Arc::clone(&settings),
                     factory: Arc::clone(&factory),
@@ -227,14 +229,15 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Creates the ring, and starts a thread with a poller for each worker.
     fn start_in_memory(self, workers: &Workers) -> Result<Engine<M>, Error> {
         let all_names = self.settings().flat_map(|agent| workers[&agent.name].clone()).collect();
-        let slots = self.ring.unwrap_or(self.stream.ring);
-        let (ring, mut pollers) = ring::open(slots, &self.memory, &self.order(workers), all_names)?;
-        // `notes` is what publishers record beside the ring, such as publish times and which messages are
-        // urgent.
+        let slots = self.ring.unwrap_or(self.stream_options.ring);
+        let (ring, mut pollers) =
+            ring::open(slots, &self.memory_ring_settings, &self.order(workers), all_names)?;
+        // `notes` has metadata about the ring's messages, such as their publish times.
         let notes = Arc::clone(&ring.notes);
         let mut engine = Engine::new(Backend::Memory(ring), &self.agents);
         // The CPU affinity and priority of each worker's thread, in the order of the loops below.
-        let mut places = self.places.of(&self.agents, workers)?.into_iter();
+        let mut places = self.places.place_all_workers(&self.agents, workers)?.into_iter();
+        // `states` has what each worker shares with the engine, such as its progress.
         let states = shared_states(workers, notes.started);
         let in_memory = InMemory { slots, notes, upstream_states: self.upstream_states(workers, &states) };
 
@@ -242,10 +245,11 @@ impl<M: MessageType> EngineBuilder<M> {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
             // Workers that share messages by load claim each one by advancing this common counter.
-            let taken = Arc::new(Taken::default());
+            let first_unclaimed = Arc::new(FirstUnclaimed::default());
             for (index, name) in names.iter().enumerate() {
                 let shared = Arc::clone(&states[name]);
-                let route = Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&taken));
+                let route =
+                    Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&first_unclaimed));
                 let setup = in_memory.setup(&settings, &shared, route, engine.output(&settings, &shared));
                 let poller = pollers.take(name).expect("each worker has one");
                 let factory = Arc::clone(&factory);
@@ -270,7 +274,7 @@ impl<M: MessageType> EngineBuilder<M> {
     ) -> BTreeMap<String, Vec<Arc<Shared>>> {
         let mut by_agent = BTreeMap::new();
         for agent in self.settings() {
-            let names = self.all_before(agent).into_iter().flat_map(|upstream| &workers[upstream]);
+            let names = self.all_upstream_agents(agent).into_iter().flat_map(|upstream| &workers[upstream]);
             let upstream: Vec<_> = names.map(|name| Arc::clone(&states[name])).collect();
             by_agent.insert(agent.name.clone(), upstream);
         }
@@ -278,26 +282,26 @@ impl<M: MessageType> EngineBuilder<M> {
     }
 
     /// Returns the names of all agents that must handle a message before this one, directly or not.
-    fn all_before<'a>(&'a self, agent: &'a Settings<M>) -> Vec<&'a String> {
+    fn all_upstream_agents<'a>(&'a self, agent: &'a Settings<M>) -> Vec<&'a String> {
         let mut found: Vec<&String> = agent.after.iter().collect();
-        // Visit each agent that was found, and append those directly before it, which are then visited too.
+        // This is a breadth-first search. `found[visited..]` is its queue.
         let mut visited = 0;
         while visited < found.len() {
-            let upstream = self.directly_before(found[visited]);
-            let new: Vec<_> = upstream.filter(|name| !found.contains(name)).collect();
-            found.extend(new);
+            let upstream = self.direct_upstream_agents(found[visited]);
+            let newly_found: Vec<_> = upstream.filter(|name| !found.contains(name)).collect();
+            found.extend(newly_found);
             visited += 1;
         }
         found
     }
 
     /// Returns the names that the agent with this name has given to `after`.
-    fn directly_before<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
+    fn direct_upstream_agents<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
         self.settings().filter(move |agent| agent.name == name).flat_map(|agent| &agent.after)
     }
 
     /// Checks the agents' names and options, and returns the names of each agent's workers.
-    fn workers(&self) -> Result<Workers, Error> {
+    fn checked_workers(&self) -> Result<Workers, Error> {
         let mut workers = Workers::new();
         for agent in self.settings() {
             let names = worker_names(agent)?;
@@ -351,13 +355,13 @@ impl<M: MessageType> Engine<M> {
         run: impl FnOnce() + Send + 'static,
     ) -> Result<(), Error> {
         let name = shared.name.clone();
-        self.agents.push(Arc::clone(&shared));
+        self.workers.push(Arc::clone(&shared));
         let (report_placement, placement) = channel();
         let place_and_run = move || {
             // The send can't fail, because `spawn` is waiting for this result.
             let _ = report_placement.send(place.apply());
-            // Record which OS thread this is, so that the worker's status can show the thread's usage.
-            shared.thread.begin();
+            // The worker's status shows this thread's usage.
+            shared.thread.measure_current_thread();
             run();
         };
         let thread = thread::Builder::new().name(name.clone()).spawn(place_and_run).map_err(Error::Thread)?;

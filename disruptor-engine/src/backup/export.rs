@@ -16,7 +16,7 @@ use crate::registry::Named;
 use crate::replica::{Batch, Progress, SavedState};
 use crate::stream::StreamCore;
 use crate::stream::retention::RETENTION_NOTE;
-use crate::{ConsumeError, Error, HOLD_PREFIX, Stream, group};
+use crate::{ConsumeError, Error, Stream, group};
 
 /// A part of a stream's [`State`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,11 +39,11 @@ pub struct State {
     first: Sequence,
     timers: Vec<(Sequence, Vec<u8>)>,
     /// The consumers whose snapshot hasn't been read yet.
-    states: Vec<Arc<Named>>,
+    unread_states: Vec<Arc<Named>>,
     /// The consumers whose position hasn't been read yet. The last consumer is read first.
-    positions: Vec<Arc<Named>>,
+    unread_positions: Vec<Arc<Named>>,
     /// The first event that each group needs, according to the state that was read.
-    groups: HashMap<String, Sequence>,
+    first_needed_by_group: HashMap<String, Sequence>,
 }
 
 impl State {
@@ -52,22 +52,29 @@ impl State {
     /// # Errors
     /// Fails like [`Stream::first_sequence`].
     pub fn of(stream: &Stream) -> Result<Self, Error> {
-        // Read `first` now, before the iterator reads the positions. If it were read later, retention could
-        // have moved it past a copied position.
+        // The copy's events start at `first`. Read it before any consumer's position: retention keeps raising
+        // the first sequence, so a later reading could be past a position that was already copied.
         let first = stream.first_sequence()?;
         let core = Arc::clone(stream.core());
-        let mut states = core.consumers.all();
-        // Leave out what belongs to this stream's replication. The *confirmer* is the consumer whose position
-        // commits the events (`Options::commit_after`). The retention note has the leader's decision on which
-        // events to keep.
-        states.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
-        // Consumers keep moving during the export. Downstream positions are read first, so that none ends up
-        // ahead of an upstream position in the copy. The list is reversed, because it is read from its end.
-        let mut positions = downstream_first(states.clone());
-        positions.reverse();
-        // Export only the timers whose events retention has removed. The events of all other timers are in
-        // the copy.
-        Ok(Self { timers: core.timers.before(first), core, first, states, positions, groups: HashMap::new() })
+        let mut consumers = core.consumers.all();
+        // Leave out two entries that belong to this stream's replication:
+        // - the confirmer: an event is committed once this consumer has passed it (`Options::commit_after`),
+        // - `RETENTION_NOTE`, under which the leader saves the first sequence to keep.
+        consumers.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
+        // Consumers keep moving during the export. Read each consumer's position before those of its upstream
+        // consumers, so that it can't end up ahead of them in the copy.
+        let mut unread_positions = downstream_first(consumers.clone());
+        // The list is read from its end.
+        unread_positions.reverse();
+        Ok(Self {
+            // The timers that were set from `first` on are copied as part of the events.
+            timers: core.timers.pending_below(first),
+            core,
+            first,
+            unread_states: consumers,
+            unread_positions,
+            first_needed_by_group: HashMap::new(),
+        })
     }
 
     /// Returns the sequence of the first event that the copy needs.
@@ -76,53 +83,54 @@ impl State {
         self.first
     }
 
-    /// Returns the next part: first the timers, then the snapshots and notes, and then the positions.
-    fn read(&mut self) -> Result<Option<Part>, Error> {
+    /// Returns the next part: first the timers, then the saved states, and then the consumers' positions.
+    fn next_part(&mut self) -> Result<Option<Part>, Error> {
         if let Some((sequence, stored)) = self.timers.pop() {
             return Ok(Some(Part::Timer(sequence, stored)));
         }
-        // Snapshots come before positions, so that no snapshot is ahead of its consumer's position.
+        // States are read before positions, so that no state is ahead of its consumer's position.
         if let Some(state) = self.next_state()? {
             return Ok(Some(Part::State(state)));
         }
         Ok(self.next_progress().map(Part::Progress))
     }
 
-    /// Reads the next snapshot or note. For a group, this also records the first event that it needs.
+    /// Reads the next saved state, such as a consumer's snapshot. For a consumer group, this also records the
+    /// first event that the state still needs. The group's position in the copy must not be past that event.
     fn next_state(&mut self) -> Result<Option<SavedState>, Error> {
-        while let Some(named) = self.states.pop() {
+        while let Some(named) = self.unread_states.pop() {
             let Some(state) = self.load_state(&named)? else { continue };
             if named.is_group() {
-                // `max_position` later limits the group's position to this event. If the state can't be
-                // decoded, assume that the group needs every event.
+                // If the state can't be decoded, assume that the group needs every event.
                 let first_needed = group::stored_position(state.next, &state.bytes).unwrap_or(self.first);
-                self.groups.insert(named.name.clone(), first_needed);
+                self.first_needed_by_group.insert(named.name.clone(), first_needed);
             }
             return Ok(Some(state));
         }
         Ok(None)
     }
 
-    /// Loads a consumer's snapshot or a note, if there is one. Its `next` is capped at the committed
-    /// sequence.
+    /// Loads the saved state of `named`, if it has one. In the result, `next` is the first event that the
+    /// state doesn't include, but at most the stream's committed sequence.
     fn load_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
-        // Despite its module, `load` reads any saved state. For a group, it also merges in the changes that
-        // were saved separately. `next` is the first event that the state doesn't include.
+        // Despite its path, `load` works for any consumer. For a group, it also applies the saved changes.
         let Some((next, bytes)) = group::saved::load(&self.core.consumers, named)? else { return Ok(None) };
         let committed = self.core.signal.committed();
+        // A note is a value from `Stream::save_note`. It is stored like a consumer that has no position.
         let is_note = || named.position().is_none();
-        // Only a group or a note may be ahead of the committed events.
-        if next > committed && !named.is_group() && !is_note() {
+        // A state that is ahead of `committed` is damaged, unless it belongs to a group or is a note.
+        let may_be_ahead = || named.is_group() || is_note();
+        if next > committed && !may_be_ahead() {
             let reason = "it includes events that the stream hasn't committed";
             return Err(Error::Damaged { path: named.snapshot_path(), reason });
         }
         Ok(Some(SavedState { consumer: named.name.clone(), next: next.min(committed), bytes }))
     }
 
-    /// Reads the next position. All states must have been read before, because a group's position is limited
-    /// by its state.
+    /// Reads the position of the next consumer. Call this only after `next_state` has returned all states: a
+    /// consumer group's position is capped at the first event that its exported state still needs.
     fn next_progress(&mut self) -> Option<Progress> {
-        while let Some(named) = self.positions.pop() {
+        while let Some(named) = self.unread_positions.pop() {
             if let Some(progress) = self.progress_of(&named) {
                 return Some(progress);
             }
@@ -140,8 +148,8 @@ impl State {
         }
         let max_position = self.max_position(named)?;
         let max_bytes = usize::MAX;
-        // A note, or a consumer that has never started, has no position to export.
-        let (outcomes, position) = named.export(self.first, max_position, max_bytes)?;
+        // This is `None` if `named` has no position, such as a consumer that has never started.
+        let (outcomes, position) = named.export_progress(self.first, max_position, max_bytes)?;
         let consumer = named.name.clone();
         // The copy gets only committed events, so no position may be beyond them.
         let position = position.min(self.core.signal.committed());
@@ -151,14 +159,14 @@ impl State {
     /// Returns the highest position that a consumer may have in the copy, or `None` for a group whose state
     /// the copy lacks.
     fn max_position(&self, named: &Named) -> Option<Sequence> {
-        // The positions of groups and holds only protect events from retention, on behalf of a state that is
-        // saved separately. The states were read earlier, and the positions may have advanced since. So limit
-        // the positions, to keep the events that the copied states need.
+        // A group's position only keeps retention from removing the events that its saved state needs. The
+        // position may have advanced since that state was copied. Without a limit, the copy could then lose
+        // events that its older state still needs.
         if named.is_group() {
-            // This is the first event that the group's copied state needs.
-            self.groups.get(&named.name).copied()
-        } else if named.name.starts_with(HOLD_PREFIX) {
-            // It isn't known here which events the hold's state needs, so keep every event.
+            self.first_needed_by_group.get(&named.name).copied()
+        } else if named.is_hold() {
+            // A hold is a position with the same purpose, for some other saved state. It isn't known here
+            // which events that state needs, so keep every event.
             Some(self.first)
         } else {
             Some(Sequence::MAX)
@@ -170,28 +178,28 @@ impl Iterator for State {
     type Item = Result<Part, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.read().transpose()
+        self.next_part().transpose()
     }
 }
 
 /// Sorts consumers so that each comes before its upstream consumers.
 fn downstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
-    // Put the consumers that aren't running first, since each might be downstream of any running one. The
-    // rounds below keep that order within each round.
-    let is_running = |named: &Arc<Named>| named.is_read();
-    remaining.sort_by_cached_key(is_running);
+    // Put the consumers that aren't running first, because they might be downstream of any running one.
+    // Within each round of the loop below, the consumers stay in this order.
+    remaining.sort_by_cached_key(|named| named.is_running());
     let mut sorted = Vec::new();
-    // Each round takes the consumers that aren't upstream of any remaining one.
+    // Each round takes the consumers that no remaining consumer waits for, and appends them to `sorted`.
     while !remaining.is_empty() {
         let upstream = direct_upstream(&remaining);
-        sorted.extend(remaining.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named))));
+        let most_downstream = remaining.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named)));
+        sorted.extend(most_downstream);
     }
     sorted
 }
 
 /// Returns the addresses of the consumers that are directly upstream of any of these.
 fn direct_upstream(consumers: &[Arc<Named>]) -> HashSet<*const Named> {
-    consumers.iter().flat_map(|named| &named.before).map(Arc::as_ptr).collect()
+    consumers.iter().flat_map(|named| &named.direct_upstream).map(Arc::as_ptr).collect()
 }
 
 /// Reads a range of committed events in their stored format, including timers.
@@ -207,7 +215,8 @@ impl Events {
     #[must_use]
     pub fn of(stream: &Stream, range: Range<Sequence>) -> Self {
         let mut consumer = stream.consumer(Start::At(range.start));
-        // `read` loads batches directly, and so skips the step in which a consumer applies its `Start`.
+        // A consumer applies its `Start` only when it is read in the usual way. `Events::read` bypasses that,
+        // so set the position here.
         consumer.next = range.start;
         Self { consumer: Some(consumer), end: range.end.min(stream.committed()) }
     }
@@ -217,8 +226,11 @@ impl Events {
     /// # Errors
     /// Fails like [`Stream::dead_letters`].
     pub fn dead_letters(stream: &Stream, range: Range<Sequence>) -> Result<Self, Error> {
-        let letters = DeadLetters::existing(stream.core())?;
-        Ok(letters.map_or(Self { consumer: None, end: 0 }, |letters| Self::of(&letters.stream, range)))
+        let Some(letters) = DeadLetters::existing(stream.core())? else {
+            // The stream has no dead letters, so there is nothing to read.
+            return Ok(Self { consumer: None, end: 0 });
+        };
+        Ok(Self::of(&letters.stream, range))
     }
 
     /// Reads the next events, until the batch has at least `min_bytes` or the range ends. Returns whether
@@ -230,7 +242,7 @@ impl Events {
         let Some(consumer) = &mut self.consumer else { return Ok(false) };
         into.begin(consumer.next);
         while consumer.next < self.end && into.size() < min_bytes {
-            consumer.load()?;
+            consumer.load_next_event()?;
             into.push(consumer.batch.get(consumer.next).expect("it was just loaded"));
             consumer.next += 1;
         }
@@ -248,7 +260,8 @@ impl Stream {
     /// Fails like [`first_sequence`](Self::first_sequence).
     pub fn expired_sequence(&self) -> Result<Sequence, Error> {
         let expired_in_journal = self.core().tail().expired_sequence()?;
-        // With shared retention, the journal may still have events that the leader has let expire.
+        // With `Options::share_retention`, the leader decides which events expire, and the local journal may
+        // still have some of them.
         let expired_on_leader = self.core().first_visible();
         Ok(expired_in_journal.max(expired_on_leader))
     }

@@ -52,8 +52,8 @@ impl Stream {
         for part in state {
             restore.add(&part?)?;
         }
-        // Fix the range of the dead letters, and only then that of the events. Neither the state nor a dead
-        // letter then refers to an event beyond the copy's end. Both ranges are read later, in `copy`.
+        // The next two lines only choose the ranges to copy. The events' range is chosen last, so that
+        // neither the state nor a dead letter refers to an event beyond its end.
         let letters = Events::dead_letters(self, 0..self.dead_letter_count()?)?;
         let events = Events::of(self, first..self.committed());
         copy(events, |stored| restore.append(stored))?;

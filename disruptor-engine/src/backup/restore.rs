@@ -18,7 +18,7 @@ use crate::{Error, dead, files, group};
 pub struct Restore {
     directory: PathBuf,
     journal: Journal,
-    dead: Option<Journal>,
+    dead_letters: Option<Journal>,
     consumers: Consumers,
     timers: Timers,
     /// This field is dropped last, after the journals have closed their files.
@@ -43,8 +43,8 @@ fn create_journal(stream_directory: &Path, first: Sequence) -> Result<Journal, E
 }
 
 /// Appends stored events, and syncs them after the last one.
-fn append(journal: &mut Journal, events: &[&[u8]]) -> Result<(), Error> {
-    // A joined event would share its frame with the next one, so that a crash keeps both or neither.
+fn append_and_sync(journal: &mut Journal, events: &[&[u8]]) -> Result<(), Error> {
+    // The journal can join an event to the next, so that a crash keeps both or neither. That isn't used here.
     let is_joined_to_next = false;
     for (index, event) in events.iter().enumerate() {
         let is_last = index + 1 == events.len();
@@ -68,11 +68,12 @@ impl Restore {
         let consumer_order = None;
         Ok(Self {
             journal: create_journal(&unfinished.0, first)?,
-            dead: None,
+            dead_letters: None,
             consumers: Consumers::open(
                 &unfinished.0,
                 consumer_order,
                 Account::default(),
+                // An empty `Findings`, which collects reports of damaged files.
                 Default::default(),
             )?,
             timers: Timers::open(&unfinished.0)?,
@@ -89,26 +90,30 @@ impl Restore {
         match part {
             Part::State(state) => {
                 let named = self.consumers.get_or_add(&state.consumer)?;
-                // `restored` ends a group's leases, because the restored stream reuses sequences. It returns
-                // `None` for a state that it can't decode. Such a state is saved unchanged, like that of any
-                // other consumer, and loading the group reports the error.
-                let group_state =
-                    if named.is_group() { group::stored::restored(&state.bytes, state.next) } else { None };
+                let group_state = if named.is_group() {
+                    // A group leases events to its workers by sequence. The restored stream reuses sequences
+                    // for other events, so the old leases must end.
+                    group::stored::with_leases_ended(&state.bytes, state.next)
+                } else {
+                    None
+                };
+                // `group_state` is also `None` if a group's state can't be decoded. That state is saved
+                // unchanged, and loading it reports the error.
                 named.save_snapshot(state.next, group_state.as_ref().unwrap_or(&state.bytes))?;
                 named.close_files();
                 Ok(())
             }
             Part::Progress(progress) => {
                 let named = self.consumers.get_or_add(&progress.consumer)?;
-                named.import(progress.from, progress.position, &progress.outcomes)?;
+                named.import_progress(progress.from, progress.position, &progress.outcomes)?;
                 named.store()?;
                 named.close_files();
                 Ok(())
             }
             Part::Timer(sequence, stored) => {
-                // Timers must be added before the events. `append` removes a timer when it sees the event
-                // that the timer has published, so a timer that was added later would stay pending.
-                self.timers.copy(*sequence, stored);
+                // Add the timer as pending. If it has fired meanwhile, `append` later sees the event that the
+                // timer has published, and removes the timer. That is why timers must come before the events.
+                self.timers.update_from_event(*sequence, stored);
                 Ok(())
             }
         }
@@ -134,11 +139,11 @@ impl Restore {
     /// # Errors
     /// Returns [`Error::Journal`] if the events can't be written.
     pub fn append(&mut self, events: &[&[u8]]) -> Result<(), Error> {
-        // An event may set a timer, or show that one has fired. Keep the pending timers up to date.
+        // An event may set a timer, or show that one has fired.
         for (sequence, event) in (self.next_sequence()..).zip(events) {
-            self.timers.copy(sequence, event);
+            self.timers.update_from_event(sequence, event);
         }
-        append(&mut self.journal, events)
+        append_and_sync(&mut self.journal, events)
     }
 
     /// Appends dead letters in their stored format, and syncs them.
@@ -146,11 +151,16 @@ impl Restore {
     /// # Errors
     /// Fails like [`append`](Self::append).
     pub fn append_dead_letters(&mut self, letters: &[&[u8]]) -> Result<(), Error> {
-        let journal = match &mut self.dead {
+        let journal = match &mut self.dead_letters {
             Some(journal) => journal,
-            vacant => vacant.insert(create_journal(&self.unfinished.0.join(dead::DIRECTORY), 0)?),
+            // The journal of dead letters is created on first use.
+            no_journal => {
+                let directory = self.unfinished.0.join(dead::DIRECTORY);
+                let first_letter = 0;
+                no_journal.insert(create_journal(&directory, first_letter)?)
+            }
         };
-        append(journal, letters)
+        append_and_sync(journal, letters)
     }
 
     /// Completes the stream, which can then be opened.
@@ -158,13 +168,13 @@ impl Restore {
     /// # Errors
     /// Returns an [`Error`] if the stream can't be written, or if its directory was created meanwhile.
     pub fn finish(self) -> Result<(), Error> {
-        // Save the timers, so that opening the stream doesn't have to search all events for them. `commit`
-        // sets the sequence up to which the saved file covers the events.
+        // Save the pending timers, so that opening the stream doesn't have to search all events for them.
+        // `commit` comes first, to record that the saved timers account for all events in the journal.
         self.timers.commit(self.journal.next_sequence());
         self.timers.save()?;
         self.journal.close()?;
-        if let Some(dead) = self.dead {
-            dead.close()?;
+        if let Some(dead_letters) = self.dead_letters {
+            dead_letters.close()?;
         }
         files::rename(&self.unfinished.0, &self.directory).map_err(Error::io("create", &self.directory))
     }

@@ -8,7 +8,7 @@ use disruptor_api as api;
 use serde::de::DeserializeOwned;
 
 use super::node::{Node, Value};
-use super::text::{decode, find_byte, place};
+use super::text::{decode, line_and_column, offset_in_source};
 use super::{ConfigError, Format, Problem, read};
 
 /// The maximum size of a configuration file.
@@ -22,7 +22,7 @@ pub struct Document {
     format: Format,
     text: String,
     root: Node,
-    absent: &'static [(&'static str, &'static str)],
+    unsupported_keys: &'static [(&'static str, &'static str)],
 }
 
 impl Document {
@@ -58,7 +58,7 @@ impl Document {
             ConfigError { problems }
         };
         let text = decode(bytes).map_err(|error| in_this_file(error.problems))?;
-        // The extension decides. The content is examined even then, to explain a wrong extension below.
+        // `detected` is needed even if there is an extension, to report a wrong extension below.
         let detected = Format::of_text(&text);
         let format = Format::of_name(name).unwrap_or(detected);
         let root = match format.parse(&text) {
@@ -70,14 +70,14 @@ impl Document {
             }
             Err(problems) => return Err(in_this_file(problems)),
         };
-        Ok(Self { name: name.to_owned(), format, text, root, absent: &[] })
+        Ok(Self { name: name.to_owned(), format, text, root, unsupported_keys: &[] })
     }
 
     /// Lists unsupported keys that users may know from other software, each with the reason why it is
     /// unsupported. An error about such a key shows the reason as its hint.
     #[must_use]
     pub fn absent(self, keys: &'static [(&'static str, &'static str)]) -> Self {
-        Self { absent: keys, ..self }
+        Self { unsupported_keys: keys, ..self }
     }
 
     /// Removes the key at a JSON pointer, if there is one.
@@ -104,7 +104,7 @@ impl Document {
             && let Some(mut new) = parsed.take("/value")
         {
             // The new value's byte ranges refer to the wrapper's text. Give it the old value's range instead.
-            new.value.move_to(&old.range);
+            new.value.set_all_ranges(&old.range);
             *old = new.value;
         }
         Ok(())
@@ -124,7 +124,7 @@ impl Document {
         Ok(self.read()?)
     }
 
-    /// Like [`get`](Self::get), but each problem has a code.
+    /// Deserializes the whole document. Unlike [`get`](Self::get), this reports each problem with a code.
     ///
     /// # Errors
     /// Returns every problem.
@@ -137,11 +137,10 @@ impl Document {
     /// Converts a deserialization error into a problem with its file, line and column.
     fn problem_of(&self, mut fault: read::Fault) -> api::Problem {
         let own_range = fault.take_range();
-        // `absent` lists the unsupported keys that have a hint of their own.
-        let mut problem = self.with_location(fault.into_problem(self.absent));
-        // That location comes from the problem's JSON pointer. The error's own byte range takes precedence.
+        let mut problem = self.with_location(fault.into_problem(self.unsupported_keys));
+        // `with_location` points at the faulty value. If the fault has a byte range of its own, point there.
         if let Some(range) = own_range {
-            let (line, column) = place(&self.text, range.start);
+            let (line, column) = line_and_column(&self.text, range.start);
             problem.line = Some(line);
             problem.column = Some(column);
         }
@@ -164,7 +163,7 @@ impl Document {
 
     /// Adds the file, line and column of the value at the problem's pointer.
     fn with_location(&self, problem: api::Problem) -> api::Problem {
-        let (line, column) = place(&self.text, self.offset_in_text(&problem));
+        let (line, column) = line_and_column(&self.text, self.offset_in_text(&problem));
         // `build!` stands in for a struct expression, which a `non_exhaustive` type doesn't allow here.
         api::build!(api::Problem {
             file: file(&self.name).map(Box::from),
@@ -176,14 +175,13 @@ impl Document {
 
     /// Returns the byte of the text at which a problem is shown.
     fn offset_in_text(&self, problem: &api::Problem) -> usize {
-        // For a missing value, this finds its closest ancestor, and `is_exact` is false.
-        let found = self.root.find(problem.pointer.as_deref().unwrap_or_default());
+        let found = self.root.find_closest(problem.pointer.as_deref().unwrap_or_default());
         let range = &found.node.range;
         match (&found.node.value, problem.offset) {
             // `offset` is a byte within the string's value, such as the place of an error in a filter. The
-            // text may have quotes and escapes, so `find_byte` looks for the matching byte there.
+            // source text may add quotes and escapes.
             (Value::Text(value), Some(offset)) if found.is_exact => {
-                range.start + find_byte(&self.text[range.clone()], value, offset as usize)
+                range.start + offset_in_source(&self.text[range.clone()], value, offset as usize)
             }
             // A table or a list is shown at its key, if it has one.
             (Value::Table(_) | Value::List(_), _) => found.key_range.unwrap_or(range).start,

@@ -11,7 +11,7 @@ use super::{ByteSize, ConfigError, CoreList, Cores, Document, Keep, Problem, Tim
 use crate::{WaitStrategy, WhenFull};
 
 /// Keys that other engines have and this one doesn't, with the reasons.
-const ABSENT: &[(&str, &str)] = &[
+const UNSUPPORTED_KEYS: &[(&str, &str)] = &[
     ("processors", "write `agents`"),
     ("buffer_pools", "there is no pool: the ring's slots are allocated once, and reused"),
     ("buffer_pool", "there is no pool: the ring's slots are allocated once, and reused"),
@@ -190,7 +190,8 @@ fn backoff_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
 /// Returns a problem if the segment size is set, and isn't a multiple of 4 KiB from 4 KiB to 1 GiB.
 fn segment_size_problem(size: Option<ByteSize>) -> Option<Problem> {
     let ByteSize(bytes) = size?;
-    if bytes > 0 && bytes.is_multiple_of(4096) && bytes <= 1 << 30 {
+    let (page_bytes, max_bytes) = (4 << 10, 1 << 30);
+    if (page_bytes..=max_bytes).contains(&bytes) && bytes.is_multiple_of(page_bytes) {
         return None;
     }
     let problem = Problem::new(format!("the segment size can't be {}", ByteSize(bytes)));
@@ -216,8 +217,7 @@ impl EngineConfig {
     }
 
     fn read(document: Document) -> Result<Self, ConfigError> {
-        // With this list, an error about one of the `ABSENT` keys gives that key's reason as its hint.
-        let document = document.absent(ABSENT);
+        let document = document.absent(UNSUPPORTED_KEYS);
         let mut config: Self = document.get()?;
         config.source = Source(Some(Arc::new(document)));
         config.check()?;
@@ -235,7 +235,7 @@ impl EngineConfig {
     }
 
     /// Returns an error that lists the problems with their locations, or `Ok` if there are no problems.
-    fn located(&self, problems: Vec<Problem>) -> Result<(), ConfigError> {
+    fn fail_if_any(&self, problems: Vec<Problem>) -> Result<(), ConfigError> {
         if problems.is_empty() {
             return Ok(());
         }
@@ -263,7 +263,7 @@ impl EngineConfig {
             problems.extend(backoff_problem(table, agent));
         }
         problems.extend(segment_size_problem(self.stream.segment_size));
-        self.located(problems)
+        self.fail_if_any(problems)
     }
 
     /// Checks that the program has every agent that the configuration names.
@@ -279,11 +279,11 @@ impl EngineConfig {
                 .at(format!("/agents/{name}"))
                 .help(help)
         };
-        self.located(unknown.map(problem).collect())
+        self.fail_if_any(unknown.map(problem).collect())
     }
 
     /// Returns an error about a value that this machine doesn't allow.
     pub(crate) fn refuse(&self, pointer: &str, text: String) -> ConfigError {
-        self.located(vec![Problem::new(text).at(pointer)]).expect_err("there is a problem")
+        self.fail_if_any(vec![Problem::new(text).at(pointer)]).expect_err("there is a problem")
     }
 }

@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::Problem;
 use super::node::{Entry, Node, Value};
-use super::text::{look_alike, offset, place};
+use super::text::{byte_offset, line_and_column, look_alike_hint};
 
 /// The format of a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,14 +88,15 @@ fn is_toml_key(text: &str) -> bool {
 
 /// Returns a syntax error at this byte offset. If a character there only looks like a valid one, as a curly
 /// quote does, the error gets a hint about it.
-fn syntax(text: &str, at: usize, message: impl fmt::Display) -> Problem {
-    let (line, column) = place(text, at);
-    let help = look_alike(text, at).map(str::to_owned);
+fn syntax_problem(text: &str, at: usize, message: impl fmt::Display) -> Problem {
+    let (line, column) = line_and_column(text, at);
+    let help = look_alike_hint(text, at).map(str::to_owned);
     Problem { line: Some(line), column: Some(column), help, ..Problem::new(message.to_string()) }
 }
 
-fn repeated(text: &str, key: &str, range: &Range<usize>) -> Problem {
-    syntax(text, range.start, format_args!("the key `{key}` is here twice")).help("remove one of them")
+fn repeated_key_problem(text: &str, key: &str, range: &Range<usize>) -> Problem {
+    syntax_problem(text, range.start, format_args!("the key `{key}` is here twice"))
+        .help("remove one of them")
 }
 
 fn parse_toml(text: &str) -> Result<Node, Vec<Problem>> {
@@ -103,7 +104,7 @@ fn parse_toml(text: &str) -> Result<Node, Vec<Problem>> {
     if !errors.is_empty() {
         let problem = |error: &toml::de::Error| {
             let at = error.span().map_or(0, |span| span.start);
-            syntax(text, at, error.message().lines().collect::<Vec<_>>().join(", "))
+            syntax_problem(text, at, error.message().lines().collect::<Vec<_>>().join(", "))
         };
         return Err(errors.iter().map(problem).collect());
     }
@@ -145,7 +146,7 @@ fn parse_json(text: &str) -> Result<Node, Vec<Problem>> {
         ..Default::default()
     };
     let parsed = jsonc_parser::parse_to_ast(text, &Default::default(), &options)
-        .map_err(|error| vec![syntax(text, error.range().start, error.kind())])?;
+        .map_err(|error| vec![syntax_problem(text, error.range().start, error.kind())])?;
     // A file that is empty or has only comments has no value. Treat it as an empty table.
     let Some(value) = parsed.value else {
         return Ok(Node { range: 0..0, value: Value::Table(Vec::new()) });
@@ -160,7 +161,7 @@ fn json_node(text: &str, node: ast::Value<'_>, problems: &mut Vec<Problem>) -> N
     let range = node.range().start..node.range().end;
     let value = match node {
         ast::Value::StringLit(it) => Value::Text(it.value.into_owned()),
-        ast::Value::NumberLit(it) => number(it.value),
+        ast::Value::NumberLit(it) => json_number(it.value),
         ast::Value::BooleanLit(it) => Value::Bool(it.value),
         ast::Value::NullKeyword(_) => Value::Null,
         ast::Value::Array(list) => {
@@ -172,7 +173,7 @@ fn json_node(text: &str, node: ast::Value<'_>, problems: &mut Vec<Problem>) -> N
                 let key_range = property.name.range().start..property.name.range().end;
                 let key = property.name.into_string();
                 if entries.iter().any(|entry| entry.key == key) {
-                    problems.push(repeated(text, &key, &key_range));
+                    problems.push(repeated_key_problem(text, &key, &key_range));
                 }
                 let value = json_node(text, property.value, problems);
                 entries.push(Entry { key, key_range, value });
@@ -184,14 +185,17 @@ fn json_node(text: &str, node: ast::Value<'_>, problems: &mut Vec<Problem>) -> N
 }
 
 /// Parses a JSON number, which may also be hexadecimal or begin with `+`. It is an integer if possible.
-fn number(text: &str) -> Value {
+fn json_number(text: &str) -> Value {
     let digits = text.trim_start_matches('+');
-    let hexadecimal = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X"));
-    let integer = match hexadecimal {
-        Some(digits) => i128::from_str_radix(digits, 16).ok(),
-        None => digits.parse().ok(),
+    let hex_digits = digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X"));
+    let integer = match hex_digits {
+        Some(hex_digits) => i128::from_str_radix(hex_digits, 16),
+        None => digits.parse::<i128>(),
     };
-    integer.map_or_else(|| Value::Float(digits.parse().unwrap_or(f64::NAN)), Value::Integer)
+    match integer {
+        Ok(integer) => Value::Integer(integer),
+        Err(_) => Value::Float(digits.parse().unwrap_or(f64::NAN)),
+    }
 }
 
 fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
@@ -211,11 +215,11 @@ fn parse_yaml(text: &str) -> Result<Node, Vec<Problem>> {
 fn yaml_problem(text: &str, error: &serde_saphyr::Error) -> Problem {
     let error = error.without_snippet();
     let location = error.location().unwrap_or(Location::UNKNOWN);
-    let at = offset(text, location.line() as usize, location.column() as usize);
+    let at = byte_offset(text, location.line() as usize, location.column() as usize);
     let message = error.to_string();
     // Strip the location from the message, because the problem already carries it.
     let message = message.split(" at line ").next().unwrap_or_default();
-    let mut problem = syntax(text, at, message);
+    let mut problem = syntax_problem(text, at, message);
     if is_indented_with_tab(text, location) {
         problem.help = Some("indent with spaces: YAML allows no tabs there".to_owned());
     }
@@ -231,10 +235,12 @@ fn is_indented_with_tab(text: &str, location: Location) -> bool {
 
 /// Returns the byte range of a location, whose column and length count characters.
 fn yaml_range(text: &str, location: Location) -> Range<usize> {
-    let start = offset(text, location.line() as usize, location.column() as usize);
-    let length = location.span().len() as usize;
-    let end = text[start..].char_indices().nth(length).map_or(text.len(), |(at, _)| start + at);
-    start..end
+    let start = byte_offset(text, location.line() as usize, location.column() as usize);
+    let characters = location.span().len() as usize;
+    match text[start..].char_indices().nth(characters) {
+        Some((length_bytes, _)) => start..start + length_bytes,
+        None => start..text.len(),
+    }
 }
 
 fn yaml_node(text: &str, node: Spanned<Yaml>) -> Node {

@@ -52,15 +52,10 @@ pub fn closest<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>)
     let plain = |text: &str| text.to_lowercase().replace(['-', '_', ' '], "");
     let wanted = plain(written);
     // About one edit is allowed for every three characters.
-    let max_distance = match wanted.chars().count() {
-        0..=2 => 0,
-        length => (length / 3).max(1),
-    };
-    let distances = candidates.into_iter().map(|it| (strsim::osa_distance(&wanted, &plain(it)), it));
-    distances
-        .filter(|(distance, _)| *distance <= max_distance)
-        .min_by_key(|(distance, _)| *distance)
-        .map(|(_, name)| name)
+    let max_distance = wanted.chars().count() / 3;
+    let with_distance = |candidate: &'a str| (candidate, strsim::osa_distance(&wanted, &plain(candidate)));
+    let (best, distance) = candidates.into_iter().map(with_distance).min_by_key(|(_, distance)| *distance)?;
+    if distance <= max_distance { Some(best) } else { None }
 }
 
 /// Formats names as a list in backticks, with "and" before the last one.

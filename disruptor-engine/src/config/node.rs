@@ -34,7 +34,7 @@ pub(super) struct Entry {
 impl Node {
     /// Returns the node at a JSON pointer, with the range of its key. If there is no such node, returns its
     /// closest existing ancestor, and `is_exact` is false.
-    pub(super) fn find(&self, pointer: &str) -> Found<'_> {
+    pub(super) fn find_closest(&self, pointer: &str) -> Found<'_> {
         let mut found = Found { node: self, key_range: None, is_exact: true };
         for segment in segments(pointer) {
             let Some(child) = found.node.child(&segment) else { return Found { is_exact: false, ..found } };
@@ -47,11 +47,14 @@ impl Node {
     fn child(&self, segment: &str) -> Option<Found<'_>> {
         match &self.value {
             Value::Table(entries) => {
-                let named = |key: &str| entries.iter().find(|entry| entry.key == key);
+                let find_entry = |key: &str| entries.iter().find(|entry| entry.key == key);
                 // If the key was renamed, the pointer may use its old name and the document its new name, or
                 // the other way round.
                 let alias = renamed::new_name(segment).or(renamed::old_name(segment));
-                let entry = named(segment).or_else(|| named(alias?))?;
+                let entry = match find_entry(segment) {
+                    Some(entry) => entry,
+                    None => find_entry(alias?)?,
+                };
                 Some(Found { node: &entry.value, key_range: Some(&entry.key_range), is_exact: true })
             }
             Value::List(items) => {
@@ -63,11 +66,10 @@ impl Node {
     }
 
     /// Replaces the value at a JSON pointer with `Value::Removed`, once its error has been reported. The
-    /// document can then be deserialized again, to find its next error. Unlike `take`, this leaves the key or
-    /// the list's item in place.
+    /// document can then be deserialized again, to find its next error. The key or list item stays in place.
     ///
     /// Returns false if there is no such node, if it is the root, or if it was removed before.
-    pub(super) fn remove(&mut self, pointer: &str) -> bool {
+    pub(super) fn mark_removed(&mut self, pointer: &str) -> bool {
         let mut node = self;
         for segment in segments(pointer) {
             let next = match &mut node.value {
@@ -82,7 +84,7 @@ impl Node {
                 None => return false,
             }
         }
-        if pointer.is_empty() || matches!(node.value, Value::Removed) {
+        if pointer.is_empty() || node.is_removed() {
             return false;
         }
         node.value = Value::Removed;
@@ -91,10 +93,13 @@ impl Node {
 
     /// Returns the node at a JSON pointer that leads only through tables.
     pub(super) fn get_mut(&mut self, pointer: &str) -> Option<&mut Self> {
-        segments(pointer).try_fold(self, |node, key| match &mut node.value {
-            Value::Table(entries) => entries.iter_mut().find(|it| it.key == key).map(|it| &mut it.value),
-            _ => None,
-        })
+        let mut node = self;
+        for key in segments(pointer) {
+            let Value::Table(entries) = &mut node.value else { return None };
+            let entry = entries.iter_mut().find(|entry| entry.key == key)?;
+            node = &mut entry.value;
+        }
+        Some(node)
     }
 
     /// Takes the entry at a JSON pointer out of its table.
@@ -125,39 +130,42 @@ impl Node {
         true
     }
 
-    /// Tries to add an empty table at a JSON pointer, with `range` as the byte range of its key and value.
-    /// `insert` calls this again for each further table that is missing on the way.
+    /// Tries to add an empty table at a JSON pointer, and any missing tables above it. Each new table and its
+    /// key get `range` as their byte range in the source text.
     fn insert_empty_table(&mut self, pointer: &str, range: &Range<usize>) {
         let table = Self { range: range.clone(), value: Value::Table(Vec::new()) };
-        // `insert` takes the key from the pointer.
+        // The empty key is a placeholder, which `insert` replaces with the pointer's last segment.
         self.insert(pointer, Entry { key: String::new(), key_range: range.clone(), value: table });
     }
 
     /// Sets the byte range of this node, and of every key and value in it. Errors about them are then shown
-    /// at that range of the source. The tree itself doesn't change.
-    pub(super) fn move_to(&mut self, range: &Range<usize>) {
+    /// at that range of the source.
+    pub(super) fn set_all_ranges(&mut self, range: &Range<usize>) {
         self.range = range.clone();
         match &mut self.value {
             Value::List(items) => {
                 for item in items {
-                    item.move_to(range);
+                    item.set_all_ranges(range);
                 }
             }
             Value::Table(entries) => {
                 for entry in entries {
                     entry.key_range = range.clone();
-                    entry.value.move_to(range);
+                    entry.value.set_all_ranges(range);
                 }
             }
             _ => {}
         }
     }
 
-    /// Whether `remove` has replaced a direct child of this node with `Value::Removed`.
-    pub(super) fn has_removed_parts(&self) -> bool {
+    pub(super) fn is_removed(&self) -> bool {
+        matches!(self.value, Value::Removed)
+    }
+
+    pub(super) fn has_removed_child(&self) -> bool {
         match &self.value {
-            Value::List(items) => items.iter().any(|item| matches!(item.value, Value::Removed)),
-            Value::Table(entries) => entries.iter().any(|entry| matches!(entry.value.value, Value::Removed)),
+            Value::List(items) => items.iter().any(Self::is_removed),
+            Value::Table(entries) => entries.iter().any(|entry| entry.value.is_removed()),
             _ => false,
         }
     }

@@ -45,14 +45,14 @@ fn all_faults<T: DeserializeOwned>(first: Fault, root: &Node, source: Source<'_>
         let pointer = fault.0.pointer.clone();
         // If an earlier round has removed an invalid value from a table, serde can report its key as missing
         // from that table. That isn't an error in the user's file.
-        let follows_from_removal = pruned.find(&pointer).node.has_removed_parts();
+        let follows_from_removal = pruned.find_closest(&pointer).node.has_removed_child();
         if !follows_from_removal {
             faults.push(fault);
         }
         if faults.len() == MAX_FAULTS {
             break;
         }
-        let could_remove = pruned.remove(&pointer);
+        let could_remove = pruned.mark_removed(&pointer);
         if !could_remove {
             // Another round would find the same error.
             break;
@@ -100,28 +100,27 @@ impl Fault {
         self.0.range.take()
     }
 
-    /// Converts the error. For an unknown key, it adds a hint: why the key is unsupported, or what to write
-    /// instead. `absent` lists the keys that are deliberately unsupported, each with the reason.
-    pub(super) fn into_problem(self, absent: &[(&str, &str)]) -> Problem {
+    /// Converts this error to a `Problem`. An unknown key gets a hint: why the key is unsupported, or which
+    /// key to write instead. `unsupported` pairs each deliberately unsupported key with the reason.
+    pub(super) fn into_problem(self, unsupported: &[(&str, &str)]) -> Problem {
         let Details { code, text, help, pointer, unknown_key, .. } = *self.0;
         let help = match &unknown_key {
             None => help,
-            Some((key, known)) => absence_reason(key, known, absent).or_else(|| suggest(key, known)),
+            Some((key, known)) => why_unsupported(key, known, unsupported).or_else(|| suggest(key, known)),
         };
         build!(Problem { code, text, help, pointer: Some(pointer) })
     }
 }
 
-/// Returns why a key is deliberately unsupported, if it is. `absent` lists such keys, each with its reason,
-/// and `known` has the valid keys. Returns `None` for a likely misspelling of a valid key, so that the caller
-/// suggests that key instead.
-fn absence_reason(key: &str, known: &[&str], absent: &[(&str, &str)]) -> Option<String> {
+/// Returns why a key is deliberately unsupported, if it is. Returns `None` for a likely misspelling of a
+/// `known` key, so that the caller suggests that key instead.
+fn why_unsupported(key: &str, known: &[&str], unsupported: &[(&str, &str)]) -> Option<String> {
     let may_be_misspelt_known_key = closest(key, known.iter().copied()).is_some();
     if may_be_misspelt_known_key {
         return None;
     }
     let resembles = |other: &str| closest(key, [other]).is_some();
-    let (_, reason) = absent.iter().find(|(absent_key, _)| resembles(absent_key))?;
+    let (_, reason) = unsupported.iter().find(|(name, _)| resembles(name))?;
     Some((*reason).to_owned())
 }
 
@@ -129,8 +128,8 @@ fn absence_reason(key: &str, known: &[&str], absent: &[(&str, &str)]) -> Option<
 fn suggest(written: &str, known: &[&str]) -> Option<String> {
     match closest(written, known.iter().copied()) {
         Some(closest) => {
-            // `known` also has the old names of renamed keys.
-            let current_name = newer(closest, known).unwrap_or(closest);
+            // `known` includes the old names of renamed keys. If `closest` is one, suggest its new name.
+            let current_name = new_name_among(closest, known).unwrap_or(closest);
             Some(format!("write `{current_name}`"))
         }
         None if known.is_empty() => None,
@@ -140,13 +139,13 @@ fn suggest(written: &str, known: &[&str]) -> Option<String> {
 
 /// Returns the new name of a renamed key, if that name is among the type's `known` keys. The check is needed
 /// because `new_name` searches the renamed keys of all types.
-fn newer(key: &str, known: &[&str]) -> Option<&'static str> {
+fn new_name_among(key: &str, known: &[&str]) -> Option<&'static str> {
     renamed::new_name(key).filter(|new| known.contains(new))
 }
 
 /// Lists the keys or variants of a type, without their old names.
 fn choices(known: &[&str]) -> String {
-    list(known.iter().copied().filter(|key| newer(key, known).is_none()))
+    list(known.iter().copied().filter(|key| new_name_among(key, known).is_none()))
 }
 
 impl fmt::Display for Fault {
@@ -169,7 +168,7 @@ impl Error for Fault {
 
     /// Reports a value of the wrong type. If only quotes or brackets are wrong or missing, the hint says so.
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        let expected = describe(&expected.to_string());
+        let expected = in_config_terms(&expected.to_string());
         let help = match found {
             Unexpected::Str(text) if expected.contains("number") && text.parse::<f64>().is_ok() => {
                 Some("remove the quotes".to_owned())
@@ -178,15 +177,16 @@ impl Error for Fault {
             Unexpected::Signed(_) | Unexpected::Unsigned(_) | Unexpected::Float(_) | Unexpected::Bool(_)
                 if expected == "a string" =>
             {
-                Some(format!("write \"{}\"", Found(found)))
+                Some(format!("write \"{}\"", ShownValue(found)))
             }
             _ => None,
         };
-        Self::new(format!("expected {expected}, found {}", Found(found)), help)
+        Self::new(format!("expected {expected}, found {}", ShownValue(found)), help)
     }
 
     fn invalid_value(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        Self::new(format!("expected {}, found {}", describe(&expected.to_string()), Found(found)), None)
+        let expected = in_config_terms(&expected.to_string());
+        Self::new(format!("expected {expected}, found {}", ShownValue(found)), None)
     }
 
     fn unknown_variant(variant: &str, expected: &'static [&'static str]) -> Self {
@@ -196,7 +196,7 @@ impl Error for Fault {
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Self {
         let mut fault = Self::new(format!("there is no key `{field}`"), None);
         fault.0.code = Code::UnknownKey;
-        // `into_problem` builds the hint from this, because only it knows the deliberately unsupported keys.
+        // Leave the hint to `into_problem`, which also knows which keys are deliberately unsupported.
         fault.0.unknown_key = Some((field.to_owned(), expected));
         fault
     }
@@ -221,8 +221,8 @@ impl Error for Fault {
 }
 
 /// Translates the Rust type that serde expects into the terms of a configuration file.
-fn describe(expected: &str) -> String {
-    let whole = |most: u128| format!("a whole number from 0 to {most}");
+fn in_config_terms(expected: &str) -> String {
+    let whole = |max: u128| format!("a whole number from 0 to {max}");
     match expected {
         "u8" => whole(u8::MAX.into()),
         "u16" => whole(u16::MAX.into()),
@@ -240,9 +240,9 @@ fn describe(expected: &str) -> String {
     }
 }
 
-struct Found<'a>(Unexpected<'a>);
+struct ShownValue<'a>(Unexpected<'a>);
 
-impl fmt::Display for Found<'_> {
+impl fmt::Display for ShownValue<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Unexpected::Str(text) => write!(f, "{text:?}"),
@@ -297,7 +297,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
             Value::Text(value) => visitor.visit_str(value),
             Value::List(items) => visitor.visit_seq(Items { rest: items.iter().enumerate(), reader: self }),
             Value::Table(entries) => {
-                visitor.visit_map(Entries { rest: entries.iter(), value: None, reader: self })
+                visitor.visit_map(Entries { rest: entries.iter(), current: None, reader: self })
             }
         }
     }
@@ -336,7 +336,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Fault> {
         match self.node.value {
             // In YAML, a key with nothing below it is null. Treat it as an empty table.
-            Value::Null => visitor.visit_map(Entries { rest: [].iter(), value: None, reader: self }),
+            Value::Null => visitor.visit_map(Entries { rest: [].iter(), current: None, reader: self }),
             _ => self.deserialize_any(visitor),
         }
     }
@@ -359,19 +359,18 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         match &self.node.value {
             Value::Text(name) => visitor.visit_enum(Variant { name, content: None, reader: self }),
             Value::Table(entries) => {
-                // The table must have exactly one key, the variant's name. Entries whose errors were reported
-                // in an earlier round don't count.
-                let mut entries = entries.iter().filter(|entry| !matches!(entry.value.value, Value::Removed));
-                match (entries.next(), entries.next()) {
-                    (Some(entry), None) => {
-                        visitor.visit_enum(Variant { name: &entry.key, content: Some(entry), reader: self })
-                    }
-                    (_, second) => {
-                        let found = if second.is_some() { "several keys" } else { "no key" };
-                        let text = format!("expected a table with one key, found {found}");
-                        Err(Fault::new(text, Some(format!("choose one of {}", choices(variants)))))
-                    }
+                // The table must have exactly one key, the variant's name. `Removed` entries don't count:
+                // their errors are already reported.
+                let mut entries = entries.iter().filter(|entry| !entry.value.is_removed());
+                let first_entry = entries.next();
+                let has_several = entries.next().is_some();
+                if !has_several && let Some(entry) = first_entry {
+                    let variant = Variant { name: &entry.key, content: Some(entry), reader: self };
+                    return visitor.visit_enum(variant);
                 }
+                let found = if has_several { "several keys" } else { "no key" };
+                let text = format!("expected a table with one key, found {found}");
+                Err(Fault::new(text, Some(format!("choose one of {}", choices(variants)))))
             }
             _ => self.deserialize_any(visitor),
         }
@@ -396,7 +395,7 @@ impl<'de> SeqAccess<'de> for Items<'_> {
     type Error = Fault;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Fault> {
-        let next = self.rest.find(|(_, item)| !matches!(item.value, Value::Removed));
+        let next = self.rest.find(|(_, item)| !item.is_removed());
         let Some((index, item)) = next else { return Ok(None) };
         let read = seed.deserialize(self.reader.at(item));
         read.map(Some).map_err(|fault| fault.within(&index.to_string()))
@@ -405,7 +404,7 @@ impl<'de> SeqAccess<'de> for Items<'_> {
 
 struct Entries<'a> {
     rest: std::slice::Iter<'a, Entry>,
-    value: Option<&'a Entry>,
+    current: Option<&'a Entry>,
     reader: Reader<'a>,
 }
 
@@ -413,15 +412,16 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = Fault;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Fault> {
-        // Keep the entry for `next_value_seed`, which serde calls next.
-        self.value = self.rest.find(|entry| !matches!(entry.value.value, Value::Removed));
-        let Some(entry) = self.value else { return Ok(None) };
+        // Skip `Removed` entries, whose errors are already reported. Keep the entry in `current` for
+        // `next_value_seed`, which serde calls next.
+        self.current = self.rest.find(|entry| !entry.value.is_removed());
+        let Some(entry) = self.current else { return Ok(None) };
         let key: StrDeserializer<'_, Fault> = entry.key.as_str().into_deserializer();
         seed.deserialize(key).map(Some).map_err(|fault| fault.in_key(entry))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Fault> {
-        let entry = self.value.take().expect("serde asks for the key first");
+        let entry = self.current.take().expect("serde asks for the key first");
         seed.deserialize(self.reader.at(&entry.value)).map_err(|fault| fault.within(&entry.key))
     }
 }
@@ -451,7 +451,7 @@ impl<'de, 'a> EnumAccess<'de> for Variant<'a> {
 
 impl Variant<'_> {
     /// Reads the variant's value. A variant that is written as a bare name has none, which is an error.
-    fn content<T>(&self, read: impl FnOnce(Reader<'_>) -> Result<T, Fault>) -> Result<T, Fault> {
+    fn read_content<T>(&self, read: impl FnOnce(Reader<'_>) -> Result<T, Fault>) -> Result<T, Fault> {
         match self.content {
             Some(entry) => read(self.reader.at(&entry.value)).map_err(|fault| fault.within(&entry.key)),
             None => {
@@ -481,11 +481,11 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Fault> {
-        self.content(|reader| seed.deserialize(reader))
+        self.read_content(|reader| seed.deserialize(reader))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Fault> {
-        self.content(|reader| reader.deserialize_seq(visitor))
+        self.read_content(|reader| reader.deserialize_seq(visitor))
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -493,6 +493,6 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         _: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Fault> {
-        self.content(|reader| reader.deserialize_map(visitor))
+        self.read_content(|reader| reader.deserialize_map(visitor))
     }
 }

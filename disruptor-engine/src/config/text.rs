@@ -13,66 +13,72 @@ pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
         [0, 1..=255, ..] => (UTF_16BE, 0),
         _ => Encoding::for_bom(bytes).unwrap_or((UTF_8, 0)),
     };
-    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[bom_bytes..]);
-    let text = text
-        .ok_or_else(|| invalid(&bytes[bom_bytes..], encoding).help("save the file with the encoding UTF-8"))?
-        .into_owned();
+    let after_bom = &bytes[bom_bytes..];
+    let Some(decoded) = encoding.decode_without_bom_handling_and_without_replacement(after_bom) else {
+        let problem = encoding_problem(after_bom, encoding);
+        return Err(problem.help("save the file with the encoding UTF-8").into());
+    };
+    let text = decoded.into_owned();
     Ok(if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text })
 }
 
 /// Returns the problem of a text that can't be decoded. For UTF-8, it locates the first invalid byte.
-fn invalid(bytes: &[u8], encoding: &Encoding) -> Problem {
-    let chunk = if encoding == UTF_8 { bytes.utf8_chunks().next() } else { None };
-    let Some(chunk) = chunk else {
+fn encoding_problem(bytes: &[u8], encoding: &Encoding) -> Problem {
+    // A chunk is a run of valid text, followed by invalid bytes.
+    let first_chunk = if encoding == UTF_8 { bytes.utf8_chunks().next() } else { None };
+    let Some(chunk) = first_chunk else {
         return Problem::new("the text is neither UTF-8 nor valid UTF-16");
     };
     let before_error = chunk.valid();
-    let (line, column) = place(before_error, before_error.len());
+    let (line, column) = line_and_column(before_error, before_error.len());
     let text = format!("the byte {:#04x} is not valid UTF-8", chunk.invalid()[0]);
     Problem { line: Some(line), column: Some(column), ..Problem::new(text) }
 }
 
 /// Returns the last character boundary up to this byte.
-fn boundary(text: &str, at: usize) -> usize {
+fn floor_char_boundary(text: &str, at: usize) -> usize {
     (0..=at.min(text.len())).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0)
 }
 
 /// Returns the line and the column of a byte, both counted from 1. The column counts characters.
-pub(super) fn place(text: &str, at: usize) -> (u32, u32) {
-    let before = &text[..boundary(text, at)];
-    let line_start = before.rfind('\n').map_or(0, |end| end + 1);
-    (before.matches('\n').count() as u32 + 1, before[line_start..].chars().count() as u32 + 1)
+pub(super) fn line_and_column(text: &str, at: usize) -> (u32, u32) {
+    let before = &text[..floor_char_boundary(text, at)];
+    let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
+    let line = before.matches('\n').count() as u32 + 1;
+    let column = before[line_start..].chars().count() as u32 + 1;
+    (line, column)
 }
 
 /// Returns the byte offset of a line and column, both counted from 1. The column counts characters. A place
 /// beyond the text gives the text's length.
-pub(super) fn offset(text: &str, line: usize, column: usize) -> usize {
-    let mut start = 0;
+pub(super) fn byte_offset(text: &str, line: usize, column: usize) -> usize {
+    let mut line_start = 0;
     for _ in 1..line {
-        match text[start..].find('\n') {
-            Some(end) => start += end + 1,
-            None => return text.len(),
-        }
+        let Some(newline) = text[line_start..].find('\n') else { return text.len() };
+        line_start += newline + 1;
     }
-    let character = text[start..].char_indices().nth(column.saturating_sub(1));
-    character.map_or(text.len(), |(at, _)| start + at)
+    let characters_before = column.saturating_sub(1);
+    match text[line_start..].char_indices().nth(characters_before) {
+        Some((offset_in_line, _)) => line_start + offset_in_line,
+        None => text.len(),
+    }
 }
 
 /// Translates `byte`, an offset in a parsed `value`, into an offset in `source`, where the value may be
 /// quoted or indented. Returns 0 if the value isn't found there, as can happen if it has escapes.
-pub(super) fn find_byte(source: &str, value: &str, byte: usize) -> usize {
+pub(super) fn offset_in_source(source: &str, value: &str, byte: usize) -> usize {
     let byte = byte.min(value.len());
     if let Some(value_start) = source.find(value) {
         return value_start + byte;
     }
     // The parser may have folded lines and stripped indentation, but it has kept all other characters.
-    find_byte_ignoring_spaces(source, value, byte).unwrap_or(0)
+    offset_ignoring_spaces(source, value, byte).unwrap_or(0)
 }
 
-/// Like `find_byte`, but compares the texts without their whitespace.
-fn find_byte_ignoring_spaces(source: &str, value: &str, byte: usize) -> Option<usize> {
+/// Like `offset_in_source`, but compares the texts without their whitespace.
+fn offset_ignoring_spaces(source: &str, value: &str, byte: usize) -> Option<usize> {
     let (dense_source, source_offsets) = without_spaces(source);
-    let (dense_before_byte, _) = without_spaces(&value[..boundary(value, byte)]);
+    let (dense_before_byte, _) = without_spaces(&value[..floor_char_boundary(value, byte)]);
     let (dense_value, _) = without_spaces(value);
     let value_start = dense_source.find(&dense_value)?;
     source_offsets.get(value_start + dense_before_byte.len()).copied()
@@ -89,11 +95,12 @@ fn without_spaces(text: &str) -> (String, Vec<usize>) {
     (dense, offsets)
 }
 
-/// Returns a hint if the character that a parser rejected resembles a valid character.
-pub(super) fn look_alike(text: &str, at: usize) -> Option<&'static str> {
-    // A parser's position may be off by one character, and a look-alike has up to 3 bytes. So the search
-    // begins 3 bytes early, and covers 4 characters in order to reach `at`.
-    let start = boundary(text, at.saturating_sub(3));
+/// Returns a hint if a syntax error is near a character that only looks valid, such as a curly quote. `at` is
+/// the byte offset that the parser has reported.
+pub(super) fn look_alike_hint(text: &str, at: usize) -> Option<&'static str> {
+    // `at` may point just past the wrong character, which has up to 3 bytes. So begin 3 bytes earlier.
+    let start = floor_char_boundary(text, at.saturating_sub(3));
+    // Up to 3 characters lie between `start` and `at`, so taking 4 includes the character at `at`.
     let mut nearby = text[start..].chars().take(4);
     nearby.find_map(|found| match found {
         '\u{201C}' | '\u{201D}' | '\u{201E}' | '\u{2018}' | '\u{2019}' => {
@@ -142,16 +149,16 @@ mod tests {
     #[test]
     fn places_and_offsets_are_inverse() {
         let text = "a\nöb\nc";
-        assert_eq!(place(text, 4), (2, 2));
-        assert_eq!(offset(text, 2, 2), 4);
-        assert_eq!(offset(text, 9, 1), text.len());
+        assert_eq!(line_and_column(text, 4), (2, 2));
+        assert_eq!(byte_offset(text, 2, 2), 4);
+        assert_eq!(byte_offset(text, 9, 1), text.len());
     }
 
     #[test]
     fn a_byte_is_found_in_quotes_blocks_and_joined_lines() {
-        assert_eq!(find_byte("\"< a >\"", "< a >", 2), 3);
-        assert_eq!(find_byte("|\n    < a\n    -> b >", "< a\n-> b >\n", 7), 17);
-        assert_eq!(find_byte("< a\n  -> b >", "< a -> b >", 7), 9);
-        assert_eq!(find_byte(r#""a\u0020b""#, "a b", 2), 0);
+        assert_eq!(offset_in_source("\"< a >\"", "< a >", 2), 3);
+        assert_eq!(offset_in_source("|\n    < a\n    -> b >", "< a\n-> b >\n", 7), 17);
+        assert_eq!(offset_in_source("< a\n  -> b >", "< a -> b >", 7), 9);
+        assert_eq!(offset_in_source(r#""a\u0020b""#, "a b", 2), 0);
     }
 }

@@ -14,11 +14,11 @@ impl Consumer {
     /// Lets a consumer without a name read events as soon as they are on the disk. Its user must not act on
     /// an event before it is [committed](Self::ends).
     pub fn read_ahead(&mut self) {
-        assert!(self.named.is_none() && self.after.is_none() && self.key.is_none(), "it reads all events");
+        let is_plain_consumer = self.named.is_none() && self.followed.is_none() && self.key_filter.is_none();
+        assert!(is_plain_consumer, "it reads all events");
         self.reads_uncommitted = true;
-        // Take whole batches without checking each event. This consumer needn't wait for a commit or for an
-        // upstream consumer, and it has no position to store.
-        self.takes_batches = true;
+        // This consumer needn't wait for a commit or for an upstream consumer, and has no position to store.
+        self.may_use_fast_path = true;
     }
 
     /// Returns the sequences below which events are committed, and below which they are on the disk.
@@ -28,9 +28,10 @@ impl Consumer {
         (self.core.signal.committed(), self.core.synced())
     }
 
-    /// Returns the sequences of the committed calls whose outputs the service has checked on the leader. The
-    /// standbys needn't check them again; see [`WriteAhead::checked`](crate::replica::WriteAhead::checked).
-    /// The range is empty if the stream has no write-ahead log.
+    /// Returns the committed events that a service has already checked on the leader. Each event is a call to
+    /// the service, and the check concerns the call's outputs. The standbys needn't repeat the check; see
+    /// [`WriteAhead::checked`](crate::replica::WriteAhead::checked). The range is empty if the stream has no
+    /// write-ahead log.
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
         // Only a stream with a write-ahead log has `unwritten`.
@@ -44,8 +45,9 @@ impl Consumer {
         }
     }
 
-    /// Waits until `is_ready` accepts the [`ends`](Self::ends). Returns false if the consumer is stopped or
-    /// the stream ends first.
+    /// Waits until `is_ready` returns true. `is_ready` gets the pair from [`ends`](Self::ends): the sequence
+    /// after the last committed event, and the one after the last event on disk. Returns false if the
+    /// consumer is stopped or the stream is closed first.
     pub fn wait_until(
         &mut self,
         wait: WaitStrategy,
@@ -53,10 +55,12 @@ impl Consumer {
     ) -> bool {
         // Ask the stream to sync new batches at once, and to keep them in memory for this consumer.
         self.go_live();
-        // `check` returns this function's result, or `None` to keep waiting.
-        let check = || {
+        // This gives `None` while the wait must go on.
+        let wait_result = || {
+            // Read `has_ended` before calling `is_ready`. Otherwise the stream could add its last events and
+            // end between the two, and those events would be missed.
             // Relaxed: the flag guards no other data.
-            let is_over = self.core.signal.has_ended() || self.stops.load(Ordering::Relaxed);
+            let is_over = self.core.signal.has_ended() || self.stop_requested.load(Ordering::Relaxed);
             if is_ready(self.ends()) {
                 Some(true)
             } else if is_over {
@@ -68,11 +72,11 @@ impl Consumer {
         // Poll for as long as the wait strategy wants to. Once it would park, block on the stream's signal.
         let mut polls = 0;
         loop {
-            if let Some(found) = check() {
-                return found;
+            if let Some(result) = wait_result() {
+                return result;
             }
             if let Idle::Park(_) = wait.idle(polls) {
-                return self.core.signal.wait_for(check);
+                return self.core.signal.wait_for(wait_result);
             }
             polls = polls.saturating_add(1);
         }

@@ -19,12 +19,12 @@ use crate::stream::batch::Batch;
 #[derive(Debug, Default)]
 pub(super) struct KeyFilter {
     key: String,
-    /// All hits from the consumer's next event up to `end`.
+    /// All hits from the consumer's next event up to `searched_until`.
     hits: VecDeque<Hit>,
     /// The last lookup has searched the events below this sequence.
-    end: Sequence,
+    searched_until: Sequence,
     /// The index couldn't be written, so the consumer reads every event below this sequence.
-    scans_until: Sequence,
+    unindexed_until: Sequence,
     reader: HitReader,
 }
 
@@ -37,7 +37,7 @@ impl KeyFilter {
     /// consumer moves back, because those results lack the earlier events.
     pub(super) fn clear(&mut self) {
         self.hits = VecDeque::new();
-        self.end = 0;
+        self.searched_until = 0;
         self.reader = HitReader::default();
     }
 
@@ -51,43 +51,43 @@ impl Consumer {
     /// stored events through the stream's index, so it doesn't read the other events.
     #[must_use]
     pub fn with_key(mut self, key: impl Into<String>) -> Self {
-        self.key = Some(Box::new(KeyFilter { key: key.into(), ..KeyFilter::default() }));
-        // Each event's key must be checked, so turn off the fast path that delivers a batch's events
-        // unchecked.
-        self.takes_batches = false;
+        self.key_filter = Some(Box::new(KeyFilter { key: key.into(), ..KeyFilter::default() }));
+        // The fast path doesn't check the keys of events.
+        self.may_use_fast_path = false;
         self
     }
 
     /// Whether the consumer receives only the events of [one key](Self::with_key).
     #[must_use]
     pub fn has_key(&self) -> bool {
-        self.key.is_some()
+        self.key_filter.is_some()
     }
 
-    /// Moves to the next event that may have the key. Returns false if it has found none yet.
-    pub(super) fn skip_to_key(&mut self) -> Result<bool, ConsumeError> {
+    /// Moves to the next event that may have the consumer's key. Returns false if no such event has been
+    /// found yet.
+    pub(super) fn skip_to_key_candidate(&mut self) -> Result<bool, ConsumeError> {
         let limit = self.limit();
-        let uses_index = self.update_hits(limit)?;
-        if !uses_index {
+        let can_use_index = self.search_index_if_useful(limit)?;
+        if !can_use_index {
             // Without the index, any event may have the key, so stay at the next one.
             return Ok(true);
         }
         self.skip_to_hit(limit)
     }
 
-    /// Moves to the next event that the index has found, and loads it. If there is none below `limit`, this
-    /// moves past the events that were searched, and returns false.
+    /// Moves to the next *hit*, an event that the index has found for the key, and loads that event. If there
+    /// is no hit below `limit`, this moves past the events that were searched, and returns false.
     fn skip_to_hit(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
-        let Some(filter) = &mut self.key else { return Ok(true) };
+        let Some(filter) = &mut self.key_filter else { return Ok(true) };
         let Some(hit) = filter.hits.front().copied() else {
-            // No hit is left, so no event below `end` has the key.
-            self.next = filter.end;
+            // No hit is left, so no event below `searched_until` has the key.
+            self.next = filter.searched_until;
             filter.clear();
             return Ok(false);
         };
         if hit.sequence >= limit {
-            // An upstream consumer was moved back after the lookup, which has lowered `limit`. Keep the hit
-            // for later. No event before the hit has the key, so skip to `limit`, but never move back.
+            // The hit may not be read yet: `limit` has dropped since the search, because an upstream consumer
+            // was moved back. Keep the hit for later. The events before it lack the key, so skip to `limit`.
             self.next = self.next.max(limit);
             return Ok(false);
         }
@@ -98,21 +98,19 @@ impl Consumer {
         Ok(true)
     }
 
-    /// Returns true if the hits tell which events from `next` on may have the key. If the last lookup doesn't
-    /// cover `next`, this may make a new one, up to `limit`. Returns false if the consumer must read the next
-    /// event without the index.
-    fn update_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
-        let Some(filter) = &self.key else { return Ok(false) };
-        // The last lookup still covers the event.
-        if self.next < filter.end {
+    /// Searches the index for the key's events below `limit`, if a new search is useful. Returns true if this
+    /// search or the previous one covers the event `self.next`. Otherwise the caller must check that event.
+    fn search_index_if_useful(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
+        let Some(filter) = &self.key_filter else { return Ok(false) };
+        if self.next < filter.searched_until {
             return Ok(true);
         }
-        // Filtering events in memory is faster than a lookup.
+        // Checking the keys of events in memory is faster than searching the index.
         if self.has_next_in_memory() {
             return Ok(false);
         }
-        // An earlier lookup has shown that the index lacks the event.
-        if self.next < filter.scans_until {
+        // An earlier search has shown that the index lacks these events.
+        if self.next < filter.unindexed_until {
             return Ok(false);
         }
         self.look_up_hits(limit)
@@ -124,26 +122,27 @@ impl Consumer {
         self.batch.get(self.next).is_some() || (self.is_live && self.core.window.find(self.next).is_some())
     }
 
-    /// Asks the index for the key's events from the next event up to `limit`, and stores them as the hits.
-    /// Returns false if the index doesn't reach the next event. Fails if that event was removed.
+    /// Asks the index which events in `self.next..limit` may have the key, and stores them in `filter.hits`.
+    /// Returns false if the event `self.next` isn't indexed. Fails if that event was removed.
     fn look_up_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
-        let Some(filter) = &mut self.key else { return Ok(false) };
+        let Some(filter) = &mut self.key_filter else { return Ok(false) };
         let lookup = self.core.find_hits(&filter.key, self.next..limit)?;
-        // Find the oldest event that may still be read. The indexed range begins with the oldest event in the
-        // journal. On a replica, `first_visible` may be later, if the leader has let more events expire.
-        let first = lookup.indexed.start.max(self.core.first_visible());
-        if self.next < first {
-            return Err(ConsumeError::Gone { wanted: self.next, first });
+        let oldest_in_journal = lookup.indexed.start;
+        // A replica's journal may still have events that the leader has let expire.
+        let oldest_readable = oldest_in_journal.max(self.core.first_visible());
+        if self.next < oldest_readable {
+            return Err(ConsumeError::Gone { wanted: self.next, first: oldest_readable });
         }
         if self.next >= lookup.indexed.end {
-            // The index couldn't be written, so read every event up to `limit` before trying again.
-            filter.scans_until = limit;
+            // The index ends too early, because it couldn't be written. Read every event up to `limit` before
+            // asking the index again.
+            filter.unindexed_until = limit;
             return Ok(false);
         }
         filter.hits = lookup.found.into();
-        filter.end = lookup.indexed.end;
-        // The hits are read through `filter.reader`. So close `follow`, which reads the journal in order.
-        self.follow = None;
+        filter.searched_until = lookup.indexed.end;
+        // `filter.reader` reads the hits, so the sequential `file_reader` is no longer needed.
+        self.file_reader = None;
         Ok(true)
     }
 }

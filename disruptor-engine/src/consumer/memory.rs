@@ -18,23 +18,23 @@ impl Consumer {
     #[must_use]
     pub fn held_bytes(&self) -> usize {
         // The window is the stream's cache of recent batches. It accounts for their memory itself.
-        let is_cached =
-            self.core.window.find(self.batch.first()).is_some_and(|it| Arc::ptr_eq(&it, &self.batch));
+        let in_window = self.core.window.find(self.batch.first());
+        let is_cached = in_window.is_some_and(|cached| Arc::ptr_eq(&cached, &self.batch));
         let batch = if is_cached { 0 } else { self.batch.held_bytes() };
-        let key_filter = self.key.as_ref().map_or(0, |key| key.held_bytes());
-        let journal_reader = self.follow.as_ref().map_or(0, Follow::held_bytes);
-        batch + key_filter + journal_reader
+        let key_filter = self.key_filter.as_ref().map_or(0, |filter| filter.held_bytes());
+        let file_reader = self.file_reader.as_ref().map_or(0, Follow::held_bytes);
+        batch + key_filter + file_reader
     }
 
     /// Frees this consumer's buffers, including the [current](Self::current) event. The consumer reads the
     /// next event again when it needs it. Retention still keeps the segment that the consumer is reading.
     pub fn release_memory(&mut self) {
         self.batch = Arc::default();
-        if let Some(key) = &mut self.key {
-            key.clear();
+        if let Some(filter) = &mut self.key_filter {
+            filter.clear();
         }
-        if let Some(follow) = &mut self.follow {
-            follow.release_memory();
+        if let Some(reader) = &mut self.file_reader {
+            reader.release_memory();
         }
     }
 

@@ -78,28 +78,28 @@ pub struct Consumer {
     start: Option<Start>,
     pub(crate) batch: Arc<Batch>,
     /// Reads the journal's files. Set while the next event is no longer in memory.
-    follow: Option<Follow>,
+    file_reader: Option<Follow>,
     /// Whether the consumer has caught up, and has asked the stream to keep new batches in memory.
     is_live: bool,
     /// Whether the consumer may take events straight from `batch`, without checking or updating any position.
     /// This requires that the consumer has no position of its own and no upstream consumer, and that all
     /// events of a batch are committed. The last isn't so if commits wait for a replicating consumer, the
     /// stream's *confirmer*.
-    takes_batches: bool,
+    may_use_fast_path: bool,
     pub(crate) named: Option<Arc<Named>>,
-    /// A named consumer that must handle each event before this consumer receives it.
-    after: Option<Arc<Named>>,
+    /// The named consumer that must handle each event first. Set by [`Stream::consumer_after`].
+    followed: Option<Arc<Named>>,
     /// Set if the consumer receives only the events with a certain key.
-    key: Option<Box<KeyFilter>>,
+    key_filter: Option<Box<KeyFilter>>,
     /// When the position was last stored.
-    stored: Instant,
+    position_stored_at: Instant,
     /// Whether confirmation is manual. If so, only [`done`](Self::done) moves the position, and only
     /// [`store`](Self::store) persists the position.
-    is_by_hand: bool,
+    confirms_by_hand: bool,
     /// Whether the consumer reads events as soon as they are on disk, in order to replicate them.
     pub(crate) reads_uncommitted: bool,
     /// Set by a [`Stopper`].
-    stops: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
 impl Stream {
@@ -134,24 +134,26 @@ impl Consumer {
     /// Creates a consumer without a name. `next` is a placeholder until the first read works it out from
     /// `start`.
     pub(crate) fn new(core: Arc<StreamCore>, start: Start) -> Self {
-        // Sync any events whose publisher has let their sync wait, because this consumer may want them.
+        // A publisher may have let the sync of its events be delayed. Start that sync now, because this
+        // consumer may want those events.
         core.hurry();
         Self {
-            // With a confirmer, a batch may hold uncommitted events, so each must be checked against `limit`.
-            takes_batches: !core.has_confirmer(),
+            // The fast path doesn't check whether the events in `batch` are committed. Some may not be if the
+            // stream has a *confirmer*: a consumer that must handle each event before its commit.
+            may_use_fast_path: !core.has_confirmer(),
             core,
             next: 0,
             start: Some(start),
             batch: Arc::default(),
-            follow: None,
+            file_reader: None,
             is_live: false,
             named: None,
-            after: None,
-            key: None,
-            stored: Instant::now(),
-            is_by_hand: false,
+            followed: None,
+            key_filter: None,
+            position_stored_at: Instant::now(),
+            confirms_by_hand: false,
             reads_uncommitted: false,
-            stops: Arc::default(),
+            stop_requested: Arc::default(),
         }
     }
 
@@ -163,15 +165,15 @@ impl Consumer {
         let start = named.position().map_or(start, Start::At);
         let mut consumer = Self::new(core, start);
         consumer.named = Some(named);
-        // Taking events straight from a batch would bypass the updates of the position.
-        consumer.takes_batches = false;
-        consumer.begin()?;
+        // The fast path doesn't update the position.
+        consumer.may_use_fast_path = false;
+        consumer.resolve_start()?;
         let named = consumer.named.as_ref().expect("it has a name");
         let is_first_start = named.position().is_none();
         if is_first_start {
-            // The counts of a consumer's outcomes must add up to its position. It never sees the events
-            // before its start, so those count as expired.
-            let expired = consumer.next.max(0).unsigned_abs();
+            // The `Counts` must add up to the position. This consumer never sees the events before its start,
+            // so count those as expired. If the start is negative, there are none.
+            let expired = u64::try_from(consumer.next).unwrap_or(0);
             named.advance(consumer.next, Counts { expired, ..Counts::default() });
         }
         // From now on, retention keeps the events that this consumer still has to read.
@@ -181,10 +183,10 @@ impl Consumer {
     }
 
     pub(crate) fn after(core: Arc<StreamCore>, stage: &str, start: Start) -> Result<Self, Error> {
-        let after = core.consumers.get(stage).ok_or_else(|| Error::Unknown { name: stage.to_owned() })?;
+        let followed = core.consumers.get(stage).ok_or_else(|| Error::Unknown { name: stage.to_owned() })?;
         let mut consumer = Self::new(core, start);
-        consumer.after = Some(after);
-        consumer.takes_batches = false;
+        consumer.followed = Some(followed);
+        consumer.may_use_fast_path = false;
         Ok(consumer)
     }
 
@@ -192,13 +194,13 @@ impl Consumer {
     /// events as handled, and only [`store`](Self::store) stores the position. By default, asking for the
     /// next event does both. Events that this consumer has dead-lettered aren't redelivered.
     pub fn confirm_by_hand(&mut self) {
-        self.is_by_hand = true;
+        self.confirms_by_hand = true;
     }
 
     /// Returns a handle with which another thread can interrupt this consumer's wait.
     #[must_use]
     pub fn stopper(&self) -> Stopper {
-        Stopper::new(Arc::clone(&self.core), Arc::clone(&self.stops))
+        Stopper::new(Arc::clone(&self.core), Arc::clone(&self.stop_requested))
     }
 
     /// Returns the sequence of the next event.
@@ -233,7 +235,7 @@ impl Consumer {
     /// # Errors
     /// Fails like [`next`](Self::next).
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
-        self.take(|consumer| consumer.limit() > consumer.next)
+        self.take(|consumer| consumer.may_read_next())
     }
 
     /// Takes the next event if it is in memory already, and `parse` accepts it. `None` means only that this
@@ -243,7 +245,7 @@ impl Consumer {
     #[inline(always)]
     pub fn next_if<'a, T>(&'a mut self, parse: impl FnOnce(Event<'a>) -> Option<T>) -> Option<T> {
         let stored = self.batch.get(self.next)?;
-        if !self.takes_batches || Event::is_timer(stored) {
+        if !self.may_use_fast_path || Event::is_timer(stored) {
             return None;
         }
         let parsed = parse(Event::decode(self.next, stored)?)?;
@@ -260,8 +262,8 @@ impl Consumer {
             if !self.wait_async().await? {
                 return Ok(None);
             }
-            // `fetch` returns false if it has only skipped events, such as timers. Then wait again.
-            if self.fetch()? {
+            let has_event = self.fetch_or_skip()?;
+            if has_event {
                 return self.current().map(Some);
             }
         }
@@ -273,23 +275,23 @@ impl Consumer {
     /// # Errors
     /// Fails like [`next`](Self::next).
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
-        self.begin()?;
-        // Asking for the next event marks the earlier ones as handled, unless the user confirms by hand.
-        self.confirm()?;
-        if self.limit() > self.next {
+        self.resolve_start()?;
+        // Asking for the next event marks the earlier ones as handled.
+        self.confirm_unless_by_hand()?;
+        if self.may_read_next() {
             return Ok(true);
         }
         // The consumer has caught up, so ask the stream to sync new events at once and keep them in memory.
         self.go_live();
-        Ok(self.core.signal.wait_async(|| self.is_available(self.next)).await)
+        Ok(self.core.signal.wait_async(|| self.wait_result(self.next)).await)
     }
 
     /// Moves to the next event for this consumer, and returns it. If no event is readable, this calls `wait`.
     /// That closure may block, and its result says whether an event has become readable.
     #[inline]
     fn take(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<Option<Event<'_>>, ConsumeError> {
-        let can_take_from_batch =
-            self.takes_batches && self.batch.get(self.next).is_some_and(|it| !Event::is_timer(it));
+        let can_take_from_batch = self.may_use_fast_path
+            && self.batch.get(self.next).is_some_and(|stored| !Event::is_timer(stored));
         if can_take_from_batch {
             self.next += 1;
         } else if !self.take_slowly(wait)? {
@@ -302,14 +304,14 @@ impl Consumer {
     /// once the next event for this consumer is the current one, and false if `wait` finds no event.
     fn take_slowly(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<bool, ConsumeError> {
         loop {
-            self.begin()?;
-            // Asking for the next event marks the earlier ones as handled, unless the user confirms by hand.
-            self.confirm()?;
-            if self.limit() <= self.next && !wait(self) {
+            self.resolve_start()?;
+            // Asking for the next event marks the earlier ones as handled.
+            self.confirm_unless_by_hand()?;
+            if !self.may_read_next() && !wait(self) {
                 return Ok(false);
             }
-            // `fetch` returns false if it has only skipped events, such as timers. Then try again.
-            if self.fetch()? {
+            let has_event = self.fetch_or_skip()?;
+            if has_event {
                 return Ok(true);
             }
         }
@@ -320,15 +322,15 @@ impl Consumer {
     /// # Errors
     /// Returns [`Error::Io`] if the position of a named consumer can't be stored.
     pub fn seek(&mut self, start: Start) -> Result<(), Error> {
-        // Drop the reader of the journal's files and the buffers, which belong to the old position.
-        self.follow = None;
+        // The reader and the buffers belong to the old position.
+        self.file_reader = None;
         self.release_memory();
-        self.begin_at(start)?;
+        self.set_next_from(start)?;
         if let Some(named) = &self.named {
             named.move_to(self.next);
             // Downstream consumers may be waiting for the events that this one has just skipped.
             self.core.signal.wake();
-            if !self.is_by_hand {
+            if !self.confirms_by_hand {
                 named.store()?;
             }
         }
@@ -336,14 +338,14 @@ impl Consumer {
     }
 
     /// Sets `next` from `start`, unless an earlier call has done so.
-    fn begin(&mut self) -> Result<(), Error> {
+    fn resolve_start(&mut self) -> Result<(), Error> {
         let Some(start) = self.start else { return Ok(()) };
-        self.begin_at(start)
+        self.set_next_from(start)
     }
 
     /// Moves to the event that `start` names. A failure changes nothing, so that the next read still knows
     /// where to start.
-    fn begin_at(&mut self, start: Start) -> Result<(), Error> {
+    fn set_next_from(&mut self, start: Start) -> Result<(), Error> {
         self.next = match start {
             Start::First => self.core.first_sequence()?,
             Start::Live => self.core.signal.committed(),
@@ -353,12 +355,24 @@ impl Consumer {
         Ok(())
     }
 
-    /// Returns the sequence below which this consumer may read: the lowest of `readable` and the positions of
-    /// its upstream consumers.
+    /// Returns the sequence below which this consumer may read. It never passes an upstream consumer.
     pub(crate) fn limit(&self) -> Sequence {
-        let readable = self.readable();
-        let upstream = self.named.iter().flat_map(|named| &named.before).chain(&self.after);
-        upstream.map(|named| named.position().unwrap_or(0)).fold(readable, Sequence::min)
+        let mut limit = self.readable_end();
+        if let Some(named) = &self.named {
+            for upstream in &named.direct_upstream {
+                limit = limit.min(upstream.position().unwrap_or(0));
+            }
+        }
+        if let Some(followed) = &self.followed {
+            limit = limit.min(followed.position().unwrap_or(0));
+        }
+        limit
+    }
+
+    /// Whether the next event is readable, and all upstream consumers have handled it.
+    #[inline]
+    fn may_read_next(&self) -> bool {
+        self.limit() > self.next
     }
 
     /// Whether this consumer is the stream's confirmer: it replicates the events, and they are committed only
@@ -368,9 +382,9 @@ impl Consumer {
     }
 
     /// Returns the sequence below which events are readable, ignoring upstream consumers.
-    fn readable(&self) -> Sequence {
-        // A consumer that replicates events reads them as soon as they are on disk. The confirmer has no
-        // choice: commits wait for it, so it would deadlock if it waited for a commit.
+    fn readable_end(&self) -> Sequence {
+        // The *confirmer* is a consumer that must handle each event before the stream commits it. Waiting for
+        // the commit would deadlock, so the confirmer reads events as soon as they are synced to disk.
         if self.reads_uncommitted || self.is_confirmer() {
             self.core.synced()
         } else {
@@ -380,7 +394,7 @@ impl Consumer {
 
     /// Returns `Some(true)` if the event `next` can be read, and `Some(false)` if waiting for it must end,
     /// because the stream has ended or the consumer is stopped. `None` means to keep waiting.
-    pub(crate) fn is_available(&self, next: Sequence) -> Option<bool> {
+    pub(crate) fn wait_result(&self, next: Sequence) -> Option<bool> {
         // Check for the end before reading the limit. In the other order, the stream could commit its last
         // events and end between the two checks, and this consumer would miss those events.
         let ended = self.has_stream_ended();
@@ -388,15 +402,18 @@ impl Consumer {
             return Some(true);
         }
         // Relaxed: the flag guards no other data.
-        if ended || self.stops.load(Ordering::Relaxed) { Some(false) } else { None }
+        if ended || self.stop_requested.load(Ordering::Relaxed) { Some(false) } else { None }
     }
 
     /// Whether the stream has stopped adding events for this consumer.
     fn has_stream_ended(&self) -> bool {
-        // If commits wait for this consumer, it reads the events as soon as they are written. So its events
-        // end when the stream has stopped writing, which is what `has_written` means. For any other consumer,
-        // they end when the stream has stopped committing.
-        if self.is_confirmer() { self.core.has_written() } else { self.core.signal.has_ended() }
+        if self.is_confirmer() {
+            // The confirmer reads events before they are committed, so only the writing matters to it.
+            self.core.has_stopped_writing()
+        } else {
+            // `has_ended` means that the stream has stopped committing too.
+            self.core.signal.has_ended()
+        }
     }
 
     /// Waits until the next event can be read. Returns false at the deadline, or if the consumer is stopped
@@ -404,17 +421,17 @@ impl Consumer {
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
         // The consumer has caught up, so ask the stream to sync new events at once and keep them in memory.
         self.go_live();
-        self.core.signal.wait(deadline, || self.is_available(self.next)).unwrap_or(false)
+        let result_before_deadline = self.core.signal.wait(deadline, || self.wait_result(self.next));
+        result_before_deadline.unwrap_or(false)
     }
 
     /// Moves on in the stream, and returns true if the consumer now has an event to deliver. Returns false if
-    /// it has only skipped events.
-    fn fetch(&mut self) -> Result<bool, ConsumeError> {
+    /// it has only skipped events, such as timers.
+    fn fetch_or_skip(&mut self) -> Result<bool, ConsumeError> {
         let old_next = self.next;
-        // A consumer that wants only one key's events uses the index to skip to the next event that may have
-        // that key. There may be none yet.
-        let has_candidate = self.key.is_none() || self.skip_to_key()?;
-        if has_candidate && self.move_past_next()? {
+        // With a key filter, first skip the events that are known not to have the key.
+        let has_event_to_check = self.key_filter.is_none() || self.skip_to_key_candidate()?;
+        if has_event_to_check && self.receive_or_skip_next()? {
             return Ok(true);
         }
         self.confirm_skipped(old_next)?;
@@ -423,8 +440,8 @@ impl Consumer {
 
     /// Loads the next event into `batch`, and moves past it. Returns whether the consumer receives it.
     #[inline]
-    fn move_past_next(&mut self) -> Result<bool, ConsumeError> {
-        self.load()?;
+    fn receive_or_skip_next(&mut self) -> Result<bool, ConsumeError> {
+        self.load_next_event()?;
         let sequence = self.next;
         let stored = self.batch.get(sequence).ok_or(ConsumeError::Closed { sequence })?;
         let is_received = !self.skips(sequence, stored);
@@ -435,20 +452,20 @@ impl Consumer {
     /// Whether this consumer skips the event: it is a timer, has another key, or was rejected or
     /// dead-lettered upstream.
     ///
-    /// A consumer that confirms by hand also skips the events that it has rejected or dead-lettered itself.
-    /// Its position may lag behind those events, so it can meet them again after a restart.
+    /// With `confirms_by_hand`, the position moves only when the user calls `done`. After a restart, the
+    /// consumer can then meet events that it has already rejected or dead-lettered. It skips those too.
     #[inline]
     fn skips(&self, sequence: Sequence, stored: &[u8]) -> bool {
         Event::is_timer(stored)
-            || self.key.as_ref().is_some_and(|key| !key.matches(stored))
-            || self.is_withheld_upstream(sequence)
-            || (self.is_by_hand && self.has_given_up(sequence))
-            || self.is_withheld_by_after(sequence)
+            || self.key_filter.as_ref().is_some_and(|filter| !filter.matches(stored))
+            || self.is_withheld_by_earlier_stage(sequence)
+            || (self.confirms_by_hand && self.has_given_up(sequence))
+            || self.is_withheld_by_followed_consumer(sequence)
     }
 
     /// Whether a consumer upstream of this named one has rejected or dead-lettered the event.
     #[inline]
-    fn is_withheld_upstream(&self, sequence: Sequence) -> bool {
+    fn is_withheld_by_earlier_stage(&self, sequence: Sequence) -> bool {
         self.named.as_ref().is_some_and(|named| named.withheld_by(sequence).is_some())
     }
 
@@ -458,27 +475,26 @@ impl Consumer {
         self.named.as_ref().is_some_and(|named| named.has_exception(sequence))
     }
 
-    /// Whether the consumer in `after`, or one upstream of it, has rejected or dead-lettered the event.
+    /// Whether the followed consumer, or one upstream of it, has rejected or dead-lettered the event.
     #[inline]
-    fn is_withheld_by_after(&self, sequence: Sequence) -> bool {
-        let Some(after) = &self.after else { return false };
-        after.has_exception(sequence) || after.withheld_by(sequence).is_some()
+    fn is_withheld_by_followed_consumer(&self, sequence: Sequence) -> bool {
+        let Some(followed) = &self.followed else { return false };
+        followed.withholds_from_followers(sequence)
     }
 
-    /// In manual confirmation, marks the events that were just skipped as handled. The user never sees those
-    /// events, and so wouldn't call `done` for them.
+    /// Calls `done` for the events from `first_skipped` on, which the consumer has just skipped. This is for
+    /// `confirms_by_hand`: the user normally calls `done` then, but never sees the skipped events.
     fn confirm_skipped(&mut self, first_skipped: Sequence) -> Result<(), ConsumeError> {
-        // `done` covers all earlier events too, so call it only if the user has confirmed those already.
-        if self.is_by_hand && self.has_handled(first_skipped) {
+        // `done` confirms all earlier events too, so call it only if the user has confirmed those already.
+        if self.confirms_by_hand && self.has_confirmed_up_to(first_skipped) {
             self.done()?;
         }
         Ok(())
     }
 
-    /// Whether this is a named consumer whose position is exactly `next`, so that it has confirmed all
-    /// earlier events.
-    fn has_handled(&self, next: Sequence) -> bool {
-        self.named.as_ref().is_some_and(|named| named.position() == Some(next))
+    /// Whether this is a named consumer that has confirmed exactly the events below `end`.
+    fn has_confirmed_up_to(&self, end: Sequence) -> bool {
+        self.named.as_ref().is_some_and(|named| named.position() == Some(end))
     }
 
     /// Returns the event that [`next`](Self::next) has returned last.
@@ -499,16 +515,18 @@ impl Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         if self.is_live {
-            // Relaxed: as in `go_live`.
+            // Relaxed: the count only tells the stream whether to keep new batches in memory, and to sync
+            // them at once.
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }
         if let Some(named) = &self.named {
-            if !self.is_by_hand {
+            if !self.confirms_by_hand {
                 // Store the position without moving it. The last event received may not have been handled, so
                 // it is redelivered. If the position can't be stored, earlier events are redelivered too.
                 let _ = named.store();
             }
-            // End any backpressure that `hold` has set. The `wake` below lets a blocked journal go on.
+            // After `Consumer::hold`, the journal's writer waits while this consumer is more than `max_lag`
+            // events behind. Lift that limit. The `wake` below then lets a waiting writer go on.
             named.max_lag.store(Sequence::MAX, Ordering::Relaxed);
             // Release: pairs with the Acquire in `Consumers::join`.
             named.is_reading.store(false, Ordering::Release);

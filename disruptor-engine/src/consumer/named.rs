@@ -30,8 +30,8 @@ pub(crate) struct LastEvent<'a> {
 impl Consumer {
     /// Marks the received events as handled, as [`done`](Self::done) does. Does nothing after
     /// `confirm_by_hand`, because the user then calls `done`.
-    pub(super) fn confirm(&mut self) -> Result<(), Error> {
-        if self.is_by_hand { Ok(()) } else { self.done() }
+    pub(super) fn confirm_unless_by_hand(&mut self) -> Result<(), Error> {
+        if self.confirms_by_hand { Ok(()) } else { self.done() }
     }
 
     /// Marks all events that this consumer has received as handled. Asking for the next event has the same
@@ -43,9 +43,9 @@ impl Consumer {
         let Some(named) = &self.named else { return Ok(()) };
         if named.position() != Some(self.next) {
             named.move_to(self.next);
-            // This wakes whatever waits for this consumer, such as downstream consumers. If this is the
-            // consumer that replicates the stream, it also commits the events that it has passed.
-            self.core.has_moved(named, self.next);
+            // Wake whoever waits for this consumer. If the stream's commits wait for it, as they can for a
+            // replicating consumer, this also commits the events below `self.next`.
+            self.core.announce_position(named, self.next);
         }
         if self.is_store_due() {
             self.store()?;
@@ -57,7 +57,9 @@ impl Consumer {
     #[inline]
     fn is_store_due(&self) -> bool {
         let may_read_clock = self.next % EVENTS_PER_CLOCK_READ == 0;
-        !self.is_by_hand && may_read_clock && self.stored.elapsed() >= self.core.options.position_interval
+        !self.confirms_by_hand
+            && may_read_clock
+            && self.position_stored_at.elapsed() >= self.core.options.position_interval
     }
 
     /// Stores the position now. The consumer also stores it once per
@@ -68,13 +70,12 @@ impl Consumer {
     pub fn store(&mut self) -> Result<(), Error> {
         if let Some(named) = &self.named {
             named.store()?;
-            self.stored = Instant::now();
-            // Exceptions pile up. Once there are many, drop those of the events that retention has removed.
-            let has_many = lock(&named.exceptions).are_many();
-            if has_many {
-                self.forget_expired_outcomes(named)?;
+            self.position_stored_at = Instant::now();
+            let is_pruning_due = lock(&named.exceptions).is_pruning_due();
+            if is_pruning_due {
+                self.prune_expired_outcomes(named)?;
             }
-            // Retention keeps the events that a restart needs, so the newly stored position may free some.
+            // A restart resumes at the stored position, so retention may now be able to remove more events.
             self.core.update_retention();
         }
         Ok(())
@@ -90,33 +91,33 @@ impl Consumer {
     /// # Panics
     /// Panics if the consumer has no name, or has not received an event yet.
     pub fn reject(&mut self, reason: impl Into<String>) -> Result<(), Error> {
-        let LastEvent { named, sequence, .. } = self.last();
+        let LastEvent { named, sequence, .. } = self.last_event();
         let outcome = Outcome::Rejected(cut_reason(&reason.into()).to_owned());
-        self.make_room(named, &outcome)?;
+        self.reserve_outcome_memory(named, &outcome)?;
         named.add_exception(sequence, outcome)
     }
 
-    /// Reserves the memory for an outcome. If the budget is exhausted, this first drops the outcomes of
-    /// events that retention has removed.
-    pub(crate) fn make_room(&self, named: &Named, outcome: &Outcome) -> Result<(), Error> {
-        if lock(&named.exceptions).make_room(outcome) {
+    /// Reserves the memory for the outcome of a rejected or dead-lettered event. If the budget has no room,
+    /// this drops the outcomes of events that retention has removed, and tries once more.
+    pub(crate) fn reserve_outcome_memory(&self, named: &Named, outcome: &Outcome) -> Result<(), Error> {
+        if lock(&named.exceptions).try_reserve(outcome) {
             return Ok(());
         }
-        self.forget_expired_outcomes(named)?;
-        if lock(&named.exceptions).make_room(outcome) { Ok(()) } else { Err(Error::TooManyOutcomes) }
+        self.prune_expired_outcomes(named)?;
+        if lock(&named.exceptions).try_reserve(outcome) { Ok(()) } else { Err(Error::TooManyOutcomes) }
     }
 
-    /// Drops the outcomes of events that retention has removed.
-    fn forget_expired_outcomes(&self, named: &Named) -> Result<(), Error> {
+    /// Drops from `named.exceptions` the outcomes of events that retention has removed.
+    fn prune_expired_outcomes(&self, named: &Named) -> Result<(), Error> {
         let first = self.core.first_sequence()?;
-        // Dropping outcomes rewrites their file. The fence refuses that write if this consumer has outlived
-        // its stream, and the directory has been opened again.
-        self.core.consumers.fence.guard(|| lock(&named.exceptions).forget_before(first))
+        // Pruning rewrites a file. `guard` refuses that write if the stream has been closed, and another
+        // owner has opened its directory since.
+        self.core.consumers.fence.guard(|| lock(&named.exceptions).prune_below(first))
     }
 
     /// Returns the event that this consumer has received last. Panics if there is none, or if the consumer
     /// has no name.
-    pub(crate) fn last(&self) -> LastEvent<'_> {
+    pub(crate) fn last_event(&self) -> LastEvent<'_> {
         let named = self.named.as_ref().expect(NEEDS_NAME);
         let sequence = self.next - 1;
         LastEvent { named, sequence, stored: self.batch.get(sequence).expect(NEEDS_EVENT) }
@@ -129,7 +130,7 @@ impl Consumer {
     /// Panics if the consumer has no name.
     pub fn hold(&mut self, events: u32) {
         let named = self.named.as_ref().expect(NEEDS_NAME);
-        // Relaxed: it takes effect at one of the next batches.
+        // Relaxed: it is enough that the journal's thread sees the new limit at one of its next batches.
         named.max_lag.store(events.into(), Ordering::Relaxed);
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The events of a pull share a deadline. Each deadline has a count and a list of its events, and an ack only
 //! lowers the count. A list may therefore have *stale* entries: events that have another deadline by now, or
-//! none. The methods that read a list detect those with `current`, which returns an event's present deadline.
+//! none. The methods that read a list detect those by asking `deadline_of` for an event's present deadline.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -37,9 +37,10 @@ impl Deadlines {
         list.push(sequence);
     }
 
-    /// Notes that one event no longer has the deadline `until`. The event stays in that deadline's list until
-    /// the list is mostly stale. `current` returns an event's present deadline.
-    pub(super) fn remove(&mut self, until: Millis, current: impl Fn(Sequence) -> Option<Millis>) {
+    /// Records that one event no longer has the deadline `until`. This lowers the deadline's `count`, but
+    /// leaves the event in its `list` as a stale entry. The list is cleaned once it is mostly stale.
+    /// `deadline_of` returns an event's present deadline.
+    pub(super) fn decrement(&mut self, until: Millis, deadline_of: impl Fn(Sequence) -> Option<Millis>) {
         let Entry::Occupied(mut entry) = self.0.entry(until) else { panic!("no event is due at {until}") };
         let Due { count, list } = entry.get_mut();
         *count -= 1;
@@ -49,7 +50,7 @@ impl Deadlines {
         }
         let is_mostly_stale = list.len() > 4 * *count + MAX_STALE_ENTRIES;
         if is_mostly_stale {
-            list.retain(|sequence| current(*sequence) == Some(until));
+            list.retain(|sequence| deadline_of(*sequence) == Some(until));
             // An event that has left this deadline and come back is listed twice.
             list.sort_unstable();
             list.dedup();
@@ -57,11 +58,11 @@ impl Deadlines {
         }
     }
 
-    /// Returns the events whose time is up, in order. `current` returns an event's present deadline.
-    pub(super) fn due(&self, now: Millis, current: impl Fn(Sequence) -> Option<Millis>) -> Vec<Sequence> {
+    /// Returns the events whose time is up, in order. `deadline_of` returns an event's present deadline.
+    pub(super) fn due(&self, now: Millis, deadline_of: impl Fn(Sequence) -> Option<Millis>) -> Vec<Sequence> {
         let mut due = Vec::new();
         for (until, Due { list, .. }) in self.0.range(..=now) {
-            due.extend(list.iter().copied().filter(|sequence| current(*sequence) == Some(*until)));
+            due.extend(list.iter().copied().filter(|sequence| deadline_of(*sequence) == Some(*until)));
         }
         // An event that has left a deadline and come back to it is listed twice.
         due.sort_unstable();
@@ -79,13 +80,13 @@ mod tests {
         let mut deadlines = Deadlines::default();
         (0..10_000).for_each(|sequence| deadlines.insert(5, sequence));
         for finished in 0..9_999 {
-            deadlines.remove(5, |sequence| (sequence > finished).then_some(5));
+            deadlines.decrement(5, |sequence| (sequence > finished).then_some(5));
         }
         assert!(deadlines.0[&5].list.len() <= 4 + MAX_STALE_ENTRIES);
         deadlines.insert(5, 9_998);
         let current = |sequence| (sequence >= 9_998).then_some(5);
         assert_eq!((deadlines.due(4, current), deadlines.due(5, current)), (vec![], vec![9_998, 9_999]));
-        (0..2).for_each(|_| deadlines.remove(5, current));
+        (0..2).for_each(|_| deadlines.decrement(5, current));
         assert_eq!(deadlines.first(), None);
     }
 }

@@ -39,9 +39,10 @@ pub(super) enum Phase {
     Waiting,
     /// A worker has returned the event with a delay.
     Delayed { until: Millis },
-    /// A worker has the event. With `is_acked`, a previous worker has acknowledged the event too late. The
-    /// event is then finished, but its key stays with the current worker, which may still be handling it.
-    Leased { lease: u64, until: Millis, is_acked: bool },
+    /// A worker has the event. With `is_acked_late`, a previous worker has acknowledged it after its own
+    /// lease had ended, and that ack is counted. The event stays open only to keep its key with the current
+    /// worker, which may still be handling it.
+    Leased { lease: u64, until: Millis, is_acked_late: bool },
     /// The event's dead letter hasn't been written yet.
     Failed,
 }
@@ -95,38 +96,38 @@ impl Hasher for AlreadyHashed {
 #[derive(Debug, Default)]
 struct Key {
     queue: VecDeque<Sequence>,
-    /// The number of leased events.
-    leased: usize,
-    /// The lease of those events. It means nothing while `leased` is 0.
-    holder: u64,
+    leased_count: usize,
+    /// The lease of the leased events. It means nothing while `leased_count` is 0.
+    lease: u64,
 }
 
 impl Key {
     /// Whether no worker has an event of this key.
     #[inline(always)]
     fn is_free(&self) -> bool {
-        self.leased == 0
+        self.leased_count == 0
     }
 
     /// Inserts an event into the queue, which stays sorted.
     #[inline]
     fn enqueue(&mut self, sequence: Sequence) {
-        let queue = &mut self.queue;
-        // A newly read event goes to the end, so it needs no search.
-        let is_last = queue.back().is_none_or(|last| *last < sequence);
-        let place = if is_last { queue.len() } else { queue.partition_point(|open| *open < sequence) };
-        queue.insert(place, sequence);
+        let place = match self.queue.back() {
+            Some(&last) if sequence <= last => self.queue.partition_point(|queued| *queued < sequence),
+            // A newly read event goes to the end, so it needs no search.
+            _ => self.queue.len(),
+        };
+        self.queue.insert(place, sequence);
     }
 
     /// Records that one of the key's events has changed its phase, or is finished if `new` is `None`.
     #[inline(always)]
     fn update(&mut self, sequence: Sequence, old: Phase, new: Option<Phase>) {
         if matches!(old, Phase::Leased { .. }) {
-            self.leased -= 1;
+            self.leased_count -= 1;
         }
         if let Some(Phase::Leased { lease, .. }) = new {
-            self.leased += 1;
-            self.holder = lease;
+            self.leased_count += 1;
+            self.lease = lease;
         }
         if new.is_none() {
             let place = self.queue.partition_point(|open| *open < sequence);
@@ -185,18 +186,18 @@ pub(super) struct Dispatcher {
 #[derive(Debug)]
 pub(super) struct Changes {
     /// The frontier of the earlier state.
-    pub(super) frontier: Sequence,
+    pub(super) base_frontier: Sequence,
     /// The events below that frontier which were opened, changed or finished since.
     pub(super) sequences: BTreeSet<Sequence>,
 }
 
 impl Changes {
-    /// Records that an event was opened, changed or finished.
+    /// Records that an event was added to the dispatcher, has changed its state, or was finished.
     #[inline(always)]
     fn record(&mut self, sequence: Sequence) {
-        // An event from `frontier` on was unread when the tracking began. `changed_states` returns all such
-        // events that are open, so they need no record.
-        if sequence < self.frontier {
+        // `base_frontier` is the first event that was still unread when the recording began. Events from
+        // there on need no record: `changed_states` reports them all as changed, unless they are finished.
+        if sequence < self.base_frontier {
             self.sequences.insert(sequence);
         }
     }
@@ -206,16 +207,16 @@ impl Changes {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Tally {
     pub(super) leased: u64,
-    pub(super) acked: u64,
+    pub(super) acked_late: u64,
     pub(super) delayed: u64,
 }
 
 impl Tally {
     /// Returns the counter for this phase, or `None` if the phase isn't counted.
-    fn of(&mut self, phase: Phase) -> Option<&mut u64> {
+    fn counter_for(&mut self, phase: Phase) -> Option<&mut u64> {
         match phase {
-            Phase::Leased { is_acked: false, .. } => Some(&mut self.leased),
-            Phase::Leased { is_acked: true, .. } => Some(&mut self.acked),
+            Phase::Leased { is_acked_late: false, .. } => Some(&mut self.leased),
+            Phase::Leased { is_acked_late: true, .. } => Some(&mut self.acked_late),
             Phase::Delayed { .. } => Some(&mut self.delayed),
             Phase::Waiting | Phase::Failed => None,
         }
@@ -224,10 +225,10 @@ impl Tally {
     /// Moves an event from the count of its old phase to that of its new one.
     #[inline(always)]
     fn update(&mut self, old: Phase, new: Option<Phase>) {
-        if let Some(count) = self.of(old) {
+        if let Some(count) = self.counter_for(old) {
             *count -= 1;
         }
-        if let Some(count) = new.and_then(|new| self.of(new)) {
+        if let Some(count) = new.and_then(|new| self.counter_for(new)) {
             *count += 1;
         }
     }
@@ -276,59 +277,60 @@ impl Dispatcher {
 
     /// Begins to record which events change from now on, so that a save can write only those.
     pub(super) fn track_changes(&mut self) {
-        self.changes = Some(Changes { frontier: self.frontier, sequences: BTreeSet::new() });
+        self.changes = Some(Changes { base_frontier: self.frontier, sequences: BTreeSet::new() });
     }
 
     /// Returns the open events that were read or changed since `track_changes` began to record `changes`.
     pub(super) fn changed_states(&self, changes: &Changes) -> impl Iterator<Item = (Sequence, State)> {
-        let changed = changes.sequences.iter().filter_map(|it| Some((*it, self.state(*it)?)));
-        changed.chain(self.open.range(changes.frontier..).map(|(sequence, entry)| (*sequence, entry.state)))
+        let changed_and_still_open =
+            changes.sequences.iter().filter_map(|&sequence| Some((sequence, self.state(sequence)?)));
+        let newly_read =
+            self.open.range(changes.base_frontier..).map(|(sequence, entry)| (*sequence, entry.state));
+        changed_and_still_open.chain(newly_read)
     }
 
-    /// Adds an event to the open events. `key` is the hash of the event's key.
+    /// Adds an event to `open`, where it stays until it is finished. `key` is the hash of the event's key.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<u64>, state: State) {
         let replaced = self.open.insert(sequence, Entry { key, state });
         assert!(replaced.is_none(), "event {sequence} is open already");
         if let Some(hash) = key {
             self.add_to_key(sequence, hash);
         }
-        // `Waiting` stands in for the old phase, because it has no count, deadline or lease to undo.
-        self.update_indexes(sequence, key, Phase::Waiting, Some(state.phase));
+        // A new event has no old phase. Use `Waiting`, because it has no count, deadline or lease to undo.
+        let old_phase = Phase::Waiting;
+        self.update_indexes(sequence, key, old_phase, Some(state.phase));
     }
 
-    /// Queues an event under the key with this hash, in the order of the sequences. The event of a retried
-    /// dead letter therefore goes before the later events of its key. It can be delivered once no worker has
-    /// that key.
+    /// Adds an event to the queue of the key with this hash. The queue is sorted by sequence, so a retried
+    /// event goes before the key's later events.
     #[inline]
     fn add_to_key(&mut self, sequence: Sequence, hash: u64) {
         let key = self.keys.entry(hash).or_default();
         if let Some(&first) = key.queue.front()
             && sequence < first
         {
-            // The new event takes the first place, and only a key's first event may be in `ready`.
+            // Only a key's first event may be ready for delivery, and `first` is about to lose that place.
             self.ready.remove(&first);
         }
         key.enqueue(sequence);
     }
 
-    /// Changes the state of an open event, or finishes the event if `new` is `None`.
-    fn set(&mut self, sequence: Sequence, new: Option<State>) {
-        let (key, old_phase) = match new {
-            Some(new) => {
-                let entry = self.open.get_mut(&sequence).expect("the event is open");
-                (entry.key, std::mem::replace(&mut entry.state, new).phase)
-            }
-            None => {
-                let entry = self.open.remove(&sequence).expect("the event is open");
-                (entry.key, entry.state.phase)
-            }
-        };
-        self.update_indexes(sequence, key, old_phase, new.map(|state| state.phase));
+    /// Changes the state of an open event.
+    fn set_state(&mut self, sequence: Sequence, new: State) {
+        let entry = self.open.get_mut(&sequence).expect("the event is open");
+        let (key, old_phase) = (entry.key, entry.state.phase);
+        entry.state = new;
+        self.update_indexes(sequence, key, old_phase, Some(new.phase));
     }
 
-    /// Updates the tally, the deadlines, the tracked changes, the keys and `ready` after an event has changed
-    /// its phase. `new` is `None` if the event is finished. Every change of a phase in `open` ends with this
-    /// method.
+    /// Removes an event from the open events.
+    fn finish(&mut self, sequence: Sequence) {
+        let Entry { key, state } = self.open.remove(&sequence).expect("the event is open");
+        self.update_indexes(sequence, key, state.phase, None);
+    }
+
+    /// Updates everything that depends on an event's phase, after the phase has changed from `old` to `new`.
+    /// `new` is `None` if the event is finished. Every change of a phase in `open` ends with this method.
     #[inline(always)]
     fn update_indexes(&mut self, sequence: Sequence, key: Option<u64>, old: Phase, new: Option<Phase>) {
         self.tally.update(old, new);
@@ -339,6 +341,7 @@ impl Dispatcher {
         if let Some(hash) = key {
             self.update_key(sequence, hash, old, new);
         } else if new == Some(Phase::Waiting) {
+            // An event without a key is ready for delivery whenever it is waiting.
             self.ready.insert(sequence);
         } else if old == Phase::Waiting {
             self.ready.remove(&sequence);
@@ -352,28 +355,26 @@ impl Dispatcher {
             return;
         }
         if let Some(until) = old {
-            // `remove` takes no sequence, because it only lowers the count of events with this deadline. Now
-            // and then it also cleans its list of these events, and asks the closure for their present
-            // deadlines.
-            self.deadlines.remove(until, |sequence| deadline_of(&self.open, sequence));
+            self.deadlines.decrement(until, |listed| deadline_of(&self.open, listed));
         }
         if let Some(until) = new {
             self.deadlines.insert(until, sequence);
         }
     }
 
-    /// Updates the key with this hash, and its place in `ready`, after one of its events has changed its
-    /// phase or is finished.
+    /// Updates `keys` and `ready` after an event with a key has changed its phase from `old` to `new`. `hash`
+    /// is the hash of that key, and `new` is `None` if the event is finished.
     #[inline(always)]
     fn update_key(&mut self, sequence: Sequence, hash: u64, old: Phase, new: Option<Phase>) {
         let key = self.keys.get_mut(&hash).expect("the key has an open event");
-        // A free key's first event may be in `ready`. Take it out, and decide anew after the update.
+        // `ready` has the events that can be delivered now. It may have the key's first event if the key is
+        // free, that is, if no worker has an event of the key. Take that event out, and decide anew below.
         if key.is_free() {
             self.ready.remove(&key.queue[0]);
         }
         key.update(sequence, old, new);
         let Some(&first) = key.queue.front() else {
-            // The key has no open event left.
+            // All events of the key are finished.
             self.keys.remove(&hash);
             return;
         };
@@ -386,26 +387,28 @@ impl Dispatcher {
     pub(super) fn lease(&mut self, sequence: Sequence, lease: u64, until: Millis) -> Delivery {
         let Entry { key, state } = self.open.get_mut(&sequence).expect("the event is open");
         let key = *key;
+        let old_phase = state.phase;
         let deliveries = state.deliveries.saturating_add(1);
-        self.counts.redeliveries += u64::from(deliveries > 1);
-        let phase = Phase::Leased { lease, until, is_acked: false };
-        let old = std::mem::replace(state, State { phase, deliveries, ..*state }).phase;
-        self.update_indexes(sequence, key, old, Some(phase));
+        if deliveries > 1 {
+            self.counts.redeliveries += 1;
+        }
+        let phase = Phase::Leased { lease, until, is_acked_late: false };
+        *state = State { phase, deliveries, ..*state };
+        self.update_indexes(sequence, key, old_phase, Some(phase));
         Delivery { attempt: deliveries, key }
     }
 
-    /// Returns the event of a key that this lease may take next: the first one after those that the lease
-    /// holds. Returns `None` unless that event is waiting, and the lease holds all earlier events of the key.
-    pub(super) fn follower(&self, hash: u64, lease: u64) -> Option<Sequence> {
+    /// Returns another event that `lease` may take from a key whose events it already holds. The event must
+    /// be waiting, and `lease` must hold all the key's earlier events. `hash` is the hash of the key.
+    pub(super) fn next_of_held_key(&self, hash: u64, lease: u64) -> Option<Sequence> {
         let key = self.keys.get(&hash)?;
-        if key.is_free() || key.holder != lease {
+        if key.is_free() || key.lease != lease {
             return None;
         }
-        // The leased events are normally the first `key.leased` in the queue. Then `previous` is the last
-        // leased event, and `next` is the one after it. But an event that was returned or retried may stand
-        // among the leased ones, so check the phases of both.
-        let previous = key.queue[key.leased - 1];
-        let next = *key.queue.get(key.leased)?;
+        // Normally the queue begins with all its leased events. But an event that was given back or retried
+        // may stand among them. So check that `previous` is really leased, and that `next` is waiting.
+        let previous = key.queue[key.leased_count - 1];
+        let next = *key.queue.get(key.leased_count)?;
         match self.phases_of(previous, next)? {
             (Phase::Leased { .. }, Phase::Waiting) => Some(next),
             _ => None,
@@ -417,7 +420,7 @@ impl Dispatcher {
     fn phases_of(&self, earlier: Sequence, later: Sequence) -> Option<(Phase, Phase)> {
         let mut entries = self.open.range(earlier..);
         let (_, earlier_entry) = entries.next()?;
-        // Two events of a key are often adjacent in `open`. One search then finds both.
+        // `later` often comes right after `earlier` in `open`, which saves a second search.
         let later_entry = match entries.next() {
             Some((sequence, entry)) if *sequence == later => entry,
             _ => &self.open[&later],
@@ -425,52 +428,48 @@ impl Dispatcher {
         Some((earlier_entry.state.phase, later_entry.state.phase))
     }
 
-    /// Undoes [`lease`](Self::lease) for an event that no worker has received, if the event still has the
-    /// lease `own`. `is_filtered` means that the pull's filter has skipped the event.
-    pub(super) fn take_back(&mut self, sequence: Sequence, own: u64, is_filtered: bool) {
+    /// Takes back an event that a pull has leased, but that no worker has received. This applies only if the
+    /// event still has the lease `pull_lease`. `is_filtered` means that the pull's filter skipped the event.
+    pub(super) fn take_back(&mut self, sequence: Sequence, pull_lease: u64, is_filtered: bool) {
         let Some(state) = self.state(sequence) else { return };
-        let Phase::Leased { lease, is_acked, .. } = state.phase else { return };
-        if lease != own {
+        let Phase::Leased { lease, is_acked_late, .. } = state.phase else { return };
+        if lease != pull_lease {
             return;
         }
         // `Self::lease` counts every delivery after the first as a redelivery. Undo that.
         if state.deliveries > 1 {
             self.counts.redeliveries -= 1;
         }
-        if is_acked {
-            // An earlier worker has acknowledged the event meanwhile, so it is finished and already counted.
-            self.set(sequence, None);
+        if is_acked_late {
+            // An earlier worker's ack has arrived meanwhile, and is already counted.
+            self.finish(sequence);
         } else if is_filtered {
-            // No worker is to get the event, so it is finished.
             self.counts.filtered += 1;
-            self.set(sequence, None);
+            self.finish(sequence);
         } else {
             // The event waits for another pull.
             let deliveries = state.deliveries - 1;
-            self.set(sequence, Some(State { phase: Phase::Waiting, deliveries, ..state }));
+            self.set_state(sequence, State { phase: Phase::Waiting, deliveries, ..state });
         }
     }
 
-    /// Whether this event is open, has no key, isn't the retry of a dead letter, and has no recorded
-    /// delivery. A pull may deliver such events before the group has saved their lease.
+    /// Whether this is an unfinished event that has no key, has no recorded delivery, and isn't the retry of
+    /// a dead letter. A worker may get such an event before the group has saved the delivery to disk.
     pub(super) fn is_new_without_key(&self, sequence: Sequence) -> bool {
         self.open.get(&sequence).is_some_and(|Entry { key, state }| {
             key.is_none() && state.deliveries == 0 && state.retry_of.is_none()
         })
     }
 
-    /// Moves events from the lease `old` to the lease `new`: those in this range that have no key.
-    ///
-    /// `lease_range` in `shared.rs` uses this to switch a pull to a lease whose number encodes the range.
-    /// That number proves the delivery, even if a crash makes the group forget it.
+    /// Moves the events in this range from the lease `old` to the lease `new`. Events with a key stay as they
+    /// are.
     pub(super) fn replace_lease(&mut self, events: Range<Sequence>, old: u64, new: u64) {
         for (&sequence, entry) in self.open.range_mut(events) {
             let Phase::Leased { lease, .. } = &mut entry.state.phase else { continue };
             if entry.key.is_some() || *lease != old {
                 continue;
             }
-            // Change the lease in place, without `set`. Of the indexes that `set` updates, only `keys` stores
-            // leases, and this event has no key.
+            // No index needs an update: only `self.keys` has copies of leases, and this event has no key.
             *lease = new;
             if let Some(changes) = &mut self.changes {
                 changes.record(sequence);
@@ -478,17 +477,23 @@ impl Dispatcher {
         }
     }
 
-    /// Applies a worker's report, and returns whether it was accepted. `own` is that worker's lease. Without
-    /// a lease, the report is assumed to come from the worker that has the event.
-    pub(super) fn report(&mut self, sequence: Sequence, own: Option<u64>, report: Report<'_>) -> bool {
+    /// Applies a worker's report, and returns whether it was accepted. A report without a lease is assumed to
+    /// come from the worker that has the event.
+    pub(super) fn report(
+        &mut self,
+        sequence: Sequence,
+        worker_lease: Option<u64>,
+        report: Report<'_>,
+    ) -> bool {
         let Some(&Entry { key, state }) = self.open.get(&sequence) else { return false };
         let was_delivered = state.deliveries > 0;
         if !was_delivered {
             return false;
         }
+        let worker_holds = |lease: u64| worker_lease.is_none() || worker_lease == Some(lease);
         match state.phase {
-            Phase::Leased { lease, is_acked, .. } if own.is_none_or(|own| own == lease) => {
-                self.report_within_lease(sequence, state, lease, is_acked, report);
+            Phase::Leased { lease, is_acked_late, .. } if worker_holds(lease) => {
+                self.report_within_lease(sequence, state, lease, is_acked_late, report);
                 true
             }
             // Another worker has the event by now, so only an ack counts.
@@ -501,23 +506,25 @@ impl Dispatcher {
         }
     }
 
-    /// Applies the report of the worker that has the event. `lease` and `is_acked` come from `state`'s phase.
+    /// Applies the report of the worker that has the event. `lease` and `is_acked_late` are the fields of
+    /// `state.phase`, which is `Leased`.
     #[inline]
     fn report_within_lease(
         &mut self,
         sequence: Sequence,
         state: State,
         lease: u64,
-        is_acked: bool,
+        is_acked_late: bool,
         report: Report<'_>,
     ) {
         match report {
             Report::Extend { until } => {
-                let phase = Phase::Leased { lease, until, is_acked };
-                self.set(sequence, Some(State { phase, ..state }));
+                let phase = Phase::Leased { lease, until, is_acked_late };
+                self.set_state(sequence, State { phase, ..state });
             }
-            // An earlier worker's late ack has already counted, so any other report only frees the key.
-            _ if is_acked => self.set(sequence, None),
+            // An earlier worker has already acked the event, and that ack is counted. The event stayed leased
+            // only so that no other worker would get the later events of its key.
+            _ if is_acked_late => self.finish(sequence),
             Report::Ack => self.acknowledge(sequence),
             Report::Nack { now, delay, reason } => self.fail(sequence, state, now, delay, reason),
             Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
@@ -532,12 +539,12 @@ impl Dispatcher {
             return true;
         }
         // Only the first late ack counts.
-        let Phase::Leased { lease, until, is_acked: false } = state.phase else { return false };
+        let Phase::Leased { lease, until, is_acked_late: false } = state.phase else { return false };
         self.counts.acknowledged += 1;
         // The other worker may still be handling the event. Keep it leased, so that no third worker gets a
         // later event of this key meanwhile.
-        let phase = Phase::Leased { lease, until, is_acked: true };
-        self.set(sequence, Some(State { phase, ..state }));
+        let phase = Phase::Leased { lease, until, is_acked_late: true };
+        self.set_state(sequence, State { phase, ..state });
         true
     }
 
@@ -555,14 +562,16 @@ impl Dispatcher {
 
     fn acknowledge(&mut self, sequence: Sequence) {
         self.counts.acknowledged += 1;
-        self.set(sequence, None);
+        self.finish(sequence);
     }
 
-    /// Handles a failed attempt: the event waits for another one, or becomes a dead letter after its last.
+    /// Handles a failed attempt. After its last attempt, the event becomes a dead letter. Otherwise it can be
+    /// delivered again after `delay`, or after its backoff if `delay` is `None`.
     fn fail(&mut self, sequence: Sequence, state: State, now: Millis, delay: Option<Millis>, reason: &str) {
         let mut failures = state.failures;
-        // The attempt doesn't count if the worker had to handle an earlier event of the same key first.
-        if !self.is_behind_another(sequence) {
+        // A worker must handle the events of a key in order. So a failure doesn't count while an earlier
+        // event of the key is unfinished: the worker couldn't have handled this event yet.
+        if !self.has_earlier_event_of_same_key(sequence) {
             failures = failures.saturating_add(1);
             if failures >= self.attempts {
                 let reason = format!("attempt {failures} of {failures} failed: {reason}");
@@ -571,18 +580,18 @@ impl Dispatcher {
         }
         let delay = delay.unwrap_or(backoff(failures));
         let phase = if delay == 0 { Phase::Waiting } else { Phase::Delayed { until: now + delay } };
-        self.set(sequence, Some(State { phase, failures, ..state }));
+        self.set_state(sequence, State { phase, failures, ..state });
     }
 
     /// Whether an earlier event with the same key is open.
-    fn is_behind_another(&self, sequence: Sequence) -> bool {
+    fn has_earlier_event_of_same_key(&self, sequence: Sequence) -> bool {
         let Some(hash) = self.open[&sequence].key else { return false };
         self.keys[&hash].queue[0] != sequence
     }
 
     /// Marks an event as failed for good. The event stays open until its dead letter is written.
     fn give_up(&mut self, sequence: Sequence, state: State, reason: String) {
-        self.set(sequence, Some(State { phase: Phase::Failed, ..state }));
+        self.set_state(sequence, State { phase: Phase::Failed, ..state });
         self.failed.push((sequence, reason));
     }
 
@@ -590,7 +599,7 @@ impl Dispatcher {
     pub(super) fn finish_failed(&mut self, count: usize) {
         for (sequence, _) in self.failed.drain(..count).collect::<Vec<_>>() {
             self.counts.dead += 1;
-            self.set(sequence, None);
+            self.finish(sequence);
         }
     }
 
@@ -598,55 +607,59 @@ impl Dispatcher {
     pub(super) fn postpone_failed(&mut self, now: Millis) {
         for (sequence, _) in std::mem::take(&mut self.failed) {
             let state = self.open[&sequence].state;
-            // Base the delay on `deliveries`, so that it grows each time. `failures` wouldn't grow, because
-            // `give_up` doesn't add the last failure to it.
+            // The backoff should grow each time, so base it on `state.deliveries`. `state.failures` wouldn't
+            // grow, because it never includes the failure that made the group give up on the event.
             let phase = Phase::Delayed { until: now + backoff(state.deliveries) };
-            self.set(sequence, Some(State { phase, ..state }));
+            self.set_state(sequence, State { phase, ..state });
         }
     }
 
-    /// Records that a dead letter was retried while its event was still open. If the event fails again, it
-    /// then gets a new dead letter.
+    /// Marks the unfinished event `sequence` as a retry of the dead letter with the number `letter`. If the
+    /// event fails again, this mark ensures that it gets a new dead letter.
     pub(super) fn mark_retry(&mut self, sequence: Sequence, letter: u32) {
-        self.set(sequence, Some(State { retry_of: Some(letter), ..self.open[&sequence].state }));
+        self.set_state(sequence, State { retry_of: Some(letter), ..self.open[&sequence].state });
     }
 
     /// Ends the leases and delays whose time is up. Returns whether there were any.
     pub(super) fn expire(&mut self, now: Millis) -> bool {
-        // `deadlines` may still list events whose deadline has changed. The closure lets it skip those.
         let due = self.deadlines.due(now, |sequence| deadline_of(&self.open, sequence));
         for &sequence in &due {
             let state = self.open[&sequence].state;
             match state.phase {
-                // A late ack has already counted. The event stayed leased only to hold its key.
-                Phase::Leased { is_acked: true, .. } => self.set(sequence, None),
+                // An earlier worker has already acked the event, and that ack is counted. The event stayed
+                // leased only so that no other worker would get the later events of its key.
+                Phase::Leased { is_acked_late: true, .. } => self.finish(sequence),
                 // The event has already waited for the whole lease, so it needs no backoff.
                 Phase::Leased { .. } => {
-                    self.fail(sequence, state, now, Some(0), "no worker acknowledged it in time");
+                    let no_delay = Some(0);
+                    self.fail(sequence, state, now, no_delay, "no worker acknowledged it in time");
                 }
-                _ => self.set(sequence, Some(State { phase: Phase::Waiting, ..state })),
+                // The event was `Delayed`, and its delay is over.
+                _ => self.set_state(sequence, State { phase: Phase::Waiting, ..state }),
             }
         }
         !due.is_empty()
     }
 
-    /// Finishes all events below `first`, which the stream no longer has. They count as expired, whether they
-    /// were open or unread.
+    /// Finishes all events below `first`, because the stream no longer has them. Both the events in `open`
+    /// and those that the group hasn't read yet count as expired.
     pub(super) fn forget_before(&mut self, first: Sequence) {
         self.failed.retain(|(sequence, _)| *sequence >= first);
-        while let Some(sequence) = self.open.keys().next().copied().filter(|sequence| *sequence < first) {
+        while let Some((&oldest, _)) = self.open.first_key_value()
+            && oldest < first
+        {
             self.counts.expired += 1;
-            self.set(sequence, None);
+            self.finish(oldest);
         }
         self.counts.expired += self.unread_below(first);
         self.frontier = self.frontier.max(first);
     }
 
-    /// Drops all open events and their leases, and continues reading at `to`. The unfinished events below
-    /// `to` count as skipped.
+    /// Starts afresh at the event `to`, and forgets all events in `open` and their leases. Each event below
+    /// `to` counts as skipped if it was in `open`, or hadn't been read yet.
     pub(super) fn rewind(&mut self, to: Sequence) {
-        let unfinished = self.open.range(..to).count() as u64 + self.unread_below(to);
-        let counts = GroupCounts { skipped: self.counts.skipped + unfinished, ..self.counts };
+        let newly_skipped = self.open.range(..to).count() as u64 + self.unread_below(to);
+        let counts = GroupCounts { skipped: self.counts.skipped + newly_skipped, ..self.counts };
         *self = Self::new(to, counts, self.attempts);
     }
 

@@ -29,11 +29,11 @@ const MAX_GAP_EVENTS: Sequence = 256;
 #[derive(Debug)]
 pub(super) struct Events {
     /// Reads new events.
-    ahead: Consumer,
-    /// Reads open events again, so that `ahead` keeps its place in the journal.
-    behind: Consumer,
-    /// Batches by their end.
-    cache: BTreeMap<Sequence, Arc<Batch>>,
+    new_reader: Consumer,
+    /// Reads open events again, so that `new_reader` keeps its place in the journal.
+    rereader: Consumer,
+    /// The cache.
+    batches_by_end: BTreeMap<Sequence, Arc<Batch>>,
     cached_bytes: usize,
     memory: Reservation,
     letters: Letters,
@@ -43,27 +43,28 @@ pub(super) struct Events {
 #[derive(Debug, Default)]
 struct Letters {
     /// The consumer that the group's dead letters name.
-    stage: String,
-    /// The number of each event's newest dead letter, among the dead letters before `next`.
-    numbers: BTreeMap<Sequence, Sequence>,
-    next: Sequence,
+    name_in_letters: String,
+    /// The number of each event's newest dead letter, among the dead letters before `next_letter`.
+    newest_letter_by_event: BTreeMap<Sequence, Sequence>,
+    next_letter: Sequence,
     /// The event that was found last.
     batch: Arc<Batch>,
 }
 
 impl Letters {
-    /// Copies an event from its newest dead letter into `self.batch`. Returns false if the group has no dead
-    /// letter for the event.
-    fn load(&mut self, core: &StreamCore, sequence: Sequence) -> Result<bool, ConsumeError> {
+    /// A dead letter contains a copy of its event. This loads the copy of the event `sequence` into
+    /// `self.batch`, from the group's newest dead letter for that event. Returns false if there is none.
+    fn load_copy(&mut self, core: &StreamCore, sequence: Sequence) -> Result<bool, ConsumeError> {
         let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
-        // Bring the index `numbers` up to date with the dead letters that were added since the last call.
-        letters.read(self.next, |letter| {
-            self.next = letter.number + 1;
-            if letter.consumer == self.stage {
-                self.numbers.insert(letter.event.sequence, letter.number);
+        // Index the letters that were written since the last call.
+        letters.read(self.next_letter, |letter| {
+            self.next_letter = letter.number + 1;
+            let is_from_this_group = letter.consumer == self.name_in_letters;
+            if is_from_this_group {
+                self.newest_letter_by_event.insert(letter.event.sequence, letter.number);
             }
         })?;
-        let Some(number) = self.numbers.get(&sequence) else { return Ok(false) };
+        let Some(number) = self.newest_letter_by_event.get(&sequence) else { return Ok(false) };
         self.batch = Arc::new(letters.event(*number)?);
         Ok(true)
     }
@@ -75,7 +76,7 @@ fn load(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError>
         return Ok(());
     }
     consumer.next = sequence;
-    if let Err(error) = consumer.load() {
+    if let Err(error) = consumer.load_next_event() {
         // Forget the old batch. Otherwise `load_nearby` would read on from it, through events that retention
         // may have removed.
         consumer.batch = Arc::default();
@@ -84,8 +85,8 @@ fn load(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError>
     Ok(())
 }
 
-/// Like `load`, but reaches a nearby event by reading the batches in between, which is cheaper than searching
-/// the journal.
+/// Loads the batch with this event into `consumer.batch`. If the event lies shortly after the consumer's
+/// present batch, this reads the batches in between, which is cheaper than searching the journal.
 fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError> {
     while is_shortly_after(&consumer.batch, sequence) {
         let next = consumer.batch.end();
@@ -106,43 +107,43 @@ fn is_shortly_after(batch: &Batch, sequence: Sequence) -> bool {
 }
 
 impl Events {
-    pub(super) fn new(core: &Arc<StreamCore>, stage: String) -> Self {
+    pub(super) fn new(core: &Arc<StreamCore>, name_in_letters: String) -> Self {
         let consumer = || Consumer::new(Arc::clone(core), Start::First);
         let memory = core.options.memory.empty(Use::Readers);
-        let letters = Letters { stage, ..Letters::default() };
+        let letters = Letters { name_in_letters, ..Letters::default() };
         Self {
-            ahead: consumer(),
-            behind: consumer(),
-            cache: BTreeMap::new(),
+            new_reader: consumer(),
+            rereader: consumer(),
+            batches_by_end: BTreeMap::new(),
             cached_bytes: 0,
             memory,
             letters,
         }
     }
 
-    /// Returns a batch that contains this event, which must be committed. It is for an event that the group
-    /// reads for the first time. The batch may be in the cache already, because of `read_ahead`.
+    /// Returns the batch of a committed event that the group reads for the first time. The batch is in the
+    /// cache already if it was read ahead.
     #[inline]
-    pub(super) fn new_batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
-        if self.ahead.batch.get(sequence).is_some() {
-            return Ok(&self.ahead.batch);
+    pub(super) fn batch_of_new_event(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
+        if self.new_reader.batch.get(sequence).is_some() {
+            return Ok(&self.new_reader.batch);
         }
         let Some(end) = self.end_of_cached_batch(sequence) else { return self.load_new(sequence) };
-        // Move `ahead` to this batch, so that the following events are found without a search of the cache.
-        self.ahead.batch = Arc::clone(&self.cache[&end]);
-        self.ahead.next = sequence;
-        Ok(&self.cache[&end])
+        // Move `new_reader` to this batch, so that the following events are found without a cache search.
+        self.new_reader.batch = Arc::clone(&self.batches_by_end[&end]);
+        self.new_reader.next = sequence;
+        Ok(&self.batches_by_end[&end])
     }
 
     /// Returns a batch that contains this event, which must be committed. It is for an event that the group
-    /// has read before, such as one that is redelivered. `new_batch` is for the first reading.
+    /// has read before, such as one that is redelivered.
     #[inline]
     pub(super) fn batch(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
-        if self.ahead.batch.get(sequence).is_some() {
-            return Ok(&self.ahead.batch);
+        if self.new_reader.batch.get(sequence).is_some() {
+            return Ok(&self.new_reader.batch);
         }
         match self.end_of_cached_batch(sequence) {
-            Some(end) => Ok(&self.cache[&end]),
+            Some(end) => Ok(&self.batches_by_end[&end]),
             None => self.load_again(sequence),
         }
     }
@@ -151,71 +152,72 @@ impl Events {
     #[inline]
     fn end_of_cached_batch(&self, sequence: Sequence) -> Option<Sequence> {
         // A batch's end is the sequence after its last event, so find the first end above `sequence`.
-        let (end, batch) = self.cache.range(sequence + 1..).next()?;
+        let (end, batch) = self.batches_by_end.range(sequence + 1..).next()?;
         if batch.first() <= sequence { Some(*end) } else { None }
     }
 
     /// Loads and caches the batch of an event that the group reads for the first time, and reads ahead.
     #[inline]
     fn load_new(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
-        load(&mut self.ahead, sequence)?;
-        self.keep(Arc::clone(&self.ahead.batch));
+        load(&mut self.new_reader, sequence)?;
+        self.add_to_cache(Arc::clone(&self.new_reader.batch));
         self.read_ahead();
-        Ok(&self.ahead.batch)
+        Ok(&self.new_reader.batch)
     }
 
     /// Loads and caches the batch of an event that the group reads again.
     #[inline]
     fn load_again(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
-        if let Err(error) = load_nearby(&mut self.behind, sequence) {
-            // Retention may have removed a retried event, whose dead letter still has a copy.
+        if let Err(error) = load_nearby(&mut self.rereader, sequence) {
+            // A user can retry a dead letter even after retention has removed its event from the stream. In
+            // that case, use the copy of the event that the dead letter contains.
             let is_gone = matches!(error, ConsumeError::Gone { .. });
-            if is_gone && self.letters.load(&self.behind.core, sequence)? {
+            if is_gone && self.letters.load_copy(&self.rereader.core, sequence)? {
                 return Ok(&self.letters.batch);
             }
             return Err(error);
         }
-        self.keep(Arc::clone(&self.behind.batch));
-        Ok(&self.behind.batch)
+        self.add_to_cache(Arc::clone(&self.rereader.batch));
+        Ok(&self.rereader.batch)
     }
 
-    /// Caches up to about `READ_AHEAD_BYTES` of the batches that follow the current batch of `self.ahead`.
-    /// That consumer keeps its place.
+    /// Caches up to about `READ_AHEAD_BYTES` of the batches that follow the current batch of `new_reader`.
+    /// Afterwards, `new_reader` is back at its old place.
     fn read_ahead(&mut self) {
-        let current_batch = Arc::clone(&self.ahead.batch);
-        let current_next = self.ahead.next;
+        let current_batch = Arc::clone(&self.new_reader.batch);
+        let current_next = self.new_reader.next;
         let mut bytes = 0;
         while bytes < READ_AHEAD_BYTES && self.may_read_ahead() {
-            let next = self.ahead.batch.end();
-            if load(&mut self.ahead, next).is_err() {
+            let next = self.new_reader.batch.end();
+            if load(&mut self.new_reader, next).is_err() {
                 // The error is met again when the group reaches that event.
                 break;
             }
-            bytes += self.ahead.batch.held_bytes();
-            self.keep(Arc::clone(&self.ahead.batch));
+            bytes += self.new_reader.batch.held_bytes();
+            self.add_to_cache(Arc::clone(&self.new_reader.batch));
         }
-        self.ahead.batch = current_batch;
-        self.ahead.next = current_next;
+        self.new_reader.batch = current_batch;
+        self.new_reader.next = current_next;
     }
 
-    /// Whether the journal's file is open, the cache had room for the batch of `self.ahead`, and more events
-    /// follow that batch.
+    /// Whether `new_reader` has a file of the journal open, the cache had room for the reader's batch, and
+    /// more events follow that batch.
     fn may_read_ahead(&self) -> bool {
-        let batch = &self.ahead.batch;
-        // Reading ahead only saves reopening the journal. If no file is open, the batch came from memory, and
-        // there is nothing to save.
-        self.ahead.reads_files() && self.is_cached(batch) && batch.end() < self.ahead.limit()
+        let batch = &self.new_reader.batch;
+        // The purpose of reading ahead is to open the journal less often. If no file is open, the batch came
+        // from memory, so reading ahead would gain nothing.
+        self.new_reader.reads_files() && self.is_cached(batch) && batch.end() < self.new_reader.limit()
     }
 
     pub(super) fn is_cached(&self, batch: &Batch) -> bool {
-        self.cache.contains_key(&batch.end())
+        self.batches_by_end.contains_key(&batch.end())
     }
 
     /// Adds a batch to the cache. If the cache is then too large, the batches with the highest sequences are
     /// dropped, which may include this one.
-    fn keep(&mut self, batch: Arc<Batch>) {
+    fn add_to_cache(&mut self, batch: Arc<Batch>) {
         self.cached_bytes += batch.held_bytes();
-        if let Some(replaced) = self.cache.insert(batch.end(), batch) {
+        if let Some(replaced) = self.batches_by_end.insert(batch.end(), batch) {
             self.cached_bytes -= replaced.held_bytes();
         }
         self.trim_cache();
@@ -224,32 +226,31 @@ impl Events {
     /// Drops batches until the cache is within its limit, and the memory for it is reserved.
     fn trim_cache(&mut self) {
         loop {
-            if self.cached_bytes <= MAX_CACHE_BYTES {
-                let is_reserved = self.reserve();
-                if is_reserved {
-                    return;
-                }
+            if self.cached_bytes <= MAX_CACHE_BYTES && self.try_reserve_cached_bytes() {
+                return;
             }
             // The oldest events are delivered first, so the newest batch gives way.
-            let Some((_, newest)) = self.cache.pop_last() else { return };
+            let Some((_, newest)) = self.batches_by_end.pop_last() else { return };
             self.cached_bytes -= newest.held_bytes();
         }
     }
 
     /// Adjusts the reservation to the cached bytes. Returns false if the memory budget has no room for them.
-    fn reserve(&mut self) -> bool {
+    fn try_reserve_cached_bytes(&mut self) -> bool {
         self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
     }
 
     /// Drops the batches that end at or before `position`. The group has finished all events below it.
-    pub(super) fn forget_before(&mut self, position: Sequence) {
-        // A batch's key in the cache is its end.
-        while let Some(oldest) = self.cache.first_entry().filter(|oldest| *oldest.key() <= position) {
-            self.cached_bytes -= oldest.remove().held_bytes();
+    pub(super) fn drop_batches_before(&mut self, position: Sequence) {
+        while let Some(oldest) = self.batches_by_end.first_entry()
+            && *oldest.key() <= position
+        {
+            let batch = oldest.remove();
+            self.cached_bytes -= batch.held_bytes();
         }
-        // `ahead` and `behind` each keep their last batch in memory, but the memory budget counts only the
-        // cache. So drop such a batch too, if it is large and finished.
-        for consumer in [&mut self.ahead, &mut self.behind] {
+        // Each reader also keeps its last batch in memory, but the memory budget counts only the cache. So
+        // drop a reader's batch too, if it is large and all its events are finished.
+        for consumer in [&mut self.new_reader, &mut self.rereader] {
             let is_large = consumer.batch.held_bytes() > MAX_CACHE_BYTES / 8;
             if is_large && consumer.batch.end() <= position {
                 consumer.release_memory();
@@ -257,24 +258,25 @@ impl Events {
         }
     }
 
-    /// Asks the stream to keep new events in memory, because the group has read all earlier events.
-    pub(super) fn follow(&mut self) {
-        self.ahead.go_live();
+    /// Asks the stream to keep its new events in memory. Call this once the group has read all earlier ones.
+    pub(super) fn keep_new_events_in_memory(&mut self) {
+        self.new_reader.go_live();
     }
 
     /// Closes the journal's files. A stream may have a thousand busy groups, so none keeps a file open
     /// between two calls.
     pub(super) fn close_files(&mut self) {
-        self.ahead.release();
-        self.behind.release();
+        self.new_reader.release();
+        self.rereader.release();
     }
 
     /// Frees all buffers, the cache and its reserved memory, and the index of the dead letters.
     pub(super) fn release(&mut self) {
-        self.ahead.release_memory();
-        self.behind.release_memory();
-        self.letters = Letters { stage: std::mem::take(&mut self.letters.stage), ..Letters::default() };
-        self.cache = BTreeMap::new();
+        self.new_reader.release_memory();
+        self.rereader.release_memory();
+        let name_in_letters = std::mem::take(&mut self.letters.name_in_letters);
+        self.letters = Letters { name_in_letters, ..Letters::default() };
+        self.batches_by_end = BTreeMap::new();
         self.cached_bytes = 0;
         self.memory.resize(0);
     }

@@ -12,11 +12,11 @@ use disruptor_runtime::Sequence;
 
 use super::dispatcher::Report;
 use super::options::{check_ack_wait, check_delay};
-use super::shared::{Returned, Shared};
+use super::shared::{Shared, Undelivered};
 use super::state::pull::Offer;
-use super::{GroupError, GroupInfo, resolve};
+use super::{GroupError, GroupInfo, start_sequence};
 use crate::Start;
-use crate::dead::DeadLetters;
+use crate::dead::{DeadLetter, DeadLetters};
 use crate::envelope::Event;
 use crate::registry::outcome::cut_reason;
 
@@ -107,7 +107,7 @@ pub enum PullChoice {
 /// The events of one round of a pull that the worker doesn't get.
 #[derive(Default)]
 struct Declined {
-    returned: Vec<Returned>,
+    undelivered: Vec<Undelivered>,
     /// The events that become dead letters, each with its reason.
     failed: Vec<(Sequence, String)>,
     /// Whether the filter has ended the pull.
@@ -116,7 +116,7 @@ struct Declined {
 
 impl Declined {
     fn has_events(&self) -> bool {
-        !self.returned.is_empty() || !self.failed.is_empty()
+        !self.undelivered.is_empty() || !self.failed.is_empty()
     }
 }
 
@@ -128,17 +128,18 @@ struct Pull {
     /// The events that the worker gets.
     taken: Vec<Offer>,
     /// The first version of the group's state in which an event was leased that the pull then declined.
-    declined_version: Option<u64>,
+    version_with_declined: Option<u64>,
 }
 
 impl Pull {
-    /// Whether another round is useful after one that has declined these events.
+    /// Whether the pull should try to lease more events, in another *round*. `declined` has the events that
+    /// the last round leased, but that the pull's filter didn't take.
     fn wants_another_round(&self, declined: &Declined) -> bool {
         if declined.has_stopped || self.taken.len() >= self.max {
             return false;
         }
-        // A round reads only a limited number of events, so if the pull is still empty, the next round may
-        // find some. And if the filter has declined events, the next round may lease others in their place.
+        // Each round reads only a limited number of events. If nothing is taken yet, the next round may still
+        // find something. If events were declined, the next round may find replacements.
         self.taken.is_empty() || declined.has_events()
     }
 }
@@ -160,10 +161,10 @@ fn choose_among(
         match choice {
             PullChoice::Take => taken.push(offer),
             PullChoice::Fail(reason) => declined.failed.push((sequence, reason)),
-            PullChoice::Skip => declined.returned.push(Returned { sequence, is_filtered: true }),
+            PullChoice::Skip => declined.undelivered.push(Undelivered { sequence, is_filtered: true }),
             PullChoice::Stop => {
                 declined.has_stopped = true;
-                declined.returned.push(Returned { sequence, is_filtered: false });
+                declined.undelivered.push(Undelivered { sequence, is_filtered: false });
             }
         }
     }
@@ -195,7 +196,8 @@ impl Group {
         let deadline = Instant::now().checked_add(timeout);
         loop {
             let pulled = self.pull(max)?;
-            if !pulled.is_empty() || max == 0 || deadline.is_some_and(|it| it <= Instant::now()) {
+            let needs_no_wait = !pulled.is_empty() || max == 0;
+            if needs_no_wait || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return Ok(pulled);
             }
             self.0.wait(deadline);
@@ -213,38 +215,40 @@ impl Group {
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pulled, GroupError> {
         let pull = self.lease_chosen(max, choose)?;
-        // The first round has set the lease, or its error was returned above.
+        // `lease_chosen` always sets the lease if it succeeds, so the 0 is never used.
         let mut pulled = Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken };
-        // The group must recognise this delivery even after a crash, which normally takes a save now. A
-        // *range lease* avoids that save: its number encodes the range of its events, so the worker proves
-        // the delivery by presenting the number. `lease_range` switches to such a lease if it can.
-        let range_lease = self.0.lease_range(pulled.lease, &pulled.offers);
+
+        // The group must recognise this delivery even after a crash. A *range lease* ensures that, because
+        // its number encodes which events the worker has got. Without one, the group's state must be saved.
+        let range_lease = self.0.try_range_lease(pulled.lease, &pulled.offers);
         pulled.lease = range_lease.unwrap_or(pulled.lease);
         let must_save_delivery = range_lease.is_none() && !pulled.is_empty();
-        // If another thread saved the state while `choose` ran, that save shows the declined events as
-        // leased, and must be replaced. A restart from it would cost those events an attempt, and block their
-        // keys until `ack_wait` is over.
-        let must_correct_save = pull.declined_version.is_some_and(|version| self.0.may_have_saved(version));
+
+        // The events that `choose` declined were leased for a moment, and another thread may have saved the
+        // state just then. A restart from that save would cost those events an attempt, and would block their
+        // keys until the lease expires.
+        let must_correct_save =
+            pull.version_with_declined.is_some_and(|version| self.0.may_have_saved(version));
         if !must_save_delivery && !must_correct_save {
             return Ok(pulled);
         }
-        // `commit` saves the state, and waits for the replicas. If that fails, the worker gets no events, so
-        // give them back to the group.
         if let Err(error) = self.0.commit() {
+            // The worker gets no events, so give them back to the group.
             self.undo(&pulled);
             return Err(error);
         }
         Ok(pulled)
     }
 
-    /// Leases up to `max` events that `choose` takes, in one or more rounds. This doesn't save the state.
+    /// Leases up to `max` events that `choose` takes. This works in *rounds*: each round leases some events,
+    /// and then asks `choose` about them. This doesn't save the state.
     fn lease_chosen(
         &self,
         max: usize,
         choose: &mut dyn FnMut(&Event<'_>, u32) -> PullChoice,
     ) -> Result<Pull, GroupError> {
         let began = Instant::now();
-        let mut pull = Pull { max, lease: None, taken: Vec::new(), declined_version: None };
+        let mut pull = Pull { max, lease: None, taken: Vec::new(), version_with_declined: None };
         loop {
             let declined = match self.run_round(&mut pull, choose) {
                 Ok(declined) => declined,
@@ -253,7 +257,6 @@ impl Group {
                 // persists.
                 Err(_) => break,
             };
-            // `is_ready` says whether the group may have more events to lease now.
             let goes_on =
                 pull.wants_another_round(&declined) && self.is_ready() && began.elapsed() < MAX_PULL_TIME;
             if !goes_on {
@@ -263,8 +266,8 @@ impl Group {
         Ok(pull)
     }
 
-    /// Leases more events, and adds those that `choose` takes to the pull. Returns the others, after it has
-    /// given them back to the group or turned them into dead letters.
+    /// Leases more events, and adds those that `choose` takes to the pull. Returns the other events, after
+    /// undoing their leases or turning them into dead letters.
     fn run_round(
         &self,
         pull: &mut Pull,
@@ -281,29 +284,32 @@ impl Group {
         // `offer` can fail after it has leased some events. So handle `offers` first, and check
         // `leasing_result` only at the end.
         let declined = choose_among(offers, choose, &mut pull.taken);
-        if declined.has_events() {
-            // `pull_with` checks whether a save has recorded these events as leased.
-            pull.declined_version.get_or_insert(version_after_leasing);
+        let is_first_decline = declined.has_events() && pull.version_with_declined.is_none();
+        if is_first_decline {
+            // If this or a later version of the group's state is saved, the file may wrongly show the
+            // declined events as leased. `pull_with` checks for that.
+            pull.version_with_declined = Some(version_after_leasing);
         }
-        // `take_back` finishes the skipped events, and leaves those after a `Stop` for a later pull. A pull
-        // without a lease has no events to take back, so the 0 is never used.
-        self.0.take_back(pull.lease.unwrap_or(0), &declined.returned);
-        let dead_letter_result = self.0.fail(pull.lease, &declined.failed);
-        leasing_result.and(dead_letter_result)?;
+        if let Some(lease) = pull.lease {
+            self.0.take_back(lease, &declined.undelivered);
+        }
+        let dead_letter_result = self.0.reject(pull.lease, &declined.failed);
+        leasing_result?;
+        dead_letter_result?;
         Ok(declined)
     }
 
     /// Makes events available again that were pulled but never reached a worker. This costs no attempt.
     ///
-    /// It doesn't wait for a save. If the stream closes before the group's next save, the lease may stay
-    /// until its time is up, as if the worker had crashed.
+    /// It doesn't wait for a save. If the stream closes before the group's next save, the events may stay
+    /// leased until their time is up, as if the worker had crashed.
     pub fn undo(&self, pulled: &Pulled) {
-        let returned: Vec<_> = pulled
+        let undelivered: Vec<_> = pulled
             .offers
             .iter()
-            .map(|offer| Returned { sequence: offer.sequence, is_filtered: false })
+            .map(|offer| Undelivered { sequence: offer.sequence, is_filtered: false })
             .collect();
-        self.0.take_back(pulled.lease, &returned);
+        self.0.take_back(pulled.lease, &undelivered);
     }
 
     /// Whether a pull may return an event or an error now. This never waits for the disk.
@@ -343,7 +349,7 @@ impl Group {
             check_ack_wait(ack_wait)?;
         }
         self.0.change_durably(|state| {
-            let until = state.after(ack_wait.unwrap_or(state.options.ack_wait));
+            let until = state.time_after(ack_wait.unwrap_or(state.options.ack_wait));
             state.report(sequences, lease, Report::Extend { until })
         })
     }
@@ -389,12 +395,12 @@ impl Group {
         delay: Option<Duration>,
         reason: &str,
     ) -> Result<Vec<Sequence>, GroupError> {
-        // The delay is rounded up to milliseconds, so that no event is delivered again too early.
-        // `state.after` rounds the current time up in the same way.
-        let delay_millis = delay.map(|it| it.as_nanos().div_ceil(1_000_000) as u64);
+        // Round the delay up to milliseconds, so that no event is delivered again too early.
+        let delay_millis = delay.map(|delay| delay.as_nanos().div_ceil(1_000_000) as u64);
         let reason = cut_reason(reason);
         self.0.change_durably(|state| {
-            let now = state.after(Duration::ZERO);
+            // The current time, also rounded up.
+            let now = state.time_after(Duration::ZERO);
             state.report(sequences, lease, Report::Nack { now, delay: delay_millis, reason })
         })
     }
@@ -424,9 +430,9 @@ impl Group {
     pub fn retry(&self, number: Sequence) -> Result<(), GroupError> {
         let unknown = || GroupError::invalid(format!("there is no dead letter {number}"));
         let letters = DeadLetters::existing(&self.0.core)?.ok_or_else(unknown)?;
-        let retried = letters.get(number, |letter| self.0.change_durably(|state| state.retry(letter)))?;
-        match retried {
-            Some(result) => result,
+        let retry = |letter: &DeadLetter<'_>| self.0.change_durably(|state| state.retry(letter));
+        match letters.get(number, retry)? {
+            Some(retry_result) => retry_result,
             None => Err(unknown()),
         }
     }
@@ -437,15 +443,16 @@ impl Group {
     /// # Errors
     /// Fails like [`ack`](Self::ack), and if the stream doesn't have that event.
     pub fn rewind(&self, start: Start) -> Result<(), GroupError> {
-        // Retention must not remove the event at `start` before the stored position protects it.
+        // Retention keeps the events from the group's stored position on. Pause retention until the new
+        // position is stored, so that the event at `start` isn't removed meanwhile.
         let _pause = self.0.core.pause_retention();
-        let to = resolve(&self.0.core, start)?;
+        let to = start_sequence(&self.0.core, start)?;
         self.0.change(|state| {
             state.rewind(to);
             Ok(())
         })?;
         self.0.commit()?;
-        // `commit` saves the state, but may put off storing the group's position, which retention reads.
+        // `commit` has saved the group's state, but it stores the position only now and then.
         Ok(self.0.store_position()?)
     }
 }

@@ -21,21 +21,23 @@ const RUN_SHIFT: u32 = FIRST_BITS + LENGTH_BITS + 1;
 
 const _: () = assert!(RUN_BITS + RUN_SHIFT == f64::MANTISSA_DIGITS);
 
-/// Returns the lease that consists of a run's id and a counter.
+/// Packs a counter and `run` into a lease number. `run` identifies the period in which the lease is issued.
 pub(super) fn counted(run: u64, counter: u64) -> u64 {
-    // The counter wraps around below the bit `IS_RANGE`, so that this never looks like a range lease.
+    // The bit `IS_RANGE` marks the other kind of lease, so the counter wraps around below that bit.
     run << RUN_SHIFT | (counter % IS_RANGE)
 }
 
-/// Returns the range lease for these events. Returns `None` if there are none, or more than 256.
+/// Packs a range of events and `run` into a lease number. `run` identifies the period in which the lease is
+/// issued. Returns `None` if there are no events, or more than 256.
 pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
-    let last_offset = u64::try_from(events.end - events.start - 1).ok()?;
-    if last_offset >= 1 << LENGTH_BITS {
+    const MAX_EVENTS: Sequence = 1 << LENGTH_BITS;
+    let count = events.end - events.start;
+    if !(1..=MAX_EVENTS).contains(&count) {
         return None;
     }
+    let last_offset = (count - 1).cast_unsigned();
     // Only the low bits of the first sequence fit into a lease.
     let first = events.start.cast_unsigned() % (1 << FIRST_BITS);
-    // From the highest bits to the lowest: the run, the flag, the first event, and the last event's offset.
     Some(run << RUN_SHIFT | IS_RANGE | first << LENGTH_BITS | last_offset)
 }
 
@@ -43,17 +45,16 @@ pub(super) fn run_of(lease: u64) -> u64 {
     lease >> RUN_SHIFT
 }
 
-/// Whether this is a range lease that includes the event.
+/// Whether the number `lease` encodes a range of events that includes `sequence`.
 pub(super) fn covers(lease: u64, sequence: Sequence) -> bool {
     if lease & IS_RANGE == 0 {
         return false;
     }
     // Unpack the two fields that `of_range` has packed.
-    let first = (lease >> LENGTH_BITS) % (1 << FIRST_BITS);
+    let low_bits_of_first = (lease >> LENGTH_BITS) % (1 << FIRST_BITS);
     let last_offset = lease % (1 << LENGTH_BITS);
-    // `first` has only the low bits of the first sequence, so the event's offset from it is computed in
-    // those bits too.
-    let offset = sequence.cast_unsigned().wrapping_sub(first) % (1 << FIRST_BITS);
+    // The lease has only the low bits of the range's first sequence, so subtract modulo `1 << FIRST_BITS`.
+    let offset = sequence.cast_unsigned().wrapping_sub(low_bits_of_first) % (1 << FIRST_BITS);
     offset <= last_offset
 }
 

@@ -59,34 +59,37 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs `change`, which rewrites or removes the files of a consumer. If the files belong to a loaded group,
 /// this first unloads the group, so that it can't overwrite them. The group's existing handles then fail, and
 /// its next use loads it again.
-pub(crate) fn replace<T>(core: &StreamCore, consumer: &str, change: impl FnOnce() -> T) -> T {
-    // A group has two consumers: one with its whole state, and a note with the changes to that state.
-    let Some(name) = consumer.strip_prefix(GROUP_PREFIX).or(consumer.strip_prefix(CHANGES_PREFIX)) else {
-        return change();
-    };
+pub(crate) fn with_group_unloaded<T>(core: &StreamCore, consumer: &str, change: impl FnOnce() -> T) -> T {
+    // `consumer` may be either of a group's two consumers: one holds its whole state, the other its changes.
+    let group_name = consumer.strip_prefix(GROUP_PREFIX).or(consumer.strip_prefix(CHANGES_PREFIX));
+    let Some(name) = group_name else { return change() };
     // This lock is held until `change` returns, so that no other thread loads the group meanwhile.
     let mut loaded = lock(&core.groups);
     let removed = loaded.remove(&format!("{GROUP_PREFIX}{name}"));
-    if let Some(shared) = removed.and_then(|any| any.downcast::<Shared>().ok()) {
-        // This makes the handles fail, and waits for a save that is in progress.
-        shared.retire();
+    if let Some(group) = removed
+        && let Ok(shared) = group.downcast::<Shared>()
+    {
+        shared.disable_and_await_save();
     }
     change()
 }
 
-/// Rolls a group back to a stream that now ends at `end`, but only in memory, because the group's files can't
-/// be written. The group must be unloaded. Its next save stores the result.
-pub(crate) fn seal_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequence) {
+/// Rolls a group back to `end`, the stream's new end, after the group's files couldn't be written. The
+/// rollback happens only in memory, and the group's next save stores it. The caller must have unloaded the
+/// group.
+pub(crate) fn roll_back_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequence) {
     let mut loaded = lock(&core.groups);
     let name = &group.name[GROUP_PREFIX.len()..];
-    // Loading does the rollback. If it fails, the group reports that when it is loaded again.
-    let _ = load(core, &mut loaded, name, Some(end));
+    let roll_back_to = Some(end);
+    // If this fails, the next attempt to load the group reports the error.
+    let _ = load(core, &mut loaded, name, roll_back_to);
 }
 
 /// Returns the sequence below which a group may read. The events must be committed and, if the group comes
 /// after an `upstream` consumer, that consumer must have handled them.
-fn limit(core: &StreamCore, upstream: Option<&Named>) -> Sequence {
-    let handled_upstream = upstream.map_or(Sequence::MAX, |it| it.position().unwrap_or(0));
+fn read_limit(core: &StreamCore, upstream: Option<&Named>) -> Sequence {
+    let Some(upstream) = upstream else { return core.signal.committed() };
+    let handled_upstream = upstream.position().unwrap_or(0);
     handled_upstream.min(core.signal.committed())
 }
 
@@ -100,15 +103,15 @@ fn check_writable(core: &StreamCore) -> Result<(), GroupError> {
     Ok(())
 }
 
-/// Waits until the replicas have the changes of groups so far. These are counted together with the saves of
-/// notes, which is why this waits for the notes.
+/// Waits until the replicas have all changes to groups that were saved so far.
 fn wait_for_replicas(core: &StreamCore) -> Result<(), GroupError> {
+    // Despite its name, `wait_for_notes` also waits for the saves of groups.
     if core.wait_for_notes(REPLICATION_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed) }
 }
 
 /// Returns the sequence at which a group begins for `start`. Fails if that is neither a retained event nor
 /// the end of the stream.
-fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
+fn start_sequence(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
     let first = core.first_sequence()?;
     let end = core.signal.committed();
     match start {
@@ -122,8 +125,9 @@ fn resolve(core: &StreamCore, start: Start) -> Result<Sequence, GroupError> {
     }
 }
 
-/// Returns the first event that a group with this stored state still needs, but at most `end`, the sequence
-/// that was saved with the state. Returns `None` if the state can't be decoded.
+/// Returns the first event that a group still needs, according to its stored `state`. `end` is the sequence
+/// that was saved with the state, and the result is at most `end`. Returns `None` if `state` can't be
+/// decoded.
 pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
     let (head, open) = stored::decode(state, end, SystemTime::now())?;
     // Without unfinished events, the group needs the first one that it hasn't read.
@@ -136,7 +140,8 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
     let mut is_found = false;
     // Read from the oldest letter on, and stop at the first one of this group.
     letters.read_while(0, |letter| {
-        is_found = letter.consumer.strip_prefix(GROUP_STAGE_PREFIX) == Some(name);
+        let group_of_letter = letter.consumer.strip_prefix(GROUP_STAGE_PREFIX);
+        is_found = group_of_letter == Some(name);
         !is_found
     })?;
     Ok(is_found)
@@ -145,13 +150,12 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
 /// Returns the group with this name, or `None` if there is none. A group that isn't in `loaded` yet is read
 /// from its files, and added.
 ///
-/// `new_end` is `None` for an ordinary load. Otherwise the stream ends at that sequence, and may have lost
-/// later events. A group that is read from its files is then rolled back to that sequence, in memory.
+/// With `roll_back_to`, a group that is read from its files forgets the events from that sequence on.
 fn load(
     core: &Arc<StreamCore>,
     loaded: &mut LoadedGroups,
     name: &str,
-    new_end: Option<Sequence>,
+    roll_back_to: Option<Sequence>,
 ) -> Result<Option<Arc<Shared>>, GroupError> {
     let consumer = format!("{GROUP_PREFIX}{name}");
     if let Some(shared) = loaded.get(&consumer) {
@@ -159,29 +163,29 @@ fn load(
         return Ok(Arc::clone(shared).downcast().ok());
     }
     let Some(named) = core.consumers.get(&consumer) else { return Ok(None) };
-    let unread_from = new_end.unwrap_or(Sequence::MAX);
-    let Some(mut state) = read_state(core, &named, name, unread_from)? else { return Ok(None) };
-    if let Some(end) = new_end {
+    let Some(mut state) = read_state(core, &named, name, roll_back_to)? else { return Ok(None) };
+    if let Some(end) = roll_back_to {
         // New events will reuse the sequences from `end` on, and the earlier leases must not count for them.
-        state.seal(end);
+        state.seal_inherited_run(end);
     }
     let shared = Arc::new(Shared::new(core, named, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
     Ok(Some(shared))
 }
 
-/// Reads a group's state from the files of its consumer, or returns `None` if they hold nothing. The saved
-/// state's events from `unread_from` on count as unread.
+/// Reads a group's state from the files of its consumer, or returns `None` if they hold nothing. With
+/// `roll_back_to`, the saved state's events from that sequence on count as unread.
 fn read_state(
     core: &Arc<StreamCore>,
     consumer: &Named,
     name: &str,
-    unread_from: Sequence,
+    roll_back_to: Option<Sequence>,
 ) -> Result<Option<GroupState>, GroupError> {
     let saved_state = saved::load(&core.consumers, consumer)?;
     let (head, open_events) = match (saved_state, consumer.position()) {
         (Some((saved_end, bytes)), _) => {
-            let decoded = stored::decode(&bytes, saved_end.min(unread_from), SystemTime::now());
+            let end = roll_back_to.map_or(saved_end, |new_end| saved_end.min(new_end));
+            let decoded = stored::decode(&bytes, end, SystemTime::now());
             let reason = "a newer version wrote this group, or its format is invalid";
             decoded.ok_or(Error::Damaged { path: consumer.snapshot_path(), reason })?
         }
@@ -192,9 +196,9 @@ fn read_state(
         (None, None) => return Ok(None),
     };
     let mut state = GroupState::new(core, name, head, open_events);
-    // The files don't list all leases of the saved run. This flag makes the group begin a new run before its
-    // next lease, so that no lease is handed out twice.
-    state.is_inherited = true;
+    // The files don't list all leases that were handed out. This flag makes the group number its next leases
+    // under a new random id, so that no lease is handed out twice.
+    state.is_run_inherited = true;
     Ok(Some(state))
 }
 
@@ -222,15 +226,15 @@ fn add_new(
     options: &GroupOptions,
     start: Start,
 ) -> Result<Arc<Shared>, GroupError> {
-    let frontier = resolve(core, start)?;
-    // If an earlier group with this name has left dead letters, the run counts as a rerun: an event that
-    // fails again gets a new dead letter.
-    let run = Run::new(has_dead_letters(core, name)?);
+    let frontier = start_sequence(core, start)?;
+    // An earlier group with this name may have left dead letters, and equal letters are stored only once.
+    // `is_rerun` makes this group's letters differ from the old ones.
+    let is_rerun = has_dead_letters(core, name)?;
+    let run = Run::new(is_rerun);
     let head = Head { options: options.clone(), frontier, run, ..Head::default() };
     let consumer = format!("{GROUP_PREFIX}{name}");
     let mut state = GroupState::new(core, name, head, Vec::new());
-    // Mark the state as changed, so that the caller's save writes it.
-    state.version += 1;
+    state.mark_unsaved();
     let shared = Arc::new(Shared::new(core, core.consumers.get_or_add(&consumer)?, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
     Ok(shared)
@@ -263,7 +267,8 @@ impl Stream {
         options: &GroupOptions,
         start: Start,
     ) -> Result<Group, GroupError> {
-        self.load_or_add_group(name, options, start, |_state| {})
+        let keep_options = |_: &mut GroupState| {};
+        self.load_or_add_group(name, options, start, keep_options)
     }
 
     /// Loads a group, or adds one with these options and this start. Then applies `change`, and saves the
@@ -280,7 +285,8 @@ impl Stream {
         // Keep retention from removing the event at `start` before the group's saved position protects it.
         let _pause = core.pause_retention();
         let mut loaded = lock(&core.groups);
-        let shared = match load(core, &mut loaded, name, None)? {
+        let no_rollback = None;
+        let shared = match load(core, &mut loaded, name, no_rollback)? {
             Some(shared) => shared,
             None if self.group_names().len() >= MAX_GROUPS => {
                 return Err(GroupError::invalid("the stream has 1000 groups, the maximum: delete one first"));
@@ -302,7 +308,8 @@ impl Stream {
     /// Returns [`GroupError::Unknown`] if there is no such group, and [`GroupError::Stream`] if its files
     /// can't be read.
     pub fn group(&self, name: &str) -> Result<Group, GroupError> {
-        let shared = load(self.core(), &mut lock(&self.core().groups), name, None)?;
+        let no_rollback = None;
+        let shared = load(self.core(), &mut lock(&self.core().groups), name, no_rollback)?;
         shared.map(Group).ok_or_else(|| GroupError::Unknown { name: name.to_owned() })
     }
 
@@ -333,10 +340,9 @@ impl Stream {
         // Report a missing group only after the wait for the replicas. This may be the retry of a removal
         // that has succeeded here, but isn't replicated yet.
         let existed = core.consumers.get(&consumer).is_some();
-        // `replace` first unloads the group, so that it can't write its files again.
-        replace(core, &consumer, || self.remove_consumer(&consumer))?;
-        // Tell the replication code about the removal, and count it as a change that the next line waits for.
-        core.notes.announce();
+        with_group_unloaded(core, &consumer, || self.remove_consumer(&consumer))?;
+        // The removal counts as a save, so that `wait_for_replicas` waits for it.
+        core.notes.announce_save();
         wait_for_replicas(core)?;
         if existed { Ok(()) } else { Err(GroupError::Unknown { name: name.to_owned() }) }
     }

@@ -18,8 +18,8 @@ pub(super) enum Save {
 }
 
 impl Save {
-    /// Saves the bytes together with the sequence `next`. A note is stored as the snapshot of a consumer of
-    /// its own, so both cases save a snapshot.
+    /// Saves the bytes together with the sequence `next`. A group is stored in the snapshots of two
+    /// consumers: `group` holds the whole state, and a second consumer exists only to hold the changes.
     pub(super) fn write(&self, consumers: &Consumers, group: &Named, next: Sequence) -> Result<(), Error> {
         match self {
             Self::Whole(bytes) => group.save_snapshot(next, bytes),
@@ -29,16 +29,18 @@ impl Save {
 }
 
 /// Returns a consumer's saved state and the sequence that was saved with it, like [`Named::load_snapshot`].
-/// For a group, the state is merged with its saved changes. If `named` is itself the note with a group's
-/// changes, this returns `None`, because they count as part of the group's state.
+///
+/// A group is stored as two consumers. One holds its whole state, which this returns merged with the later
+/// changes. The other only holds those changes, and for that consumer this returns `None`.
 pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-    if named.is_changes() {
+    if named.is_changes_note() {
         return Ok(None);
     }
-    // Read the changes before the whole state, so that a save between the two reads loses nothing. A newer
-    // whole state already includes these changes. `merge` then rejects them, and that state is returned.
+    // Read the changes first, so that a save between the two reads loses nothing. If that save writes a new
+    // whole state, the new state already includes these changes. `merge` then rejects the changes, and the
+    // new state is returned as it is.
     let changes = match consumers.changes_of(named) {
-        Some(note) => note.load_snapshot()?,
+        Some(holder) => holder.load_snapshot()?,
         None => None,
     };
     let Some((next, whole)) = named.load_snapshot()? else { return Ok(None) };
@@ -53,21 +55,22 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
 /// Rolls back the saved state of a group that isn't in memory. The group forgets the events from `end` on,
 /// and the leases that it has given out so far count only for the events before `end`. New events will get
 /// the sequences from `end` on, and an old lease must not acknowledge them.
-pub(crate) fn seal(consumers: &Consumers, group: &Named, end: Sequence) -> Result<(), Error> {
-    let (next, state) = match load(consumers, group) {
+pub(crate) fn roll_back(consumers: &Consumers, group: &Named, end: Sequence) -> Result<(), Error> {
+    let (saved_end, state) = match load(consumers, group) {
         Ok(Some(saved)) => saved,
         Ok(None) => return Ok(()),
         // The group reports its damage when it is loaded.
         Err(Error::Damaged { .. }) => return Ok(()),
         Err(error) => return Err(error),
     };
-    if let Some(rolled_back) = stored::sealed(&state, next, end) {
+    if let Some(rolled_back) = stored::rolled_back(&state, saved_end, end) {
         return group.save_snapshot(end, &rolled_back);
     }
-    // Here, the state either needs no change or can't be decoded.
-    if next > end {
-        // A state that is ahead of `end` always needs a change, so this one can't be decoded. Keep its bytes,
-        // and roll back only the sequence that is saved with them.
+    // `rolled_back` returns `None` if the state needs no change, or can't be decoded. A state that is ahead
+    // of `end` always needs a change, so for such a state the decoding has failed.
+    let is_ahead_and_undecodable = saved_end > end;
+    if is_ahead_and_undecodable {
+        // Keep the bytes, and roll back only the sequence that is saved with them.
         group.save_snapshot(end, &state)?;
     }
     Ok(())

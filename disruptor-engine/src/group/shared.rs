@@ -18,8 +18,8 @@ use futures_timer::Delay;
 use super::dispatcher::{Phase, Report};
 use super::state::GroupState;
 use super::state::pull::Offer;
-use super::state::reports::MAX_UNRECORDED_EVENTS;
-use super::{GroupError, GroupInfo, lease, limit, wait_for_replicas};
+use super::state::reports::MAX_UNSAVED_EVENTS;
+use super::{GroupError, GroupInfo, lease, read_limit, wait_for_replicas};
 use crate::lock::lock;
 use crate::registry::Named;
 use crate::stream::StreamCore;
@@ -56,23 +56,20 @@ struct Summary {
     next_due: Option<Instant>,
     /// The state's version, and when it last changed. The time is `None` after the buffers were freed.
     version: u64,
-    changed: Option<Instant>,
+    changed_at: Option<Instant>,
     /// Whether the group was removed, or replaced by a replicated state.
     is_removed: bool,
 }
 
 impl Summary {
-    /// Whether the state has changed since this summary in a way that the waiting workers must see: they may
-    /// be able to pull now, or must wake up sooner than they have planned, or the options have changed.
+    /// Whether the waiting workers must wake up. Compares the old summary, `self`, with the new state.
     fn must_wake_for(&self, state: &GroupState, figures: &Figures) -> bool {
         let has_become_ready = figures.has_ready && !self.has_ready;
         let has_gained_room = figures.has_room && !self.has_room;
         let is_rewound = state.dispatcher.frontier < self.frontier;
-        has_become_ready
-            || has_gained_room
-            || is_rewound
-            || is_earlier(figures.next_due, self.next_due)
-            || state.options != self.info.options
+        let may_pull_now = has_become_ready || has_gained_room || is_rewound;
+        // A worker sleeps until `next_due`, so it must learn of an earlier deadline.
+        may_pull_now || is_earlier(figures.next_due, self.next_due) || state.options != self.info.options
     }
 
     /// Brings the summary up to date with the state. A new version of the state clears the group's problem.
@@ -82,7 +79,7 @@ impl Summary {
         }
         if self.version != state.version {
             self.version = state.version;
-            self.changed = Some(Instant::now());
+            self.changed_at = Some(Instant::now());
             self.info.problem = None;
         }
         self.frontier = state.dispatcher.frontier;
@@ -101,10 +98,12 @@ impl Summary {
         self.next_due.is_some_and(|due| due <= Instant::now())
     }
 
-    /// Whether `GroupState::refresh` must run even if no worker pulls. It ends expired leases, finishes
-    /// loading the group, and writes dead letters, so it also retries such work after a problem.
+    /// Whether `GroupState::refresh` must run even if no worker pulls. `refresh` finishes loading the group,
+    /// ends expired leases, and writes dead letters. If the group has a `problem`, that work may have failed,
+    /// and is tried again.
     fn needs_refresh(&self) -> bool {
-        // The leases of a group that was just loaded have no deadlines until it is refreshed.
+        // A group that was just loaded may have leased (`pending`) events, but `next_due` includes their
+        // deadlines only after a refresh.
         let lacks_deadlines = self.info.pending > 0 && self.next_due.is_none();
         self.has_expired() || lacks_deadlines || self.info.problem.is_some()
     }
@@ -129,9 +128,8 @@ struct Figures {
 
 impl Figures {
     fn of(state: &GroupState) -> Self {
-        // `unresolved` has the open events of a loaded state, until a pull or a refresh reads them again. Any
-        // of them may turn out to be ready.
-        let has_ready = state.dispatcher.first_ready().is_some() || !state.unresolved.is_empty();
+        // A pull may also get an event from the group's files that isn't in the dispatcher yet.
+        let has_ready = state.dispatcher.first_ready().is_some() || !state.not_in_dispatcher.is_empty();
         let open = count_open(state, has_ready);
         Self { has_ready, has_room: state.has_room(), next_due: state.next_due(), open }
     }
@@ -140,15 +138,21 @@ impl Figures {
 #[derive(Debug, Default)]
 struct Saving {
     is_busy: bool,
-    /// The version of the state on disk.
-    version: u64,
+    version_on_disk: u64,
     /// How far the state that this process last saved has read. `None` before the first save, and if the
     /// group follows a consumer.
-    saved: Option<SavedFrontier>,
+    last_saved: Option<SavedFrontier>,
     /// The same for the last state that the replicas have confirmed.
-    confirmed: Option<SavedFrontier>,
-    /// The stored position, and when it was stored.
-    position: Option<(Sequence, Instant)>,
+    last_confirmed: Option<SavedFrontier>,
+    stored_position: Option<StoredPosition>,
+}
+
+/// The group's position on disk.
+#[derive(Clone, Copy, Debug)]
+struct StoredPosition {
+    position: Sequence,
+    /// When the position was last stored, or found to be unchanged.
+    checked_at: Instant,
 }
 
 /// How far a saved state has read, and in which run. A run has a random id, which is part of its leases. It
@@ -160,8 +164,8 @@ struct SavedFrontier {
 }
 
 impl SavedFrontier {
-    /// Returns `None` if the group follows a consumer. Such a group must save its state before each delivery,
-    /// and `None` keeps `lease_range` from skipping that save.
+    /// Returns how far `state` has read. A pull needs this to deliver events without saving first. Returns
+    /// `None` if the group follows an upstream consumer, because such a group must always save first.
     fn of(state: &GroupState) -> Option<Self> {
         if state.options.after.is_some() {
             return None;
@@ -181,12 +185,11 @@ struct OpenCounts {
 /// them now.
 fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
     let tally = state.dispatcher.tally();
-    // `unresolved` has the events of a loaded state that aren't in the dispatcher yet.
-    let open = (state.dispatcher.open_events() + state.unresolved.len()) as u64;
-    // `acked` counts the events that an earlier worker has acknowledged late, while another worker has them.
-    // They stay open, but are no longer part of the lag.
-    let lag = open - tally.acked;
-    let pending = tally.leased + count_unresolved_leased(state);
+    let open = (state.dispatcher.open_events() + state.not_in_dispatcher.len()) as u64;
+    // A worker may acknowledge an event late, when a second worker already has it. Such an event is still in
+    // `open`, but isn't part of the lag.
+    let lag = open - tally.acked_late;
+    let pending = tally.leased + count_leased_not_in_dispatcher(state);
     if tally.delayed > 0 && !has_ready {
         // The other events may be queued behind a delayed event with the same key, so none counts as waiting
         // for a worker.
@@ -196,17 +199,17 @@ fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
     OpenCounts { lag, pending, waiting: lag - tally.delayed - pending }
 }
 
-/// Counts the events in `state.unresolved` that are with a worker, and not acknowledged.
-fn count_unresolved_leased(state: &GroupState) -> u64 {
-    let phases = state.unresolved.iter().map(|(_, event)| event.phase);
-    phases.filter(|phase| matches!(phase, Phase::Leased { is_acked: false, .. })).count() as u64
+/// Counts the events in `state.not_in_dispatcher` that are with a worker, and not acknowledged.
+fn count_leased_not_in_dispatcher(state: &GroupState) -> u64 {
+    let phases = state.not_in_dispatcher.iter().map(|(_, event)| event.phase);
+    phases.filter(|phase| matches!(phase, Phase::Leased { is_acked_late: false, .. })).count() as u64
 }
 
 /// Returns the range of the offered events, if they are consecutive first deliveries without keys.
-fn plain_range(offers: &[Offer]) -> Option<Range<Sequence>> {
+fn range_if_new_without_keys(offers: &[Offer]) -> Option<Range<Sequence>> {
     let first = offers.first()?.sequence;
     for (expected, offer) in (first..).zip(offers) {
-        if !offer.is_plain || offer.sequence != expected {
+        if !offer.is_new_without_key || offer.sequence != expected {
             return None;
         }
     }
@@ -214,7 +217,7 @@ fn plain_range(offers: &[Offer]) -> Option<Range<Sequence>> {
 }
 
 /// An event that a pull has leased, but that no worker has received.
-pub(super) struct Returned {
+pub(super) struct Undelivered {
     pub(super) sequence: Sequence,
     /// Whether the pull's filter has skipped the event, which finishes it.
     pub(super) is_filtered: bool,
@@ -240,12 +243,12 @@ impl Shared {
             saving: Mutex::default(),
             save_ended: Condvar::new(),
         };
-        shared.summarize(&lock(&shared.state), None);
+        shared.update_summary(&lock(&shared.state));
         shared
     }
 
     /// Fails if the group was removed, or if the stream is closed or is a standby.
-    fn check(&self) -> Result<(), GroupError> {
+    fn check_usable(&self) -> Result<(), GroupError> {
         let summary = lock(&self.summary);
         if summary.is_removed {
             return Err(GroupError::Unknown { name: summary.info.name.clone() });
@@ -260,11 +263,12 @@ impl Shared {
         change: impl FnOnce(&mut GroupState) -> Result<T, GroupError>,
     ) -> Result<T, GroupError> {
         let mut state = lock(&self.state);
-        self.check()?;
+        self.check_usable()?;
         let result = change(&mut state);
-        // `change` may have read the journal. A stream may have a thousand groups, so none keeps files open.
+        // `change` may have opened the journal's files. Close them, because a stream may have a thousand
+        // groups.
         state.events.close_files();
-        self.summarize(&state, result.as_ref().err());
+        self.update_summary_and_problem(&state, result.as_ref().err());
         result
     }
 
@@ -279,23 +283,22 @@ impl Shared {
         Ok(result)
     }
 
-    /// Undoes the lease of events that a pull has leased, but that no worker has received. They wait for
-    /// another pull, except those that the pull's filter has skipped, which are finished.
-    pub(super) fn take_back(&self, lease: u64, events: &[Returned]) {
+    /// Takes back events that a pull has leased, but that no worker has received. An event that the pull's
+    /// filter has skipped counts as finished. The other events wait for the next pull.
+    pub(super) fn take_back(&self, lease: u64, events: &[Undelivered]) {
         if !events.is_empty() {
             let mut state = lock(&self.state);
             for event in events {
                 state.dispatcher.take_back(event.sequence, lease, event.is_filtered);
             }
-            // A new version marks the state as unsaved.
-            state.version += 1;
-            self.summarize(&state, None);
+            state.mark_unsaved();
+            self.update_summary(&state);
         }
     }
 
     /// Turns leased events into dead letters, each with its reason. Without a `lease`, the caller is assumed
     /// to be the worker that has the events.
-    pub(super) fn fail(&self, lease: Option<u64>, events: &[(Sequence, String)]) -> Result<(), GroupError> {
+    pub(super) fn reject(&self, lease: Option<u64>, events: &[(Sequence, String)]) -> Result<(), GroupError> {
         if events.is_empty() {
             return Ok(());
         }
@@ -308,9 +311,13 @@ impl Shared {
         })
     }
 
-    /// Updates the summary, and wakes the waiting workers if they have something to do. An `error` of the
-    /// stream becomes the group's problem.
-    fn summarize(&self, state: &GroupState, error: Option<&GroupError>) {
+    fn update_summary(&self, state: &GroupState) {
+        self.update_summary_and_problem(state, None);
+    }
+
+    /// Updates the summary, and wakes the waiting workers if they have something to do. If `error` comes from
+    /// the stream, it is recorded in `info.problem`.
+    fn update_summary_and_problem(&self, state: &GroupState, error: Option<&GroupError>) {
         let figures = Figures::of(state);
         let mut summary = lock(&self.summary);
         let must_wake = summary.must_wake_for(state, &figures);
@@ -326,29 +333,30 @@ impl Shared {
     }
 
     /// Returns the sequence below which the group may read, or `None` if its upstream consumer is missing.
-    fn limit(&self, summary: &Summary) -> Option<Sequence> {
-        let upstream = match &summary.info.options.after {
-            Some(after) => Some(self.core.consumers.get(after)?),
-            None => None,
+    fn read_limit(&self, summary: &Summary) -> Option<Sequence> {
+        let Some(upstream_name) = &summary.info.options.after else {
+            return Some(read_limit(&self.core, None));
         };
-        Some(limit(&self.core, upstream.as_deref()))
+        let upstream = self.core.consumers.get(upstream_name)?;
+        Some(read_limit(&self.core, Some(&*upstream)))
     }
 
-    /// Returns the group's figures. The summary counts only the events that the group has read, so this adds
-    /// the unread ones.
+    /// Returns the group's `GroupInfo`. The summary counts only the events that the group has read, so this
+    /// adds the unread ones.
     pub(super) fn info(&self) -> GroupInfo {
         let summary = lock(&self.summary);
         let unread_below = |end: Sequence| (end - summary.frontier).max(0).unsigned_abs();
         let mut info = summary.info.clone();
         info.lag += unread_below(self.core.signal.committed());
-        match self.limit(&summary) {
-            // `waiting` counts only what a worker could get, so it leaves out the events that the upstream
-            // consumer hasn't handled. `lag` includes them.
+        match self.read_limit(&summary) {
+            // A worker could get only the unread events below `limit`, so only those count as `waiting`.
             Some(limit) => {
                 let readable = unread_below(limit);
                 info.waiting += readable;
+                // A blocked group has no room to read the new events, and nothing else to deliver.
                 info.is_blocked = readable > 0 && !summary.has_room && !summary.has_ready;
             }
+            // The upstream consumer is missing.
             None => {
                 let after = info.options.after.clone().unwrap_or_default();
                 info.problem = Some(GroupError::NoUpstream { after }.to_string());
@@ -363,7 +371,7 @@ impl Shared {
         if summary.has_ready || summary.is_removed {
             return true;
         }
-        let Some(limit) = self.limit(&summary) else {
+        let Some(limit) = self.read_limit(&summary) else {
             // The upstream consumer is missing, which a pull reports as an error.
             return true;
         };
@@ -378,8 +386,8 @@ impl Shared {
         (Waiting(self), summary.next_due)
     }
 
-    /// Whether a waiting worker must wake up before `planned_wake_up`: either a pull may return something
-    /// now, or a lease or a delay now ends earlier than that.
+    /// Whether a waiting worker must wake up before `planned_wake_up`. It must if a pull may return something
+    /// now, or if the next lease or delay ends before that time.
     fn has_news(&self, planned_wake_up: Option<Instant>) -> bool {
         let next_due = lock(&self.summary).next_due;
         self.is_ready() || is_earlier(next_due, planned_wake_up)
@@ -387,15 +395,17 @@ impl Shared {
 
     /// Blocks until the group may be ready, or until the deadline.
     pub(super) fn wait(&self, deadline: Option<Instant>) {
-        let (_waiting, due) = self.begin_waiting();
-        self.core.signal.wait_until(deadline.into_iter().chain(due).min(), || self.has_news(due));
+        let (_waiting, next_due) = self.begin_waiting();
+        // The end of the next lease or delay may make an event available.
+        let wake_up = if is_earlier(next_due, deadline) { next_due } else { deadline };
+        self.core.signal.wait_until(wake_up, || self.has_news(next_due));
     }
 
     /// Waits in a task until the group may be ready.
     pub(super) async fn wait_async(&self) {
-        let (_waiting, due) = self.begin_waiting();
-        let mut timer = due.map(|due| Delay::new(due.saturating_duration_since(Instant::now())));
-        let mut news = pin!(self.core.signal.wait_until_async(|| self.has_news(due)));
+        let (_waiting, next_due) = self.begin_waiting();
+        let mut timer = next_due.map(|due| Delay::new(due.saturating_duration_since(Instant::now())));
+        let mut news = pin!(self.core.signal.wait_until_async(|| self.has_news(next_due)));
         // Wait for the news or for the timer, whichever comes first.
         poll_fn(|context| {
             if news.as_mut().poll(context).is_ready() {
@@ -409,19 +419,17 @@ impl Shared {
         .await;
     }
 
-    /// Tries to replace a pull's lease with a [range lease](lease), so that the events can be delivered
-    /// before the state is saved. Returns the new lease, or `None` if the caller must save the state first.
-    ///
-    /// The number of a range lease encodes the range of its events. So it proves the delivery even after a
-    /// crash has made the group forget that delivery.
-    pub(super) fn lease_range(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
-        let confirmed = lock(&self.saving).confirmed?;
-        let events = plain_range(offers)?;
-        // A crash may set the group back to the state that the replicas have confirmed. The group then
-        // accepts a range lease only if the lease is from the same run (see `SavedFrontier`), and its events
-        // are at most `MAX_UNRECORDED_EVENTS` beyond the confirmed frontier.
+    /// Tries to spare a pull from saving the state. It replaces `old_lease` with a [range lease](lease): a
+    /// lease number that encodes the offered events, and so proves their delivery even after a crash. Returns
+    /// the new lease, or `None` if the caller must save the state after all.
+    pub(super) fn try_range_lease(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
+        let confirmed = lock(&self.saving).last_confirmed?;
+        let events = range_if_new_without_keys(offers)?;
+        // A crash may set the group back to `confirmed`, the last state that the replicas have confirmed. The
+        // lease must still count then. So it must contain that state's `run` id, and its events must be near
+        // `frontier`, that state's first unread event.
         let is_same_run = lease::run_of(old_lease) == confirmed.run;
-        let is_near = events.end <= confirmed.frontier + MAX_UNRECORDED_EVENTS;
+        let is_near = events.end <= confirmed.frontier + MAX_UNSAVED_EVENTS;
         if !is_same_run || !is_near {
             return None;
         }
@@ -429,8 +437,8 @@ impl Shared {
         let range_lease = lease::of_range(confirmed.run, events.clone())?;
         let mut state = lock(&self.state);
         state.dispatcher.replace_lease(events, old_lease, range_lease);
-        state.version += 1;
-        self.summarize(&state, None);
+        state.mark_unsaved();
+        self.update_summary(&state);
         Some(range_lease)
     }
 
@@ -442,48 +450,51 @@ impl Shared {
     /// Waits until all earlier changes are on disk and replicated.
     pub(super) fn commit(&self) -> Result<(), GroupError> {
         self.save()?;
-        // Read `saved` before the wait, because only that state is sure to be confirmed afterwards. Another
-        // thread may save a newer state during the wait, and the replicas may not have that one yet.
-        let saved_before_wait = lock(&self.saving).saved;
+        // Read `last_saved` before the wait. Another thread may save a newer state meanwhile, and the wait
+        // doesn't confirm that state.
+        let saved_before_wait = lock(&self.saving).last_saved;
         wait_for_replicas(&self.core)?;
-        lock(&self.saving).confirmed = saved_before_wait;
+        lock(&self.saving).last_confirmed = saved_before_wait;
         Ok(())
     }
 
     /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the
-    /// changes of all threads that were waiting.
+    /// changes of all threads that were waiting. Now and then, this also stores the group's position, which
+    /// tells retention which events to keep.
     fn save(&self) -> Result<(), GroupError> {
-        if !self.begin_save() {
+        let must_write = self.begin_save();
+        if !must_write {
             return Ok(());
         }
-        let version = self.write().inspect_err(|error| self.end_failed_save(error))?;
-        let is_position_due = self.end_save(Some(version));
+        let version = self.write_state().inspect_err(|error| self.end_failed_save(error))?;
+        let must_store_position = self.end_save(Some(version));
         lock(&self.summary).info.problem = None;
-        if is_position_due {
+        if must_store_position {
             self.store_position()?;
         }
         Ok(())
     }
 
-    /// Ends this thread's turn to save after a failure. An error of the stream becomes the group's problem.
+    /// Ends this thread's turn to save after a failure. An error from the stream goes into `info.problem`.
     fn end_failed_save(&self, error: &GroupError) {
         // The disk may have the old or the new state. Drop the tracked changes, so that the next save writes
         // the whole state.
         lock(&self.state).dispatcher.changes = None;
-        self.end_save(None);
+        let written_version = None;
+        self.end_save(written_version);
         if matches!(error, GroupError::Stream(_)) {
             lock(&self.summary).info.problem = Some(error.to_string());
         }
     }
 
-    /// Waits for this thread's turn to save, which `end_save` ends. Returns false instead if all earlier
-    /// changes are on disk by then.
+    /// Waits for this thread's turn to save. Returns true if the caller must now write the state, and then
+    /// call `end_save`. Returns false if all changes so far are already on disk.
     fn begin_save(&self) -> bool {
-        let wanted = lock(&self.summary).version;
-        let must_wait = |saving: &mut Saving| saving.is_busy && saving.version < wanted;
+        let current_version = lock(&self.summary).version;
+        let must_wait = |saving: &mut Saving| saving.is_busy && saving.version_on_disk < current_version;
         let saving = self.save_ended.wait_while(lock(&self.saving), must_wait);
         let mut saving = saving.unwrap_or_else(PoisonError::into_inner);
-        if saving.version >= wanted {
+        if saving.version_on_disk >= current_version {
             return false;
         }
         saving.is_busy = true;
@@ -491,24 +502,27 @@ impl Shared {
     }
 
     /// Ends this thread's turn to save, and wakes the others. `written_version` is `None` after a failure.
-    /// Returns whether it is time to store the position.
+    /// Returns whether the caller should call `store_position`, which is due once per `POSITION_INTERVAL`.
     fn end_save(&self, written_version: Option<u64>) -> bool {
         let mut saving = lock(&self.saving);
         saving.is_busy = false;
         if let Some(version) = written_version {
-            saving.version = version;
+            saving.version_on_disk = version;
         }
-        let is_position_due =
-            saving.position.is_none_or(|(_, stored_at)| stored_at.elapsed() >= POSITION_INTERVAL);
+        let must_store_position = match saving.stored_position {
+            Some(stored) => stored.checked_at.elapsed() >= POSITION_INTERVAL,
+            None => true,
+        };
         drop(saving);
         self.save_ended.notify_all();
-        is_position_due
+        must_store_position
     }
 
-    /// Writes the state, moves the group's consumer to the state's position, and returns the state's version.
-    fn write(&self) -> Result<u64, GroupError> {
+    /// Writes the state, and returns its version. Also updates the position of `self.named`, the consumer
+    /// under which the group is stored. Retention keeps the events from that position on.
+    fn write_state(&self) -> Result<u64, GroupError> {
         let mut state = lock(&self.state);
-        self.check()?;
+        self.check_usable()?;
         let version = state.version;
         let position = state.position();
         let frontier = state.dispatcher.frontier;
@@ -517,18 +531,16 @@ impl Shared {
         drop(state);
 
         self.retain_events_from(position)?;
-        // Each `point` names a step at which a crash test may kill the process.
-        files::point("group.save");
+        files::crash_point("group.save");
         // A replica applies the state only once it has all events below this sequence.
         let required_end = frontier.max(self.core.signal.committed());
         encoded.write(&self.core.consumers, &self.named, required_end)?;
-        files::point("group.saved");
+        files::crash_point("group.saved");
 
         // Only now may the consumer move forward, which lets retention remove the finished events.
         self.named.move_to(position);
-        // Tell the replication code that there is a new saved state to send.
-        self.core.notes.announce();
-        lock(&self.saving).saved = saved_frontier;
+        self.core.notes.announce_save();
+        lock(&self.saving).last_saved = saved_frontier;
         Ok(version)
     }
 
@@ -548,16 +560,17 @@ impl Shared {
     /// Stores the group's position if it has changed, so that retention can remove the events before it.
     pub(super) fn store_position(&self) -> Result<(), Error> {
         let Some(position) = self.named.position() else { return Ok(()) };
-        // Note the position and the time already, although the position is stored only below. The time is
-        // renewed even for an unchanged position, so that `save` next calls this after `POSITION_INTERVAL`.
-        let last_stored = lock(&self.saving).position.replace((position, Instant::now()));
-        let is_unchanged = last_stored.is_some_and(|(stored, _)| stored == position);
+        let mut saving = lock(&self.saving);
+        let is_unchanged = saving.stored_position.is_some_and(|stored| stored.position == position);
+        // Renew `checked_at` even if the position is unchanged, so that the next saves skip this check.
+        saving.stored_position = Some(StoredPosition { position, checked_at: Instant::now() });
+        drop(saving);
         if is_unchanged {
             return Ok(());
         }
         if let Err(error) = self.named.store() {
             // Forget the position, so that the next call stores it again.
-            lock(&self.saving).position = None;
+            lock(&self.saving).stored_position = None;
             return Err(error);
         }
         self.core.update_retention();
@@ -569,7 +582,7 @@ impl Shared {
     pub(super) fn maintain(&self) -> Result<(), GroupError> {
         let summary = lock(&self.summary);
         let must_refresh = summary.needs_refresh();
-        let last_change = summary.changed;
+        let last_change = summary.changed_at;
         drop(summary);
         if must_refresh {
             self.change(GroupState::refresh)?;
@@ -579,10 +592,9 @@ impl Shared {
         }
         self.save()?;
         self.store_position()?;
-        // `last_change` is from before the refresh. If the refresh or a worker has changed the state since,
-        // `release_if_unchanged` keeps the buffers.
         let is_in_use = last_change.is_some_and(|time| time.elapsed() < RELEASE_TIMEOUT);
         if !is_in_use {
+            // This keeps the buffers if the refresh above or a worker has changed the state meanwhile.
             self.release_if_unchanged(last_change);
         }
         Ok(())
@@ -591,18 +603,19 @@ impl Shared {
     /// Frees the group's buffers, unless the group has changed again since `last_change`.
     fn release_if_unchanged(&self, last_change: Option<Instant>) {
         let mut state = lock(&self.state);
-        if lock(&self.summary).changed == last_change {
-            state.release();
-            self.summarize(&state, None);
+        if lock(&self.summary).changed_at == last_change {
+            state.release_memory();
+            self.update_summary(&state);
             // `None` tells `maintain` that there is nothing left to save or to free.
-            lock(&self.summary).changed = None;
+            lock(&self.summary).changed_at = None;
         }
     }
 
     /// Makes all handles fail from now on, and waits for a save that is in progress.
-    pub(super) fn retire(&self) {
+    pub(super) fn disable_and_await_save(&self) {
         lock(&self.summary).is_removed = true;
-        drop(self.save_ended.wait_while(lock(&self.saving), |saving| saving.is_busy));
+        let guard = self.save_ended.wait_while(lock(&self.saving), |saving| saving.is_busy);
+        drop(guard);
         // Waiting workers must wake up to see that the group is gone.
         self.core.signal.wake_readers();
     }

@@ -21,6 +21,12 @@ const FORMAT: u64 = 1;
 const SEALED_RUN: u64 = 1;
 const RETRY: u64 = 2;
 
+/// The stored codes of an event's phases.
+const WAITING: u64 = 0;
+const DELAYED: u64 = 1;
+const LEASED: u64 = 2;
+const LEASED_AND_ACKED: u64 = 3;
+
 /// The leases of older runs are ignored, so their events are delivered again.
 const MAX_SEALED_RUNS: usize = 16;
 
@@ -37,8 +43,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Begins a run with a random id. `is_rerun` says whether an earlier run may have made dead letters under
-    /// the group's name.
+    /// Begins a run, a period in which a group hands out leases. Its id is random. `is_rerun` says whether an
+    /// earlier run may have made dead letters under the group's name.
     pub(super) fn new(is_rerun: bool) -> Self {
         Self { id: fastrand::u64(1..1 << lease::RUN_BITS), is_rerun }
     }
@@ -59,27 +65,28 @@ pub(super) struct Head {
     pub(super) counts: GroupCounts,
     pub(super) run: Run,
     /// The runs whose leases still count, the oldest first.
-    pub(super) sealed: Vec<SealedRun>,
+    pub(super) sealed_runs: Vec<SealedRun>,
     pub(super) frontier: Sequence,
 }
 
-/// Adds `run` to the runs that have ended (`sealed`), and limits the leases of all of them to the events
-/// below `end`.
-pub(super) fn seal(sealed: &mut Vec<SealedRun>, run: Run, end: Sequence) {
-    let has_ended_before = sealed.iter().any(|known| known.id == run.id);
-    if !has_ended_before {
-        // Keep at most `MAX_SEALED_RUNS`, by dropping the oldest. Their leases then no longer count.
-        let surplus = (sealed.len() + 1).saturating_sub(MAX_SEALED_RUNS);
-        sealed.drain(..surplus);
-        sealed.push(SealedRun { id: run.id, end });
+/// Records that `run`, a period in which the group handed out leases, has ended. Also limits the leases of
+/// all `sealed_runs` to the events below `end`.
+pub(super) fn seal(sealed_runs: &mut Vec<SealedRun>, run: Run, end: Sequence) {
+    let is_sealed = sealed_runs.iter().any(|sealed| sealed.id == run.id);
+    if !is_sealed {
+        // Make room by dropping the oldest runs. Their leases then no longer count.
+        let count_with_new_run = sealed_runs.len() + 1;
+        let surplus = count_with_new_run.saturating_sub(MAX_SEALED_RUNS);
+        sealed_runs.drain(..surplus);
+        sealed_runs.push(SealedRun { id: run.id, end });
     }
-    for known in sealed {
-        known.end = known.end.min(end);
+    for sealed in sealed_runs {
+        sealed.end = sealed.end.min(end);
     }
 }
 
-/// Encodes a state: the head, the runs that have ended, and then the open events. The dispatcher's clock
-/// shows `now`, and the system clock shows `time`.
+/// Encodes a group's state: `head`, and then the `open` (unfinished) events. `now` and `time` are the same
+/// moment on two clocks: `now` on the clock of the events' deadlines, and `time` on the system clock.
 pub(super) fn encode(
     head: &Head,
     open: impl Iterator<Item = (Sequence, State)>,
@@ -88,13 +95,20 @@ pub(super) fn encode(
 ) -> Vec<u8> {
     let mut encoder = Encoder { bytes: Vec::with_capacity(256), now, ..Encoder::default() };
     put_head(&mut encoder.bytes, head, time);
-    for SealedRun { id, end } in &head.sealed {
+    for SealedRun { id, end } in &head.sealed_runs {
         encoder.put_extension(SEALED_RUN, [*id, end.unsigned_abs()]);
     }
     for (events, state) in ranges(open) {
         encoder.put_range(events, state);
     }
     encoder.bytes
+}
+
+/// Encodes a state that came from `decode`. `time` must be the time that was passed to `decode`.
+fn reencode(head: &Head, open: impl Iterator<Item = (Sequence, State)>, time: SystemTime) -> Vec<u8> {
+    // `decode` has made the deadlines relative to `time`, so their clock shows 0 at that time.
+    let now = 0;
+    encode(head, open, now, time)
 }
 
 /// Joins consecutive events with equal states into ranges.
@@ -153,9 +167,11 @@ impl Encoder {
 
     /// Appends a range, followed by its state, which gets a new index.
     fn put_range_with_new_state(&mut self, gap: u64, length: u64, state: State) {
-        // A stored state has no field for `retry_of`, so an extension before it holds that number.
+        // `retry_of` is the number of the dead letter that is being retried. A stored state has no field for
+        // it, so it goes into an extra record, an *extension*, before the range.
         if let Some(letter) = state.retry_of {
-            self.put_extension(RETRY, [letter.into(), 0]);
+            let unused = 0;
+            self.put_extension(RETRY, [letter.into(), unused]);
         }
         let index = self.allot_index();
         put(&mut self.bytes, [gap, length, index]);
@@ -164,16 +180,15 @@ impl Encoder {
         self.previous_state = Some((state, index));
     }
 
-    /// Appends an extension, which is extra data that earlier versions skip.
-    fn put_extension(&mut self, kind: u64, values: [u64; 2]) {
-        // To those versions, it looks like an empty range of events with a new state.
-        let [gap, length, index] = [0, 0, self.allot_index()];
+    /// Appends an *extension*: an extra record with a kind and two values. It is laid out like an empty range
+    /// of events followed by a state, so that earlier releases skip it.
+    fn put_extension(&mut self, kind: u64, [first_value, second_value]: [u64; 2]) {
+        let (gap, length) = (0, 0);
+        let index = self.allot_index();
         put(&mut self.bytes, [gap, length, index]);
-        // The fields of that state carry the data.
-        let [lease, time_left] = values;
-        // The kind takes the place of `deliveries`, and the fields that are 0 are unused.
-        let [phase, deliveries, failures] = [0, kind, 0];
-        put(&mut self.bytes, [phase, lease, time_left, deliveries, failures]);
+        // These numbers take the place of the five fields of a state.
+        let unused = 0;
+        put(&mut self.bytes, [unused, first_value, second_value, kind, unused]);
     }
 
     fn allot_index(&mut self) -> u64 {
@@ -197,20 +212,25 @@ fn put_head(bytes: &mut Vec<u8>, head: &Head, time: SystemTime) {
 
 /// Returns the stored fields of an event's state. Its deadline becomes the time that is left at `now`.
 fn state_fields(state: State, now: Millis) -> [u64; 5] {
+    let (no_lease, no_deadline) = (0, 0);
     let (phase, lease, until) = match state.phase {
         // A `Failed` event still lacks its dead letter. It is stored as `Waiting`, so after a restart it gets
         // one more attempt.
-        Phase::Waiting | Phase::Failed => (0, 0, 0),
-        Phase::Delayed { until } => (1, 0, until),
-        Phase::Leased { lease, until, is_acked } => (2 + u64::from(is_acked), lease, until),
+        Phase::Waiting | Phase::Failed => (WAITING, no_lease, no_deadline),
+        Phase::Delayed { until } => (DELAYED, no_lease, until),
+        Phase::Leased { lease, until, is_acked_late: false } => (LEASED, lease, until),
+        Phase::Leased { lease, until, is_acked_late: true } => (LEASED_AND_ACKED, lease, until),
     };
-    [phase, lease, until.saturating_sub(now), state.deliveries.into(), state.failures.into()]
+    let time_left = until.saturating_sub(now);
+    [phase, lease, time_left, state.deliveries.into(), state.failures.into()]
 }
 
-/// Decodes a saved state into its head and its open events, or returns `None` if the bytes are malformed.
+/// Decodes a saved state into its head and its unfinished events. Returns `None` if the bytes are malformed.
 ///
-/// The returned deadlines are in milliseconds after `time`. Events from `end` on count as unread: they are
-/// left out, and the frontier is lowered to `end`. The stream may have lost them since the state was saved.
+/// The returned deadlines are in milliseconds after `time`.
+///
+/// The events from `end` on count as unread, because the stream may have lost them since the save. So they
+/// aren't returned, and `head.frontier`, the first unread event, is at most `end`.
 pub(super) fn decode(
     mut bytes: &[u8],
     end: Sequence,
@@ -227,7 +247,7 @@ pub(super) fn decode(
                 let kept = events.start..events.end.min(end);
                 open.extend(kept.map(|sequence| (sequence, state)));
             }
-            Part::SealedRun(run) => head.sealed.push(run),
+            Part::SealedRun(run) => head.sealed_runs.push(run),
             Part::OtherExtension => {}
         }
     }
@@ -261,10 +281,11 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// Reads the next range of events, or the next extension.
+    /// Reads the next part: a range of events with their state, or an *extension*, a record with other data.
     fn take_part(&mut self) -> Option<Part> {
         let [gap, length, index] = take(&mut self.rest)?;
-        // `index` points into `self.states`. If it points just past the end, a new state follows.
+        // Each distinct state is stored once, and ranges refer to it by its `index` in `self.states`. An
+        // index just past the end means that a new state follows.
         let has_new_state = index == self.states.len() as u64;
         if has_new_state {
             // An empty range with a new state stands for an extension.
@@ -279,19 +300,22 @@ impl Decoder<'_> {
         Some(Part::Events(events, state))
     }
 
-    /// Reads the data of an extension, which is stored in the fields of a state.
+    /// Reads an *extension*: an extra record with a kind and two values. It is laid out like the five fields
+    /// of an event's state, and leaves two of them unused.
     fn take_extension(&mut self) -> Option<Part> {
-        // `Encoder::put_extension` writes the two values in place of the lease and the time left, and the
-        // kind in place of the deliveries.
-        let [_unused_phase, value, second_value, kind, _unused_failures] = take(&mut self.rest)?;
-        // Extensions are numbered along with the states, so a placeholder keeps the later indexes right.
+        let [_, first_value, second_value, kind, _] = take(&mut self.rest)?;
+        // An extension uses up an index, as a state does. This placeholder keeps later states at their
+        // indexes.
         self.states.push(State::default());
         match kind {
-            SEALED_RUN => Some(Part::SealedRun(SealedRun { id: value, end: second_value.try_into().ok()? })),
+            SEALED_RUN => {
+                let end = Sequence::try_from(second_value).ok()?;
+                Some(Part::SealedRun(SealedRun { id: first_value, end }))
+            }
             RETRY => {
-                // The events with the next new state are retries of the dead letter with the number `value`.
-                // `take_part` stores that number in the state, so the caller needn't see this extension.
-                self.next_retry_of = Some(value.try_into().ok()?);
+                // The events of the next new state are retries of this dead letter.
+                let dead_letter_number = u32::try_from(first_value).ok()?;
+                self.next_retry_of = Some(dead_letter_number);
                 Some(Part::OtherExtension)
             }
             // Skip a kind that only a later version knows.
@@ -299,7 +323,8 @@ impl Decoder<'_> {
         }
     }
 
-    /// Moves on to the range of `length` events that begins `gap` events after the previous range.
+    /// Moves on to the range of `length` events that begins `gap` events after the previous range. A valid
+    /// range has only events that the group has read, so this returns `None` if it goes past `frontier`.
     fn next_range(&mut self, gap: u64, length: u64) -> Option<Range<Sequence>> {
         let first = self.previous_end.checked_add_unsigned(gap)?;
         let end = first.checked_add_unsigned(length)?;
@@ -313,31 +338,36 @@ impl Decoder<'_> {
 
 /// Reads what `put_head` wrote. Returns the head, and the time of the save in milliseconds since 1970.
 fn take_head(rest: &mut &[u8]) -> Option<(Head, u64)> {
-    // The pattern compares the first number with the constant `FORMAT`. `length` is that of the option
-    // `after`, whose text follows.
-    let [FORMAT, saved_at, ack_wait, attempts, max_pending, length] = take(rest)? else { return None };
-    let after = str::from_utf8(rest.split_off(..usize::try_from(length).ok()?)?).ok()?;
+    let [format, saved_at, ack_wait, attempts, max_pending, upstream_length] = take(rest)?;
+    if format != FORMAT {
+        return None;
+    }
+    let upstream_length = usize::try_from(upstream_length).ok()?;
+    let upstream_name = str::from_utf8(rest.split_off(..upstream_length)?).ok()?;
     let options = GroupOptions {
         ack_wait: Duration::from_nanos(ack_wait),
         attempts: attempts.try_into().ok()?,
         max_pending: max_pending.try_into().ok()?,
-        after: Some(after.to_owned()).filter(|after| !after.is_empty()),
+        after: if upstream_name.is_empty() { None } else { Some(upstream_name.to_owned()) },
     };
     let [acknowledged, redeliveries, dead, filtered, skipped, expired, id, is_rerun, frontier] = take(rest)?;
     let run = Run { id, is_rerun: is_rerun == 1 };
     let counts = GroupCounts { acknowledged, redeliveries, dead, filtered, skipped, expired };
     let frontier = Sequence::try_from(frontier).ok()?;
-    Some((Head { options, counts, run, sealed: Vec::new(), frontier }, saved_at))
+    Some((Head { options, counts, run, sealed_runs: Vec::new(), frontier }, saved_at))
 }
 
-/// Reads the `state_fields` of an event. `elapsed` is the time since they were saved.
+/// Reads the state of an event, which `state_fields` has stored. `elapsed` is the time since the save.
+/// `retry_of` is passed in, because it is stored separately.
 fn take_state(rest: &mut &[u8], elapsed: Millis, retry_of: Option<u32>) -> Option<State> {
     let [phase, lease, time_left, deliveries, failures] = take(rest)?;
+    // The deadline `until` is what remains of the stored `time_left`.
     let until = time_left.saturating_sub(elapsed);
     let phase = match phase {
-        0 => Phase::Waiting,
-        1 => Phase::Delayed { until },
-        2 | 3 => Phase::Leased { lease, until, is_acked: phase == 3 },
+        WAITING => Phase::Waiting,
+        DELAYED => Phase::Delayed { until },
+        LEASED => Phase::Leased { lease, until, is_acked_late: false },
+        LEASED_AND_ACKED => Phase::Leased { lease, until, is_acked_late: true },
         _ => return None,
     };
     Some(State {
@@ -353,53 +383,54 @@ pub(super) fn hash(state: &[u8]) -> u64 {
     XxHash64::oneshot(0, state)
 }
 
-/// Encodes the changes since an earlier state, which has this `hash`. `changed` lists the events whose
-/// entries in the earlier state are outdated. `state` is an encoded state with the current head, and with
-/// only the new entries.
-pub(super) fn encode_changes(hash: u64, changed: &BTreeSet<Sequence>, state: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(16 + changed.len() + state.len());
-    let mut last = 0;
-    put(&mut bytes, [hash, changed.len() as u64]);
+/// Encodes the changes since the *base*, an earlier state with the hash `base_hash`. `outdated` lists the
+/// events whose entries in the base no longer apply. `new_state` is an encoded state with the current head,
+/// but with entries only for the events that are new or have changed.
+pub(super) fn encode_changes(base_hash: u64, outdated: &BTreeSet<Sequence>, new_state: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(16 + outdated.len() + new_state.len());
+    let mut previous = 0;
+    put(&mut bytes, [base_hash, outdated.len() as u64]);
     // Each sequence is stored as its distance from the previous one.
-    for &sequence in changed {
-        put(&mut bytes, [sequence.abs_diff(last)]);
-        last = sequence;
+    for &sequence in outdated {
+        put(&mut bytes, [sequence.abs_diff(previous)]);
+        previous = sequence;
     }
-    bytes.extend(state);
+    bytes.extend(new_state);
     bytes
 }
 
 /// Applies encoded changes to an encoded state. Returns `None` if they belong to another state, or if either
 /// is malformed.
 pub(super) fn merge(state: &[u8], changes: &[u8]) -> Option<Vec<u8>> {
+    // A state has one *entry* for each unfinished event. `outdated` lists the events whose old entries no
+    // longer apply. `new_state` has the current head, and only the new entries.
     let (outdated, new_state) = decode_changes(hash(state), changes)?;
     // Use the time at which the changes were saved, and not the current time, so that the same changes always
     // give the same bytes.
     let time = time_of_save(new_state)?;
-    let (head, new_entries) = decode(new_state, Sequence::MAX, time)?;
-    // Old entries from the new frontier on are dropped, because those events count as unread.
+    let no_limit = Sequence::MAX;
+    let (head, new_entries) = decode(new_state, no_limit, time)?;
+    // This drops the old entries from `head.frontier` on, because those events now count as unread.
     let (_, old_entries) = decode(state, head.frontier, time)?;
     let unchanged = old_entries.into_iter().filter(|(sequence, _)| outdated.binary_search(sequence).is_err());
     let open: BTreeMap<_, _> = unchanged.chain(new_entries).collect();
-    // The decoded deadlines are relative to `time`, so the dispatcher's clock shows 0 at that time.
-    let now = 0;
-    Some(encode(&head, open.into_iter(), now, time))
+    Some(reencode(&head, open.into_iter(), time))
 }
 
-/// Reads what `encode_changes` wrote: the sequences whose entries are outdated, in ascending order, and an
-/// encoded state with only the new entries. Returns `None` if the sequences are malformed, or if the changes
-/// don't belong to the state with this hash.
-fn decode_changes(hash: u64, mut changes: &[u8]) -> Option<(Vec<Sequence>, &[u8])> {
+/// Reads what `encode_changes` wrote about a base state. Returns the events whose entries in the base are
+/// outdated, in ascending order, and an encoded state with only the new entries. Returns `None` if the base's
+/// hash isn't `expected_hash`, or if the list of events is malformed.
+fn decode_changes(expected_hash: u64, mut changes: &[u8]) -> Option<(Vec<Sequence>, &[u8])> {
     let [base_hash, count] = take(&mut changes)?;
-    if base_hash != hash {
+    if base_hash != expected_hash {
         return None;
     }
     let mut outdated = Vec::new();
-    let mut last: Sequence = 0;
+    let mut sequence: Sequence = 0;
     for _ in 0..count {
         let [gap] = take(&mut changes)?;
-        last = last.checked_add_unsigned(gap)?;
-        outdated.push(last);
+        sequence = sequence.checked_add_unsigned(gap)?;
+        outdated.push(sequence);
     }
     Some((outdated, changes))
 }
@@ -410,44 +441,41 @@ fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))
 }
 
-/// Rolls an encoded state back to `end`, where the stream's events end, and returns the new bytes. This seals
-/// the state's run, so that its leases count only for events below `end`. It also drops the open events from
-/// `end` on.
+/// Rolls an encoded state back to `end`, the sequence after the stream's last event, and returns the new
+/// bytes. The group forgets the events from `end` on. `seal` makes sure that the leases handed out so far
+/// don't count for those sequences.
 ///
-/// `next` is the sequence with which the state was saved. If it is above `end`, the stream has lost events.
-/// Returns `None` if the state needs no change, or can't be decoded.
-pub(super) fn sealed(bytes: &[u8], next: Sequence, end: Sequence) -> Option<Vec<u8>> {
+/// `saved_end` is the sequence that was saved with the state. If it is above `end`, the stream has lost
+/// events. Returns `None` if the state needs no change, or can't be decoded.
+pub(super) fn rolled_back(bytes: &[u8], saved_end: Sequence, end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
-    let (mut head, open) = decode(bytes, next.min(end), time)?;
-    let sealed_before = head.sealed.clone();
-    seal(&mut head.sealed, head.run, end);
-    let loses_events = end < next;
-    let needs_change = loses_events || head.sealed != sealed_before;
-    // The decoded deadlines are relative to `time`, so the dispatcher's clock shows 0 at that time.
-    let now = 0;
-    needs_change.then(|| encode(&head, open.into_iter(), now, time))
+    let (mut head, open) = decode(bytes, saved_end.min(end), time)?;
+    let sealed_before = head.sealed_runs.clone();
+    seal(&mut head.sealed_runs, head.run, end);
+    let has_lost_events = saved_end > end;
+    let needs_change = has_lost_events || head.sealed_runs != sealed_before;
+    needs_change.then(|| reencode(&head, open.into_iter(), time))
 }
 
-/// Returns the state for a group in a restored stream, or `None` if `bytes` can't be decoded. The restored
-/// stream reuses sequences, so the group starts a new run, in which all earlier leases have ended. The events
-/// from `end` on count as unread.
-pub(crate) fn restored(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
+/// Adapts a group's encoded state to a restored stream. That stream reuses sequences, so no earlier lease may
+/// count any more. The events from `end` on count as unread. Returns `None` if `bytes` can't be decoded.
+pub(crate) fn with_leases_ended(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
-    let (head, open) = decode(bytes, end, time)?;
-    // The decoded deadlines are relative to `time`, so the dispatcher's clock shows 0 at that time.
-    let now = 0;
-    let end_lease = |(sequence, state): (Sequence, State)| match state.phase {
-        // An earlier worker acknowledged this event late, when another worker already had the lease. The
-        // event must not be delivered again. So let the lease expire now, which makes the dispatcher finish
-        // the event.
-        Phase::Leased { lease, is_acked: true, .. } => {
-            (sequence, State { phase: Phase::Leased { lease, until: now, is_acked: true }, ..state })
-        }
-        Phase::Leased { .. } => (sequence, State { phase: Phase::Waiting, ..state }),
-        _ => (sequence, state),
-    };
-    let head = Head { run: Run::new(head.run.is_rerun), sealed: Vec::new(), ..head };
-    Some(encode(&head, open.into_iter().map(end_lease), now, time))
+    let (head, mut open) = decode(bytes, end, time)?;
+    for (_, state) in &mut open {
+        let Phase::Leased { lease, is_acked_late, .. } = state.phase else { continue };
+        state.phase = if is_acked_late {
+            // An earlier worker has acknowledged the event, so it must not be delivered again. Let the lease
+            // expire now, which makes the dispatcher finish the event.
+            let no_time_left = 0;
+            Phase::Leased { lease, until: no_time_left, is_acked_late }
+        } else {
+            Phase::Waiting
+        };
+    }
+    // Each lease contains the id of its `Run`. Forgetting the old ids makes the group ignore the old leases.
+    let head = Head { run: Run::new(head.run.is_rerun), sealed_runs: Vec::new(), ..head };
+    Some(reencode(&head, open.into_iter(), time))
 }
 
 fn unix_millis(time: SystemTime) -> u64 {
@@ -493,13 +521,13 @@ mod tests {
 
     #[test]
     fn a_state_survives_with_the_time_that_its_leases_have_left_and_without_events_that_were_cut() {
-        let (options, sealed) = (
+        let (options, sealed_runs) = (
             GroupOptions::default().after("check"),
             vec![SealedRun { id: 8, end: 3 }, SealedRun { id: 9, end: 350 }],
         );
-        let head = Head { options, sealed, frontier: 400, ..Head::default() };
+        let head = Head { options, sealed_runs, frontier: 400, ..Head::default() };
         let leased = |until| State {
-            phase: Phase::Leased { lease: 1 << 50, until, is_acked: true },
+            phase: Phase::Leased { lease: 1 << 50, until, is_acked_late: true },
             deliveries: 2,
             failures: 1,
             retry_of: Some(0),

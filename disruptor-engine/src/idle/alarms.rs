@@ -26,7 +26,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct State {
     wakers: BTreeMap<Key, Waker>,
-    count: u64,
+    last_number: u64,
     is_closed: bool,
 }
 
@@ -49,8 +49,8 @@ impl Alarms {
 
     pub(super) fn set(&self, deadline: Instant, waker: Waker) -> Alarm {
         let mut state = lock(&self.0.state);
-        state.count += 1;
-        let key = (deadline, state.count);
+        state.last_number += 1;
+        let key = (deadline, state.last_number);
         state.wakers.insert(key, waker);
         let is_earliest = state.wakers.first_key_value().is_some_and(|(first, _)| *first == key);
         if is_earliest {
@@ -62,24 +62,26 @@ impl Alarms {
 }
 
 impl Queue {
+    /// The alarm thread's loop: wakes each waker at its deadline, until the queue is closed.
     fn run(&self) {
         let mut state = lock(&self.state);
         while !state.is_closed {
             let now = Instant::now();
-            state = match state.wakers.first_entry() {
-                Some(first) if first.key().0 <= now => {
-                    let waker = first.remove();
-                    // Release the lock before waking, because the waker may set another alarm.
-                    drop(state);
-                    waker.wake();
-                    lock(&self.state)
-                }
-                Some(first) => {
-                    let left = first.key().0 - now;
-                    self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0
-                }
-                None => self.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
+            let Some(earliest) = state.wakers.first_entry() else {
+                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                continue;
             };
+            let (deadline, _) = *earliest.key();
+            if deadline <= now {
+                let waker = earliest.remove();
+                // Release the lock before waking, because the waker may set another alarm.
+                drop(state);
+                waker.wake();
+                state = lock(&self.state);
+            } else {
+                let woken = self.changed.wait_timeout(state, deadline - now);
+                (state, _) = woken.unwrap_or_else(PoisonError::into_inner);
+            }
         }
     }
 }

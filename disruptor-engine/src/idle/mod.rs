@@ -1,7 +1,7 @@
 //! Decides when streams go idle, and how many streams may be active at the same time.
 //!
 //! A stream is *active* unless it is idle. For a short time after it has become active, it also counts as
-//! *waking*, until it *settles*. The numbers of active and of waking streams are limited separately.
+//! *waking*. The numbers of active and of waking streams are limited separately.
 
 mod alarms;
 
@@ -52,7 +52,7 @@ struct Shared {
 #[derive(Debug)]
 struct Admission {
     active: usize,
-    /// The number of active streams that haven't [settled](Permit::settle) yet.
+    /// The number of active streams that haven't [finished waking](Permit::finish_waking) yet.
     waking: usize,
     max_active: usize,
     /// The reason for `max_active`, for error messages.
@@ -66,8 +66,8 @@ struct Admission {
 pub(crate) struct Permit {
     policy: IdlePolicy,
     memory: Account,
-    /// Whether the stream was woken soon after it went idle.
-    is_regular: bool,
+    /// Assumed if the stream was woken less than the policy's timeout after it went idle.
+    gets_events_regularly: bool,
     is_waking: bool,
 }
 
@@ -122,7 +122,7 @@ impl IdlePolicy {
         idle_since: Option<Instant>,
         memory: &Account,
     ) -> Result<Permit, PublishError> {
-        let max_waking = if is_exhausted(memory) { MAX_WAKING_WITHOUT_MEMORY } else { MAX_WAKING };
+        let max_waking = if lacks_queue_memory(memory) { MAX_WAKING_WITHOUT_MEMORY } else { MAX_WAKING };
         let mut admission = lock(&self.0.admission);
         if admission.active >= admission.max_active {
             // All waiting streams share one timeout. It restarts whenever an active stream gives up its
@@ -138,18 +138,16 @@ impl IdlePolicy {
         }
         admission.active += 1;
         admission.waking += 1;
-        // A stream that was idle for less than the timeout counts as getting events regularly. It keeps its
-        // full timeout in a crowd of active streams, unless they exceed half of the limit or memory is
-        // scarce.
-        let is_regular = idle_since.is_some_and(|since| since.elapsed() < self.0.timeout);
-        Ok(Permit { policy: self.clone(), memory: memory.clone(), is_regular, is_waking: true })
+        let gets_events_regularly = idle_since.is_some_and(|since| since.elapsed() < self.0.timeout);
+        Ok(Permit { policy: self.clone(), memory: memory.clone(), gets_events_regularly, is_waking: true })
     }
 }
 
 impl Permit {
     /// Records that the stream no longer counts as waking, so that another stream may wake.
-    pub(crate) fn settle(&mut self) {
-        if std::mem::take(&mut self.is_waking) {
+    pub(crate) fn finish_waking(&mut self) {
+        if self.is_waking {
+            self.is_waking = false;
             lock(&self.policy.0.admission).waking -= 1;
         }
     }
@@ -158,15 +156,16 @@ impl Permit {
     /// or too many streams are active.
     pub(crate) fn timeout(&self) -> Duration {
         let timeout = self.policy.timeout();
-        if is_exhausted(&self.memory) || self.is_crowded() { timeout.min(CROWDED_TIMEOUT) } else { timeout }
+        let goes_idle_early = lacks_queue_memory(&self.memory) || self.is_crowded();
+        if goes_idle_early { timeout.min(CROWDED_TIMEOUT) } else { timeout }
     }
 
-    /// Whether so many streams are active that this one should make room.
+    /// Whether so many streams are active that this one should go idle early.
     fn is_crowded(&self) -> bool {
         let admission = lock(&self.policy.0.admission);
         let is_over_half_of_limit = admission.active > admission.max_active / 2;
-        if self.is_regular {
-            // A stream with regular events would soon wake again, so `CROWD` doesn't apply to it.
+        if self.gets_events_regularly {
+            // This stream would soon wake again, so it ignores the fixed threshold `CROWD`.
             return is_over_half_of_limit;
         }
         is_over_half_of_limit || admission.active > CROWD
@@ -174,13 +173,13 @@ impl Permit {
 }
 
 /// Whether the queues of active streams use their whole share of the memory budget.
-fn is_exhausted(memory: &Account) -> bool {
+fn lacks_queue_memory(memory: &Account) -> bool {
     memory.used(Use::Pipelines) >= memory.share(Use::Pipelines)
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.settle();
+        self.finish_waking();
         let mut admission = lock(&self.policy.0.admission);
         admission.active -= 1;
         // There is room for another stream, so the `ADMISSION_TIMEOUT` of the waiting streams starts over.
@@ -214,7 +213,7 @@ mod tests {
         let mut waking: Vec<_> =
             std::iter::from_fn(|| policy.admit(None, &Account::default()).ok()).collect();
         assert_eq!(waking.len(), MAX_WAKING);
-        waking[0].settle();
+        waking[0].finish_waking();
         assert!(policy.admit(None, &Account::default()).is_ok());
     }
 }

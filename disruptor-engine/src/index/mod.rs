@@ -75,16 +75,16 @@ pub(crate) struct Index {
     /// The runs from `first` on, without gaps.
     runs: Vec<Run>,
     /// Intact runs after a gap, the newest first. They are used again once the gap is filled.
-    later: Vec<Run>,
-    /// Describes the events after `runs`, whose records are in `entries` and `blocks`.
+    runs_after_gap: Vec<Run>,
+    /// Describes the events after `runs`, whose records are only in memory.
     buffer: Run,
-    entries: Vec<Entry>,
-    blocks: Vec<Block>,
+    buffered_entries: Vec<Entry>,
+    buffered_blocks: Vec<Block>,
     reservation: Reservation,
 }
 
 /// Returns the paths in the index's directory, which may not exist.
-fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn paths_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(Vec::new())
@@ -95,7 +95,7 @@ fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Removes the runs that have only events below `first`. A run that can't be removed is just never used.
 pub(crate) fn remove_before(directory: &Path, first: Sequence) {
-    for path in list(directory).unwrap_or_default() {
+    for path in paths_in(directory).unwrap_or_default() {
         if Run::end_of(&path).is_some_and(|end| end <= first) {
             let _ = fs::remove_file(path);
         }
@@ -119,18 +119,19 @@ fn matches_journal(run: &Run, tail: &Tail, first: Sequence) -> Result<bool, Erro
     Ok(frame_checksum(tail, run)? == Some(run.frame_checksum))
 }
 
-/// Returns the runs that match the journal, whose oldest event is `first`, and removes all other files. Files
-/// that can't be read are ignored.
+/// Returns the runs (index files) in `directory` that match the journal, and removes the other files. `first`
+/// is the journal's oldest event. A file that can't be read is skipped, and stays.
 fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>, Error> {
     let mut runs = Vec::new();
-    for path in list(directory).unwrap_or_default() {
-        match Run::read(&path) {
-            Ok(Some(run)) if run.path(directory) == path && matches_journal(&run, tail, first)? => {
-                runs.push(run)
-            }
-            // The file is no intact run, or it has the wrong name, or it doesn't match the journal.
-            Ok(_) => _ = fs::remove_file(path),
-            Err(_) => {}
+    for path in paths_in(directory).unwrap_or_default() {
+        let Ok(run_if_intact) = Run::read_head(&path) else { continue };
+        if let Some(run) = run_if_intact
+            && run.path(directory) == path
+            && matches_journal(&run, tail, first)?
+        {
+            runs.push(run);
+        } else {
+            let _ = fs::remove_file(path);
         }
     }
     Ok(runs)
@@ -139,47 +140,49 @@ fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>,
 /// Returns a number that is the same for runs of similar size. The runs of each class are about
 /// `MERGE_FACTOR` times as large as those of the class below.
 fn size_class(run: &Run) -> u32 {
-    (run.records() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR)
+    // `ilog` panics on 0, so `max(1)` puts the smallest runs into class 0.
+    (run.record_count() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR)
 }
 
 /// Removes the file of each run that overlaps an earlier one. Returns the other runs, the oldest first.
 fn remove_overlaps(directory: &Path, mut runs: Vec<Run>) -> Vec<Run> {
     // A crash during a merge leaves both the merged run and its parts. Among runs with the same start, the
     // longest sorts first, so the merged run is kept.
-    runs.sort_unstable_by_key(|run| (run.first, -run.end));
+    runs.sort_unstable_by_key(|run| (run.first, std::cmp::Reverse(run.end)));
     let mut kept: Vec<Run> = Vec::new();
     for run in runs {
-        if kept.last().is_none_or(|last| last.end <= run.first) {
-            kept.push(run);
-        } else {
+        let overlaps = kept.last().is_some_and(|previous| run.first < previous.end);
+        if overlaps {
             let _ = fs::remove_file(run.path(directory));
+        } else {
+            kept.push(run);
         }
     }
     kept
 }
 
 impl Index {
-    /// Loads the runs that match the journal, and removes all other files. Files that can't be read are
-    /// ignored.
+    /// Loads the runs (index files) that match the journal, and removes the other files. A file that can't be
+    /// read is skipped, and stays.
     pub(crate) fn load(directory: PathBuf, tail: &Tail, memory: &Account) -> Result<Self, Error> {
         let first = tail.first_sequence()?;
-        // All runs begin in `later`, the newest first. `adopt_later_runs` then moves them to `runs`, from the
-        // oldest on, until it meets a gap.
-        let mut later = remove_overlaps(&directory, read_runs(&directory, tail, first)?);
-        later.reverse();
+        // The runs may have gaps between them. At first they all go into `runs_after_gap`, the newest first.
+        // `adopt_adjacent_runs` then moves them to `runs`, from the oldest on, until it meets a gap.
+        let mut runs_after_gap = remove_overlaps(&directory, read_runs(&directory, tail, first)?);
+        runs_after_gap.reverse();
         let buffer = Run { first, end: first, ..Run::default() };
         let reservation = memory.empty(Use::Pipelines);
         let mut index = Self {
             directory,
             first,
             runs: Vec::new(),
-            later,
+            runs_after_gap,
             buffer,
-            entries: Vec::new(),
-            blocks: Vec::new(),
+            buffered_entries: Vec::new(),
+            buffered_blocks: Vec::new(),
             reservation,
         };
-        index.adopt_later_runs();
+        index.adopt_adjacent_runs();
         Ok(index)
     }
 
@@ -208,16 +211,17 @@ impl Index {
     /// Indexes some more events below `limit`. It may stop earlier, to limit the work of one call.
     ///
     /// # Errors
-    /// The outer error comes from the journal. The inner error means that the index can't be written.
+    /// Returns `Err` if the journal can't be read, and `Ok(Err)` if the index can't be written.
     pub(crate) fn extend(&mut self, tail: &Tail, limit: Sequence) -> Result<io::Result<()>, Error> {
-        // `later` has intact runs that follow a gap in the index. Its last element is the oldest of them, and
-        // indexing stops where that run begins.
-        let gap_end = self.later.last().map_or(Sequence::MAX, |run| run.first);
+        // If the index has a gap, with intact runs (index files) after it, stop where they begin.
+        let oldest_run_after_gap = self.runs_after_gap.last();
+        let gap_end = oldest_run_after_gap.map_or(Sequence::MAX, |run| run.first);
         // Read on from the end of the index. The frame of the last indexed event is only a hint that speeds
         // up the search.
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
-        if let Err(write_error) = self.fill_buffer(tail, &mut events, limit.min(gap_end))? {
-            return Ok(Err(write_error));
+        let write_result = self.fill_buffer(tail, &mut events, limit.min(gap_end))?;
+        if write_result.is_err() {
+            return Ok(write_result);
         }
         self.reserve_buffer_memory();
         let has_filled_gap = self.end() == gap_end;
@@ -229,8 +233,9 @@ impl Index {
     }
 
     /// Adds the `events` below `limit` to the buffer. Stops early once the buffer is full, `STEP_BYTES` are
-    /// read, or the first event of a new segment is added. The outer error comes from the journal, and the
-    /// inner one from writing the index.
+    /// read, or the first event of a new segment is added.
+    ///
+    /// Returns `Err` if the journal can't be read, and `Ok(Err)` if the index can't be written.
     fn fill_buffer(
         &mut self,
         tail: &Tail,
@@ -243,9 +248,8 @@ impl Index {
             // An empty index has no segment to finish.
             let has_events = self.end() > self.first;
             if has_events && location.segment != self.buffer.segment {
-                // A run can't span two segments. `begin_segment` writes the buffer as a run, and then adds
-                // this event to the emptied buffer.
-                return Ok(self.begin_segment(tail, event.bytes, location));
+                let write_result = self.end_segment_and_add(tail, event.bytes, location);
+                return Ok(write_result);
             }
             self.add(event.bytes, location);
             bytes += event.bytes.len();
@@ -253,9 +257,9 @@ impl Index {
         Ok(Ok(()))
     }
 
-    /// Turns the index of the current segment into one run, and then adds `event`, the first of the next
-    /// segment.
-    fn begin_segment(&mut self, tail: &Tail, event: &[u8], location: EventLocation) -> io::Result<()> {
+    /// Merges the index of the current journal segment into one run (an index file). Then adds `event`, the
+    /// first event of the next segment.
+    fn end_segment_and_add(&mut self, tail: &Tail, event: &[u8], location: EventLocation) -> io::Result<()> {
         // A run belongs to one segment, so the buffer must be written first.
         self.flush(tail)?;
         self.merge_newest_segment()?;
@@ -265,93 +269,94 @@ impl Index {
 
     /// Counts the buffer's memory against the budget.
     fn reserve_buffer_memory(&mut self) {
-        let held = self.entries.capacity() * size_of::<Entry>() + self.blocks.capacity() * size_of::<Block>();
+        let held = self.buffered_entries.capacity() * size_of::<Entry>()
+            + self.buffered_blocks.capacity() * size_of::<Block>();
         self.reservation.resize(held);
     }
 
     fn is_full(&self) -> bool {
-        self.entries.len() + self.blocks.len() >= MAX_BUFFERED_RECORDS
+        self.buffered_entries.len() + self.buffered_blocks.len() >= MAX_BUFFERED_RECORDS
     }
 
     /// Adds the next event to the buffer.
     #[inline]
     fn add(&mut self, event: &[u8], location: EventLocation) {
-        // Entries and blocks count the events from the start of their run.
-        let number = (self.buffer.end - self.buffer.first) as u32;
-        self.index_key(event, number, location.offset);
-        self.index_time(event, number, location.frame);
+        let relative_sequence = (self.buffer.end - self.buffer.first) as u32;
+        self.index_key(event, relative_sequence, location.offset);
+        self.index_time(event, relative_sequence, location.frame);
         self.buffer.end += 1;
         self.buffer.segment = location.segment;
         self.buffer.last_frame = location.frame;
     }
 
-    /// Adds an entry for lookups by key, if the event has a key. `number` is the event's place in the
-    /// buffer's run, and `offset` is its place in its segment.
+    /// Adds an entry for lookups by key, if the event has a key. `relative_sequence` counts from the buffer's
+    /// first event, and `offset` is the event's byte offset in its journal segment.
     #[inline]
-    fn index_key(&mut self, event: &[u8], number: u32, offset: u32) {
+    fn index_key(&mut self, event: &[u8], relative_sequence: u32, offset: u32) {
         let Some(key) = Event::key_of(event) else { return };
         // An entry has room for only half of the hash. Collisions are harmless, because lookups compare the
         // key in the event.
         let hash = hash(key) as u32;
         let length = event.len() as u32;
-        self.entries.push(Entry { hash, number, offset, length, checksum: checksum(event) });
+        let checksum = checksum(event);
+        self.buffered_entries.push(Entry { hash, relative_sequence, offset, length, checksum });
     }
 
-    /// Adds the event to the last block, for lookups by time. If the event's frame begins `BLOCK_BYTES` or
-    /// more after that block's first frame, the event begins a new block instead.
+    /// Indexes the event for lookups by time. Those use *blocks*: stretches of consecutive events that span
+    /// about `BLOCK_BYTES` of the journal. The event joins the last block, or begins a new one.
     #[inline]
-    fn index_time(&mut self, event: &[u8], number: u32, frame_offset: u32) {
-        // A block stores the latest time of the run so far, and not only of its own events. The blocks are
-        // then sorted by time even if the events aren't.
+    fn index_time(&mut self, event: &[u8], relative_sequence: u32, frame_offset: u32) {
+        // A block's `max_time` also covers the buffer's earlier blocks. So the blocks are sorted by time even
+        // if the events aren't.
         let max_time = self.buffer.max_time.max(Event::time_of(event).unwrap_or(0));
         self.buffer.max_time = max_time;
-        match self.blocks.last_mut() {
-            Some(block) if frame_offset - block.frame < BLOCK_BYTES => block.max_time = max_time,
-            _ => self.blocks.push(Block { number, frame: frame_offset, max_time }),
+        match self.buffered_blocks.last_mut() {
+            Some(block) if frame_offset - block.frame_offset < BLOCK_BYTES => block.max_time = max_time,
+            _ => self.buffered_blocks.push(Block { relative_sequence, frame_offset, max_time }),
         }
     }
 
     /// Writes the buffer as a run, before the index is dropped. A buffer with at most one block isn't
     /// written, because so few events are quick to index again.
     pub(crate) fn save(&mut self, tail: &Tail) {
-        if self.blocks.len() > 1 {
+        if self.buffered_blocks.len() > 1 {
             // If the write fails, the next lookup indexes these events again.
             let _ = self.flush(tail);
         }
     }
 
-    /// Writes the buffer as a run, and takes over the runs from `later` that follow it without a gap. Then
-    /// merges the newest runs if there are enough of them.
+    /// Writes the buffer as a run (an index file). If that closes a gap in the index, the runs after the gap
+    /// go back into use. Then merges the newest runs if there are enough of them.
     fn flush(&mut self, tail: &Tail) -> io::Result<()> {
         // Every event is in a block, so a buffer without blocks is empty.
-        if !self.blocks.is_empty() {
+        if !self.buffered_blocks.is_empty() {
             let run = self.write_buffer(tail)?;
-            self.entries.clear();
-            self.blocks.clear();
-            self.push(run);
+            self.buffered_entries.clear();
+            self.buffered_blocks.clear();
+            self.push_run(run);
         }
-        self.adopt_later_runs();
+        self.adopt_adjacent_runs();
         self.merge_similar_runs()
     }
 
-    /// Sorts the buffer's entries, writes them and its blocks to a file, and returns the run in that file.
+    /// Writes the buffer to a new index file, and returns the `Run` that describes the file.
     fn write_buffer(&mut self, tail: &Tail) -> io::Result<Run> {
-        // The run stores the checksum of its last frame, so that a later load can tell whether it still
-        // matches the journal.
+        // Store the checksum of the journal frame that has the buffer's last event. With it, a later load can
+        // tell whether the file still matches the journal.
         let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
         let run = Run {
             // There is no checksum if the segment is gone, or the frame can't be read.
             frame_checksum: checksum.ok_or(ErrorKind::NotFound)?,
-            entries: self.entries.len() as u32,
-            blocks: self.blocks.len() as u32,
+            entry_count: self.buffered_entries.len() as u32,
+            block_count: self.buffered_blocks.len() as u32,
             ..self.buffer
         };
-        self.entries.sort_unstable_by_key(Entry::order);
+        self.buffered_entries.sort_unstable_by_key(Entry::order);
         run.write(&self.directory, &mut |writer| {
-            for entry in &self.entries {
+            for entry in &self.buffered_entries {
                 writer.add_entry(*entry)?;
             }
-            for block in &self.blocks {
+            for block in &self.buffered_blocks {
                 writer.add_block(*block)?;
             }
             Ok(())
@@ -360,23 +365,22 @@ impl Index {
     }
 
     /// Appends a run, and begins an empty buffer after it.
-    fn push(&mut self, run: Run) {
-        // The buffer keeps the run's `segment` and `last_frame`. They tell `extend` where to read on, and
-        // `fill_buffer` when a new segment begins.
+    fn push_run(&mut self, run: Run) {
+        // `..run` copies the run's `segment` and `last_frame` into the buffer. `extend` reads on from that
+        // place, and `fill_buffer` compares `segment` to notice a new segment.
         self.buffer = Run { first: run.end, max_time: 0, ..run };
         self.runs.push(run);
     }
 
-    /// Moves the runs from `later` back into use, once the index has filled the gap before them.
-    fn adopt_later_runs(&mut self) {
-        while let Some(run) = self.later.pop_if(|run| run.first == self.buffer.end) {
-            self.push(run);
+    /// Puts `runs_after_gap` back into use, once the index has filled the gap before them.
+    fn adopt_adjacent_runs(&mut self) {
+        while let Some(run) = self.runs_after_gap.pop_if(|run| run.first == self.buffer.end) {
+            self.push_run(run);
         }
     }
 
-    /// Merges the newest runs if at least `MERGE_FACTOR` of them in a row belong to one segment, and none of
-    /// these is in a larger size class than the newest. The merged run is larger, so it may cause another
-    /// merge.
+    /// Merges the newest runs (index files) while at least `MERGE_FACTOR` of them in a row are mergeable. A
+    /// merge yields a larger run, which may allow another merge.
     fn merge_similar_runs(&mut self) -> io::Result<()> {
         while let Some(last) = self.runs.last() {
             let is_mergeable =

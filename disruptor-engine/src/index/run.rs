@@ -32,7 +32,7 @@ type Record = [u32; 5];
 pub(super) struct Entry {
     pub(super) hash: u32,
     /// The event's sequence minus the run's first sequence.
-    pub(super) number: u32,
+    pub(super) relative_sequence: u32,
     /// The event's offset in its segment. `length` and `checksum` are those of the event, too.
     pub(super) offset: u32,
     pub(super) length: u32,
@@ -42,15 +42,15 @@ pub(super) struct Entry {
 impl Entry {
     /// Returns the sort key.
     pub(super) fn order(&self) -> u64 {
-        u64::from(self.hash) << 32 | u64::from(self.number)
+        u64::from(self.hash) << 32 | u64::from(self.relative_sequence)
     }
 
-    fn from_record([hash, number, offset, length, checksum]: Record) -> Self {
-        Self { hash, number, offset, length, checksum }
+    fn from_record([hash, relative_sequence, offset, length, checksum]: Record) -> Self {
+        Self { hash, relative_sequence, offset, length, checksum }
     }
 
     fn to_record(self) -> Record {
-        [self.hash, self.number, self.offset, self.length, self.checksum]
+        [self.hash, self.relative_sequence, self.offset, self.length, self.checksum]
     }
 }
 
@@ -58,21 +58,21 @@ impl Entry {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Block {
     /// The sequence of the block's first event minus the run's first sequence.
-    pub(super) number: u32,
+    pub(super) relative_sequence: u32,
     /// The offset of that event's frame.
-    pub(super) frame: u32,
+    pub(super) frame_offset: u32,
     /// The latest time of any event from the start of the run to the end of this block. This value never
     /// decreases from block to block, even if the times of the events do.
     pub(super) max_time: u64,
 }
 
 impl Block {
-    fn from_record([number, frame, low, high, _]: Record) -> Self {
-        Self { number, frame, max_time: u64::from(high) << 32 | u64::from(low) }
+    fn from_record([relative_sequence, frame_offset, low, high, _]: Record) -> Self {
+        Self { relative_sequence, frame_offset, max_time: u64::from(high) << 32 | u64::from(low) }
     }
 
     fn to_record(self) -> Record {
-        [self.number, self.frame, self.max_time as u32, (self.max_time >> 32) as u32, 0]
+        [self.relative_sequence, self.frame_offset, self.max_time as u32, (self.max_time >> 32) as u32, 0]
     }
 }
 
@@ -87,32 +87,37 @@ pub(super) struct Run {
     /// so if the journal has this frame, it also has all the other events of the run.
     pub(super) last_frame: u32,
     pub(super) frame_checksum: u32,
-    pub(super) entries: u32,
-    pub(super) blocks: u32,
+    pub(super) entry_count: u32,
+    pub(super) block_count: u32,
 }
 
 /// The next entry of a run that is being merged.
 #[derive(Clone, Copy)]
 struct Cursor {
     entry: Entry,
-    run: usize,
+    /// The index of the run's reader.
+    source: usize,
     /// The entry's index in its run.
     index: u32,
 }
 
 impl Cursor {
-    /// Returns a cursor at the entry `index` of the run `run`, or `None` if that run has no more entries. The
-    /// entry's number counts from the sequence `first`.
-    fn read(readers: &mut [RunReader], run: usize, index: u32, first: Sequence) -> io::Result<Option<Self>> {
-        let reader = &mut readers[run];
-        if index >= reader.run.entries {
+    /// Returns a cursor at the entry `index` of `readers[source]`, or `None` if that run has no more entries.
+    /// The entry's sequence becomes relative to `first`, where the merged run begins.
+    fn read(
+        readers: &mut [RunReader],
+        source: usize,
+        index: u32,
+        first: Sequence,
+    ) -> io::Result<Option<Self>> {
+        let reader = &mut readers[source];
+        if index >= reader.run.entry_count {
             return Ok(None);
         }
-        // The stored number counts from the start of its own run. Add the events of the runs before that one.
         let mut entry = reader.entry(index)?;
         let earlier_events = (reader.run.first - first) as u32;
-        entry.number += earlier_events;
-        Ok(Some(Self { entry, run, index }))
+        entry.relative_sequence += earlier_events;
+        Ok(Some(Self { entry, source, index }))
     }
 }
 
@@ -130,21 +135,22 @@ impl Run {
         path.file_name()?.to_str()?.strip_suffix(".run")?.split_once('-')?.1.parse().ok()
     }
 
-    pub(super) fn records(&self) -> u32 {
-        self.entries.saturating_add(self.blocks)
+    pub(super) fn record_count(&self) -> u32 {
+        self.entry_count.saturating_add(self.block_count)
     }
 
     /// Encodes the head: the magic, the 64-bit fields, the 32-bit fields, and a checksum of all these.
     fn to_bytes(self) -> Vec<u8> {
         let long = [self.first as u64, self.end as u64, self.segment, self.max_time].map(u64::to_le_bytes);
-        let short = [self.last_frame, self.frame_checksum, self.entries, self.blocks].map(u32::to_le_bytes);
+        let short =
+            [self.last_frame, self.frame_checksum, self.entry_count, self.block_count].map(u32::to_le_bytes);
         let mut bytes = [&MAGIC, long.as_flattened(), short.as_flattened()].concat();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         bytes
     }
 
     /// Reads the head of a file. Returns `None` if the file isn't an intact run of this version.
-    pub(super) fn read(path: &Path) -> io::Result<Option<Self>> {
+    pub(super) fn read_head(path: &Path) -> io::Result<Option<Self>> {
         let mut bytes = [0; HEAD_BYTES];
         match File::open(path)?.read_exact_at(&mut bytes, 0) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
@@ -165,8 +171,8 @@ impl Run {
             max_time: u64_at(32),
             last_frame: u32_at(40),
             frame_checksum: u32_at(44),
-            entries: u32_at(48),
-            blocks: u32_at(52),
+            entry_count: u32_at(48),
+            block_count: u32_at(52),
         };
         // Encoding the head again checks its magic and its checksum.
         (run.to_bytes() == bytes).then_some(run)
@@ -175,32 +181,38 @@ impl Run {
     /// Returns the checksum of a page. It also covers the head and the page's number, so that a page of
     /// another file or from another offset is rejected.
     fn page_checksum(head: &[u8], page: u32, records: &[u8]) -> [u8; CHECKSUM_BYTES] {
-        let salt = u32::from_le_bytes(*head.last_chunk().expect("a head ends with its checksum"));
-        crc32c::crc32c_append(salt ^ page, records).to_le_bytes()
+        let head_checksum = u32::from_le_bytes(*head.last_chunk().expect("a head ends with its checksum"));
+        let seed = head_checksum ^ page;
+        crc32c::crc32c_append(seed, records).to_le_bytes()
     }
 
-    /// Writes the file. `add` must supply exactly the entries and blocks that the head announces.
+    /// Writes the file. `add_records` must supply exactly the entries and blocks that the head announces.
     pub(super) fn write(
         &self,
         directory: &Path,
-        add: &mut dyn FnMut(&mut RunWriter) -> io::Result<()>,
+        add_records: &mut dyn FnMut(&mut RunWriter) -> io::Result<()>,
     ) -> io::Result<()> {
-        match fs::create_dir(directory) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
+        if let Err(error) = fs::create_dir(directory)
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            return Err(error);
         }
         let unfinished = directory.join(UNFINISHED);
         let file = BufWriter::with_capacity(64 << 10, File::create(&unfinished)?);
-        let mut writer = RunWriter { file, head: self.to_bytes(), page: Vec::new(), pages: 0 };
-        let mut write = || {
+        let mut writer = RunWriter { file, head: self.to_bytes(), page_bytes: Vec::new(), page_number: 0 };
+        let mut write_and_rename = || {
             writer.file.write_all(&writer.head)?;
-            add(&mut writer)?;
+            add_records(&mut writer)?;
             writer.end_page()?;
             writer.file.flush()?;
             fs::rename(&unfinished, self.path(directory))
         };
-        // Remove the file after a failure, because the disk may be full, and the journal needs the space.
-        write().inspect_err(|_| _ = fs::remove_file(&unfinished))
+        let result = write_and_rename();
+        if result.is_err() {
+            // The disk may be full, and the journal needs the space.
+            let _ = fs::remove_file(&unfinished);
+        }
+        result
     }
 
     /// Writes one run that replaces consecutive runs of a segment. This holds one page of each run in memory.
@@ -209,8 +221,8 @@ impl Run {
         let merged = Self {
             first: runs[0].first,
             max_time: runs.iter().map(|run| run.max_time).max().unwrap_or(0),
-            entries: runs.iter().map(|run| run.entries).sum(),
-            blocks: runs.iter().map(|run| run.blocks).sum(),
+            entry_count: runs.iter().map(|run| run.entry_count).sum(),
+            block_count: runs.iter().map(|run| run.block_count).sum(),
             ..runs[runs.len() - 1]
         };
         let mut readers = runs.iter().map(|run| run.open(directory)).collect::<io::Result<Vec<_>>>()?;
@@ -224,21 +236,24 @@ impl Run {
     pub(super) fn open(&self, directory: &Path) -> io::Result<RunReader> {
         let path = self.path(directory);
         let file = File::open(&path)?;
-        Ok(RunReader { run: *self, head: self.to_bytes(), path, file, page: None, bytes: Vec::new() })
+        let head = self.to_bytes();
+        Ok(RunReader { run: *self, head, path, file, cached_page: None, page_bytes: Vec::new() })
     }
 }
 
-/// Writes the entries of all runs in their sort order, and numbers their events from the sequence `first`.
+/// Writes the entries of all runs in their sort order, with sequences relative to `first`.
 fn merge_entries(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
     // There is one cursor for each run that has entries left.
     let mut cursors = Vec::new();
-    for run in 0..readers.len() {
-        cursors.extend(Cursor::read(readers, run, 0, first)?);
+    for source in 0..readers.len() {
+        if let Some(at_first_entry) = Cursor::read(readers, source, 0, first)? {
+            cursors.push(at_first_entry);
+        }
     }
     while let Some(least) = index_of_least(&cursors) {
         let cursor = cursors[least];
         writer.add_entry(cursor.entry)?;
-        if let Some(next) = Cursor::read(readers, cursor.run, cursor.index + 1, first)? {
+        if let Some(next) = Cursor::read(readers, cursor.source, cursor.index + 1, first)? {
             cursors[least] = next;
         } else {
             cursors.swap_remove(least);
@@ -252,16 +267,17 @@ fn index_of_least(cursors: &[Cursor]) -> Option<usize> {
     (0..cursors.len()).min_by_key(|index| cursors[*index].entry.order())
 }
 
-/// Writes the blocks of one run after the other, and numbers their events from the sequence `first`. Each
-/// block's `max_time` then also covers the earlier runs.
+/// Copies the blocks (the records for lookups by time) of all `readers` to `writer`, in order. Each block's
+/// sequence becomes relative to `first`, and its `max_time` grows to cover the earlier runs.
 fn join_blocks(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
     let mut max_time = 0;
     for reader in readers {
         let earlier_events = (reader.run.first - first) as u32;
-        for index in 0..reader.run.blocks {
+        for index in 0..reader.run.block_count {
             let block = reader.block(index)?;
             max_time = block.max_time.max(max_time);
-            writer.add_block(Block { number: block.number + earlier_events, max_time, ..block })?;
+            let relative_sequence = block.relative_sequence + earlier_events;
+            writer.add_block(Block { relative_sequence, max_time, ..block })?;
         }
     }
     Ok(())
@@ -271,8 +287,8 @@ fn join_blocks(readers: &mut [RunReader], first: Sequence, writer: &mut RunWrite
 pub(super) struct RunWriter {
     file: BufWriter<File>,
     head: Vec<u8>,
-    page: Vec<u8>,
-    pages: u32,
+    page_bytes: Vec<u8>,
+    page_number: u32,
 }
 
 impl RunWriter {
@@ -285,19 +301,19 @@ impl RunWriter {
     }
 
     fn add(&mut self, record: Record) -> io::Result<()> {
-        if self.page.len() == PAGE_RECORDS as usize * RECORD_BYTES {
+        if self.page_bytes.len() == PAGE_RECORDS as usize * RECORD_BYTES {
             self.end_page()?;
         }
-        self.page.extend_from_slice(record.map(u32::to_le_bytes).as_flattened());
+        self.page_bytes.extend_from_slice(record.map(u32::to_le_bytes).as_flattened());
         Ok(())
     }
 
     /// Writes the collected records as a page, followed by its checksum, and begins the next page.
     fn end_page(&mut self) -> io::Result<()> {
-        self.file.write_all(&self.page)?;
-        self.file.write_all(&Run::page_checksum(&self.head, self.pages, &self.page))?;
-        self.page.clear();
-        self.pages += 1;
+        self.file.write_all(&self.page_bytes)?;
+        self.file.write_all(&Run::page_checksum(&self.head, self.page_number, &self.page_bytes))?;
+        self.page_bytes.clear();
+        self.page_number += 1;
         Ok(())
     }
 }
@@ -308,8 +324,8 @@ pub(super) struct RunReader {
     head: Vec<u8>,
     path: PathBuf,
     file: File,
-    page: Option<u32>,
-    bytes: Vec<u8>,
+    cached_page: Option<u32>,
+    page_bytes: Vec<u8>,
 }
 
 impl RunReader {
@@ -318,26 +334,30 @@ impl RunReader {
     #[inline]
     fn record(&mut self, index: u32) -> io::Result<Record> {
         let page = index / PAGE_RECORDS;
-        if self.page != Some(page) {
-            self.load(page).inspect_err(|_| _ = fs::remove_file(&self.path))?;
+        let is_cached = self.cached_page == Some(page);
+        if !is_cached && let Err(error) = self.load_page(page) {
+            let _ = fs::remove_file(&self.path);
+            return Err(error);
         }
         let offset_in_page = (index % PAGE_RECORDS) as usize * RECORD_BYTES;
-        let (fields, _) = self.bytes[offset_in_page..].as_chunks::<4>();
+        let (fields, _) = self.page_bytes[offset_in_page..].as_chunks::<{ size_of::<u32>() }>();
         Ok(std::array::from_fn(|field| u32::from_le_bytes(fields[field])))
     }
 
-    /// Reads a page into `self.bytes`, and verifies its checksum. After a failure, no page counts as cached.
-    fn load(&mut self, page: u32) -> io::Result<()> {
-        self.page = None;
+    /// Reads a page into the cache, and verifies its checksum. After a failure, no page counts as cached.
+    fn load_page(&mut self, page: u32) -> io::Result<()> {
+        self.cached_page = None;
         // The last page may have fewer than `PAGE_RECORDS` records.
-        let length = (self.run.records() - page * PAGE_RECORDS).min(PAGE_RECORDS) as usize * RECORD_BYTES;
-        self.bytes.resize(length + CHECKSUM_BYTES, 0);
-        self.file.read_exact_at(&mut self.bytes, HEAD_BYTES as u64 + u64::from(page) * PAGE_BYTES)?;
-        let (records, checksum) = self.bytes.split_at(length);
+        let remaining_records = self.run.record_count() - page * PAGE_RECORDS;
+        let length = remaining_records.min(PAGE_RECORDS) as usize * RECORD_BYTES;
+        self.page_bytes.resize(length + CHECKSUM_BYTES, 0);
+        let page_offset = HEAD_BYTES as u64 + u64::from(page) * PAGE_BYTES;
+        self.file.read_exact_at(&mut self.page_bytes, page_offset)?;
+        let (records, checksum) = self.page_bytes.split_at(length);
         if checksum != Run::page_checksum(&self.head, page, records) {
             return Err(damaged());
         }
-        self.page = Some(page);
+        self.cached_page = Some(page);
         Ok(())
     }
 
@@ -347,7 +367,7 @@ impl RunReader {
 
     fn block(&mut self, index: u32) -> io::Result<Block> {
         // The records of the blocks follow those of the entries.
-        self.record(self.run.entries + index).map(Block::from_record)
+        self.record(self.run.entry_count + index).map(Block::from_record)
     }
 
     /// Returns the first index in `low..high` whose record satisfies `is_reached`, or else `high`. This is a
@@ -365,11 +385,11 @@ impl RunReader {
         Ok(low)
     }
 
-    /// Returns the number of entries that sort before this hash and number.
-    pub(super) fn entries_before(&mut self, hash: u32, number: u32) -> io::Result<u32> {
-        self.search(0, self.run.entries, &|record| {
+    /// Returns the number of entries that sort before this hash and sequence. This is a binary search.
+    pub(super) fn count_entries_before(&mut self, hash: u32, relative_sequence: u32) -> io::Result<u32> {
+        self.search(0, self.run.entry_count, &|record| {
             let entry = Entry::from_record(record);
-            (entry.hash, entry.number) >= (hash, number)
+            (entry.hash, entry.relative_sequence) >= (hash, relative_sequence)
         })
     }
 
@@ -377,9 +397,10 @@ impl RunReader {
     pub(super) fn block_at(&mut self, time: u64) -> io::Result<Block> {
         let is_reached = |record| Block::from_record(record).max_time >= time;
         // The records of the blocks follow those of the entries.
-        let first_block = self.run.entries;
-        let last_block = self.run.records() - 1;
-        // The search leaves out the last block, and returns it if no earlier block reaches the time.
+        let first_block = self.run.entry_count;
+        let last_block = self.run.record_count() - 1;
+        // `search` excludes its upper bound, and returns that bound if nothing matches. So the result is the
+        // last block if no earlier block reaches the time.
         let index = self.search(first_block, last_block, &is_reached)?;
         self.record(index).map(Block::from_record)
     }

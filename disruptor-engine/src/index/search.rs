@@ -1,10 +1,9 @@
 //! Lookups in the index. They return candidates, which the caller then reads from the journal.
 //!
 //! A `Run` is an index file for consecutive events of one segment. The *buffer* holds the same data in memory
-//! for the newest events. An *entry* locates one event that has a key, and its `number` is the event's
-//! sequence minus the run's first sequence. A *block* stands for consecutive events, and is for lookups by
-//! time. A *frame* is a batch of events in a segment. A *hit* is only a candidate, because two keys can have
-//! one hash.
+//! for the newest events. An *entry* locates one event that has a key. A *block* stands for consecutive
+//! events, and is for lookups by time. A *frame* is a batch of events in a segment. A *hit* is only a
+//! candidate, because two keys can have one hash.
 
 use std::io;
 use std::ops::Range;
@@ -34,7 +33,7 @@ pub(crate) struct Hit {
 
 impl Hit {
     fn new(run: &Run, entry: Entry) -> Self {
-        Self { sequence: run.first + Sequence::from(entry.number), segment: run.segment, entry }
+        Self { sequence: run.first + Sequence::from(entry.relative_sequence), segment: run.segment, entry }
     }
 }
 
@@ -48,43 +47,41 @@ struct KeySearch {
 }
 
 impl KeySearch {
-    /// Returns the entry numbers of this run's events that are in `self.range`. The result is empty if the
-    /// run has no such events.
-    fn numbers_in(&self, run: &Run) -> Range<u32> {
-        let number = |sequence: Sequence| (sequence.clamp(run.first, run.end) - run.first) as u32;
-        number(self.range.start)..number(self.range.end)
+    /// Returns the part of `self.range` that lies within the run, relative to the run's first event.
+    fn range_within(&self, run: &Run) -> Range<u32> {
+        let relative = |sequence: Sequence| (sequence.clamp(run.first, run.end) - run.first) as u32;
+        relative(self.range.start)..relative(self.range.end)
     }
 
     /// Adds the hits among the buffer's `entries`, which must come in the direction of the search.
     fn scan_buffer(&mut self, buffer: &Run, entries: impl Iterator<Item = Entry>) {
-        let numbers = self.numbers_in(buffer);
-        if numbers.is_empty() {
+        let range = self.range_within(buffer);
+        if range.is_empty() {
             return;
         }
         let hash = self.hash;
-        let wanted = self.max_hits - self.hits.len();
-        let found = entries.filter(|entry| entry.hash == hash && numbers.contains(&entry.number));
-        self.hits.extend(found.take(wanted).map(|entry| Hit::new(buffer, entry)));
+        let hits_left = self.max_hits - self.hits.len();
+        let found = entries.filter(|entry| entry.hash == hash && range.contains(&entry.relative_sequence));
+        self.hits.extend(found.take(hits_left).map(|entry| Hit::new(buffer, entry)));
     }
 
     /// Adds the hits in a run's file.
     fn scan_run(&mut self, run: &Run, directory: &Path) -> io::Result<()> {
-        let numbers = self.numbers_in(run);
+        let range = self.range_within(run);
         let has_enough = self.hits.len() == self.max_hits;
-        if numbers.is_empty() || has_enough || run.entries == 0 {
+        if range.is_empty() || has_enough || run.entry_count == 0 {
             return Ok(());
         }
         let mut reader = run.open(directory)?;
-        // The entries are sorted by hash and number, so the hits are next to each other. `entries_before` is
-        // a binary search, which finds the index of the first hit, or the index after the last one.
+        // The entries are sorted by hash and then by sequence, so the hits are next to each other.
         match self.direction {
             Direction::OldestFirst => {
-                let start = reader.entries_before(self.hash, numbers.start)?;
-                self.add_leading_hits(run, (start..run.entries).map(|index| reader.entry(index)))
+                let first_hit = reader.count_entries_before(self.hash, range.start)?;
+                self.add_leading_hits(run, (first_hit..run.entry_count).map(|index| reader.entry(index)))
             }
             Direction::NewestFirst => {
-                let end = reader.entries_before(self.hash, numbers.end)?;
-                self.add_leading_hits(run, (0..end).rev().map(|index| reader.entry(index)))
+                let after_last_hit = reader.count_entries_before(self.hash, range.end)?;
+                self.add_leading_hits(run, (0..after_last_hit).rev().map(|index| reader.entry(index)))
             }
         }
     }
@@ -95,11 +92,11 @@ impl KeySearch {
         run: &Run,
         entries: impl Iterator<Item = io::Result<Entry>>,
     ) -> io::Result<()> {
-        let numbers = self.numbers_in(run);
-        let wanted = self.max_hits - self.hits.len();
-        for entry in entries.take(wanted) {
+        let range = self.range_within(run);
+        let hits_left = self.max_hits - self.hits.len();
+        for entry in entries.take(hits_left) {
             let entry = entry?;
-            if entry.hash != self.hash || !numbers.contains(&entry.number) {
+            if entry.hash != self.hash || !range.contains(&entry.relative_sequence) {
                 break;
             }
             self.hits.push(Hit::new(run, entry));
@@ -128,16 +125,16 @@ impl Index {
         // Entries store only the low 32 bits of the hash.
         let hash = hash(key.as_bytes()) as u32;
         let mut search = KeySearch { hash, range, direction, max_hits, hits: Vec::new() };
-        // The buffer has the newest events.
+        // `runs` are the index's files, the oldest first. The newest events are only in the buffer.
         match direction {
             Direction::OldestFirst => {
                 for run in &self.runs {
                     search.scan_run(run, &self.directory)?;
                 }
-                search.scan_buffer(&self.buffer, self.entries.iter().copied());
+                search.scan_buffer(&self.buffer, self.buffered_entries.iter().copied());
             }
             Direction::NewestFirst => {
-                search.scan_buffer(&self.buffer, self.entries.iter().copied().rev());
+                search.scan_buffer(&self.buffer, self.buffered_entries.iter().copied().rev());
                 for run in self.runs.iter().rev() {
                     search.scan_run(run, &self.directory)?;
                 }
@@ -146,19 +143,19 @@ impl Index {
         Ok(search.hits)
     }
 
-    /// Returns the first block with an event at or after this time.
+    /// Finds the first block (a stretch of consecutive events) with an event at or after this time, and
+    /// returns where that block starts in the journal.
     pub(crate) fn find_time(&self, time: u64) -> io::Result<Option<BlockStart>> {
-        // `max_time` is the latest event time up to the end of a run or a block. The buffer has the newest
-        // events, so it is searched only if no run reaches `time`.
+        // Search the `runs` (index files) first, and then the buffer, which has the newest events. `max_time`
+        // is the latest event time up to the end of a run or a block.
         let (run, block) = match self.runs.iter().find(|run| run.max_time >= time) {
             Some(run) => (run, Some(run.open(&self.directory)?.block_at(time)?)),
-            None => (&self.buffer, self.blocks.iter().copied().find(|block| block.max_time >= time)),
+            None => (&self.buffer, self.buffered_blocks.iter().copied().find(|block| block.max_time >= time)),
         };
         Ok(block.map(|block| BlockStart {
-            // `number` counts events, not blocks: it is the offset of the block's first event in the run.
-            first: run.first + Sequence::from(block.number),
+            first: run.first + Sequence::from(block.relative_sequence),
             segment: run.segment,
-            frame: block.frame,
+            frame: block.frame_offset,
         }))
     }
 }

@@ -174,11 +174,13 @@ impl Accounting {
     /// Whether a reservation may grow now.
     pub(super) fn has_room(&self, resize: Resize) -> bool {
         let Resize { purpose, from, to, .. } = resize;
+        // Both sums cover only other reservations with this purpose. The owners are a pipeline and a client.
         let used_by_others = self.used(purpose) - from;
         let held_by_owners = self.held_by_owners(resize);
         let is_always_granted = match purpose {
-            // A stream whose queue has no other reservation gets this one, or it might be unable to write at
-            // all. The publisher has already allocated these bytes anyway.
+            // `Rings` is for large events in a stream's queue. Always grant a stream's only such reservation,
+            // or the stream might be unable to write at all. The publisher has already allocated these bytes
+            // anyway.
             Use::Rings => held_by_owners == 0,
             // Some work can't be split, so a reservation may have any size if no other one has this purpose.
             Use::Inputs | Use::Readers | Use::Stages | Use::Filters => used_by_others == 0,
@@ -187,15 +189,15 @@ impl Accounting {
         if is_always_granted {
             return true;
         }
-        // For fairness, owners that already hold memory must leave some free for others. `held_by_owners` is
-        // the sum for the pipeline and the client, so half of it is their average. One client on one pipeline
-        // must thus leave as much as it holds, and gets at most about half of a share.
-        let left_free = held_by_owners / 2;
-        self.needed_room(purpose, to).saturating_add(used_by_others + left_free) <= self.allowance(purpose)
+        // For fairness, the two owners must leave as much free as they hold on average. So one client on one
+        // pipeline gets at most about half of the memory for this purpose.
+        let must_stay_free = held_by_owners / 2;
+        let needed = self.needed_room(purpose, to).saturating_add(used_by_others + must_stay_free);
+        needed <= self.allowance(purpose)
     }
 
-    /// Returns what the reservation's pipeline holds for the same purpose, plus what its client holds. The
-    /// reservation itself doesn't count.
+    /// A reservation has up to two owners: its pipeline and its client. Returns the sum of the bytes that
+    /// each owner holds for the same purpose, apart from this reservation.
     fn held_by_owners(&self, Resize { owners, purpose, from, .. }: Resize) -> usize {
         // `held` includes this reservation at its current size, `from`.
         let held_by = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
@@ -205,41 +207,43 @@ impl Accounting {
     /// Returns how many bytes must be free to grant a reservation of this size.
     fn needed_room(&self, purpose: Use, bytes: usize) -> usize {
         match purpose {
-            // Some work can't be split, so one large reservation may exceed the share. However large it is,
-            // it needs only just over half of the share to be free. That is still too much for a second large
-            // one.
+            // `share` is the part of the budget that a purpose may use. Some work can't be split, so one
+            // large reservation may exceed the share. It only needs just over half of the share to be free,
+            // which leaves no room for a second large one.
             Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => {
-                bytes.min(self.share(purpose) / 2 + 1)
+                let over_half_of_share = self.share(purpose) / 2 + 1;
+                bytes.min(over_half_of_share)
             }
-            // This memory is held for a long time, so half as much again must stay free for other pipelines.
+            // Outcomes are held for a long time, so an extra 50% must stay free for other pipelines.
             Use::Outcomes => bytes.saturating_add(bytes / 2),
             _ => bytes,
         }
     }
 
-    /// Returns how much all reservations of a purpose may have together now: what the other purposes leave,
-    /// up to its share, but at least its guarantee.
+    /// Returns how many bytes all reservations of a purpose may hold together now. That is what the other
+    /// purposes leave of the budget, up to this purpose's share. A small minimum is always guaranteed.
     fn allowance(&self, purpose: Use) -> usize {
         // New connections compete only with long-lived reservations. Otherwise a burst of requests or readers
         // could use up the budget and lock out new connections, such as health checks.
-        let taken = match purpose {
+        let taken_by_other_purposes = match purpose {
             Use::Connections => self.used(Use::Pipelines) + self.used(Use::Ids),
             _ => self.total - self.used(purpose),
         };
-        let left_by_others = self.limit.saturating_sub(taken);
+        let left_by_other_purposes = self.limit.saturating_sub(taken_by_other_purposes);
         let guarantee = self.limit / GUARANTEE_DIVISOR;
-        left_by_others.min(self.share(purpose)).max(guarantee)
+        let within_share = left_by_other_purposes.min(self.share(purpose));
+        within_share.max(guarantee)
     }
 
     /// Counts a resize, whether or not it fits. If it frees memory, this grants the waiters that then fit.
     pub(super) fn apply(&mut self, resize: Resize) {
-        self.count(resize);
+        self.update_counts(resize);
         if resize.to < resize.from && self.waiters.iter().any(|waiters| !waiters.is_empty()) {
             self.grant_waiters();
         }
     }
 
-    fn count(&mut self, Resize { owners, purpose, from, to }: Resize) {
+    fn update_counts(&mut self, Resize { owners, purpose, from, to }: Resize) {
         self.total = self.total - from + to;
         self.peak = self.peak.max(self.total);
         self.used[purpose as usize] = self.used(purpose) - from + to;
@@ -283,7 +287,7 @@ impl Accounting {
 
     /// Counts a waiter's resize, and moves the waiter from its queue to those that must be woken.
     fn grant_ticket(&mut self, ticket: u64, resize: Resize) {
-        self.count(resize);
+        self.update_counts(resize);
         if let Some((_, waker)) = self.waiters[resize.purpose as usize].remove(&ticket) {
             self.granted.push(waker);
         }
@@ -293,7 +297,7 @@ impl Accounting {
     /// the resize and returns its ticket.
     pub(super) fn grant_or_queue(&mut self, resize: Resize, waker: &Waker) -> Option<u64> {
         if self.has_room(resize) {
-            self.count(resize);
+            self.update_counts(resize);
             return None;
         }
         self.last_ticket += 1;
@@ -301,10 +305,10 @@ impl Accounting {
         Some(self.last_ticket)
     }
 
-    /// Whether a ticket is still queued. If so, `waker` replaces the ticket's waker.
-    pub(super) fn is_queued(&mut self, purpose: Use, ticket: u64, waker: &Waker) -> bool {
-        let Some((_, known)) = self.waiters[purpose as usize].get_mut(&ticket) else { return false };
-        known.clone_from(waker);
+    /// Replaces a queued ticket's waker. Returns false if its resize has already been granted.
+    pub(super) fn update_waker(&mut self, purpose: Use, ticket: u64, waker: &Waker) -> bool {
+        let Some((_, old_waker)) = self.waiters[purpose as usize].get_mut(&ticket) else { return false };
+        old_waker.clone_from(waker);
         true
     }
 

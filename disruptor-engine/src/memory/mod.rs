@@ -42,7 +42,7 @@ impl Budget {
 
     /// Changes the limit. Existing reservations stay valid. An unlimited budget stays unlimited.
     pub fn set_limit(&self, limit_bytes: usize) {
-        self.change(|accounting| accounting.set_limit(limit_bytes));
+        self.change_if_limited(|accounting| accounting.set_limit(limit_bytes));
     }
 
     /// Returns the account of a pipeline. Equal names share an account.
@@ -61,23 +61,23 @@ impl Budget {
     #[must_use]
     pub fn usage(&self) -> Usage {
         // An unlimited budget has no accounting, so it reports the usage of an empty one.
-        self.read(Accounting::usage).unwrap_or_else(|| Accounting::new(usize::MAX).usage())
+        self.read_if_limited(Accounting::usage).unwrap_or_else(|| Accounting::new(usize::MAX).usage())
     }
 
     /// Returns the highest total since the previous call.
     #[must_use]
     pub fn take_peak_bytes(&self) -> usize {
-        self.change(Accounting::take_peak).unwrap_or(0)
+        self.change_if_limited(Accounting::take_peak).unwrap_or(0)
     }
 
     /// Calls `read` with the locked accounting. Returns `None` for an unlimited budget, which has none.
-    fn read<T>(&self, read: impl FnOnce(&Accounting) -> T) -> Option<T> {
+    fn read_if_limited<T>(&self, read: impl FnOnce(&Accounting) -> T) -> Option<T> {
         self.0.as_ref().map(|accounting| read(&lock(accounting)))
     }
 
     /// Applies `change` to the accounting, and then wakes the waiters whose reservations were granted as a
     /// result. Returns `None` for an unlimited budget, which has no accounting.
-    fn change<T>(&self, change: impl FnOnce(&mut Accounting) -> T) -> Option<T> {
+    fn change_if_limited<T>(&self, change: impl FnOnce(&mut Accounting) -> T) -> Option<T> {
         let mut accounting = lock(self.0.as_ref()?);
         let result = change(&mut accounting);
         let granted = accounting.take_granted();
@@ -102,9 +102,10 @@ impl Account {
     /// Returns an account whose reservations count against this pipeline and also against a client.
     #[must_use]
     pub fn with_client(self, client: impl Hash) -> Self {
-        // `owners` is `[pipeline, client]`. The accounting keeps both kinds of hashes in one map, so the tag
-        // "client" keeps a client apart from a pipeline with the same name.
-        Self { owners: [self.owners[0], Some(hash(("client", client)))], ..self }
+        let [pipeline, _] = self.owners;
+        // Pipelines and clients share one map, so the tag keeps a client apart from a pipeline of that name.
+        let client_hash = hash(("client", client));
+        Self { owners: [pipeline, Some(client_hash)], ..self }
     }
 
     /// Whether the account belongs to a budget with a limit.
@@ -136,19 +137,19 @@ impl Account {
     /// Returns the number of bytes that all accounts together may reserve for this purpose.
     #[must_use]
     pub fn share(&self, purpose: Use) -> usize {
-        self.budget.read(|accounting| accounting.share(purpose)).unwrap_or(usize::MAX)
+        self.budget.read_if_limited(|accounting| accounting.share(purpose)).unwrap_or(usize::MAX)
     }
 
     /// Returns the number of bytes that all accounts together have reserved for this purpose.
     #[must_use]
     pub fn used(&self, purpose: Use) -> usize {
-        self.budget.read(|accounting| accounting.used(purpose)).unwrap_or(0)
+        self.budget.read_if_limited(|accounting| accounting.used(purpose)).unwrap_or(0)
     }
 
     /// Whether any reservation for this purpose is waiting for memory.
     #[must_use]
     pub fn is_contended(&self, purpose: Use) -> bool {
-        self.budget.read(|accounting| accounting.is_contended(purpose)).unwrap_or(false)
+        self.budget.read_if_limited(|accounting| accounting.is_contended(purpose)).unwrap_or(false)
     }
 }
 

@@ -43,7 +43,7 @@ impl Reservation {
     /// Changes the size, even if the budget has no room. Use this for memory that is already allocated.
     pub fn resize(&mut self, bytes: usize) {
         if bytes != self.bytes {
-            self.account.budget.change(|accounting| accounting.apply(self.change_to(bytes)));
+            self.account.budget.change_if_limited(|accounting| accounting.apply(self.change_to(bytes)));
             self.bytes = bytes;
         }
     }
@@ -57,14 +57,14 @@ impl Reservation {
             return true;
         }
         let resize = self.change_to(bytes);
-        let granted = self.account.budget.change(|accounting| {
+        let granted = self.account.budget.change_if_limited(|accounting| {
             let has_room = accounting.has_room(resize);
             if has_room {
                 accounting.apply(resize);
             }
             has_room
         });
-        // `change` returns `None` for an unlimited budget, which grants everything.
+        // An unlimited budget grants everything.
         let is_granted = granted.unwrap_or(true);
         if is_granted {
             self.bytes = bytes;
@@ -80,16 +80,15 @@ impl Reservation {
             return true;
         }
         let started = Instant::now();
-        // Poll the future of `resize_async` on this thread. It queues the request, and the waker unparks the
-        // thread when the budget grants it.
+        // Polling `growth` queues the request, and the waker unparks this thread when the budget grants it.
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
-        let mut growth = Growth { reservation: self, bytes, ticket: None };
+        let mut growth = Growth { reservation: self, new_bytes: bytes, ticket: None };
         while Pin::new(&mut growth).poll(&mut Context::from_waker(&waker)).is_pending() {
             let Some(left) = timeout.checked_sub(started.elapsed()) else { break };
             thread::park_timeout(left);
         }
-        // Dropping `growth` cancels the request. If it was granted after the last poll, the drop sets
-        // `self.bytes` to the new size instead.
+        // If the request is still queued, dropping `growth` cancels it. If the request was granted after the
+        // last poll, the drop sets `self.bytes` to the new size.
         drop(growth);
         self.bytes == bytes
     }
@@ -97,7 +96,7 @@ impl Reservation {
     /// Waits asynchronously until the budget has room, and then changes the size. Apply your own timeout,
     /// because reservations that are waiting to grow can deadlock.
     pub fn resize_async(&mut self, bytes: usize) -> impl Future<Output = ()> + Send + '_ {
-        Growth { reservation: self, bytes, ticket: None }
+        Growth { reservation: self, new_bytes: bytes, ticket: None }
     }
 }
 
@@ -111,7 +110,7 @@ impl Drop for Reservation {
 /// accounting grants the ticket.
 struct Growth<'a> {
     reservation: &'a mut Reservation,
-    bytes: usize,
+    new_bytes: usize,
     ticket: Option<u64>,
 }
 
@@ -119,15 +118,16 @@ impl Growth<'_> {
     /// Asks the budget for the new size, or checks on an earlier request. Returns `None` if the size is
     /// granted. Otherwise returns the request's ticket in the queue, and the grant will wake `waker`.
     fn ask_budget(&self, waker: &Waker) -> Option<u64> {
-        let resize = self.reservation.change_to(self.bytes);
-        let budget = &self.reservation.account.budget;
-        let Some(ticket) = self.ticket else {
-            // This is the first request. An unlimited budget has no accounting, and grants it at once.
-            return budget.change(|accounting| accounting.grant_or_queue(resize, waker)).flatten();
-        };
-        // The budget removes a ticket from the queue when it grants the request.
-        let is_queued = budget.change(|accounting| accounting.is_queued(resize.purpose, ticket, waker));
-        if is_queued == Some(true) { Some(ticket) } else { None }
+        let resize = self.reservation.change_to(self.new_bytes);
+        let ticket = self.reservation.account.budget.change_if_limited(|accounting| match self.ticket {
+            None => accounting.grant_or_queue(resize, waker),
+            Some(ticket) => {
+                let is_still_queued = accounting.update_waker(resize.purpose, ticket, waker);
+                if is_still_queued { Some(ticket) } else { None }
+            }
+        });
+        // The outer `None` means that the budget is unlimited, which also counts as a grant.
+        ticket.flatten()
     }
 }
 
@@ -135,10 +135,10 @@ impl Future for Growth<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        let bytes = self.bytes;
+        let new_bytes = self.new_bytes;
         // Shrinking never waits.
-        if bytes <= self.reservation.bytes {
-            self.reservation.resize(bytes);
+        if new_bytes <= self.reservation.bytes {
+            self.reservation.resize(new_bytes);
             return Poll::Ready(());
         }
         self.ticket = self.ask_budget(context.waker());
@@ -147,7 +147,7 @@ impl Future for Growth<'_> {
         }
         // No ticket means that the request is granted. The budget counts the new size already, so calling
         // `resize` would count it twice.
-        self.reservation.bytes = bytes;
+        self.reservation.bytes = new_bytes;
         Poll::Ready(())
     }
 }
@@ -157,12 +157,13 @@ impl Drop for Growth<'_> {
         // Only a request that was still waiting at its last poll has a ticket, and must leave the queue.
         let Some(ticket) = self.ticket else { return };
         let Reservation { account, purpose, .. } = &*self.reservation;
-        let is_cancelled = account.budget.change(|accounting| accounting.cancel(*purpose, ticket));
-        let was_granted = is_cancelled == Some(false);
+        let was_queued = account.budget.change_if_limited(|accounting| accounting.cancel(*purpose, ticket));
+        // Only a grant takes a request out of the queue before this point.
+        let was_granted = was_queued == Some(false);
         if was_granted {
-            // The budget granted the request after the last poll. It counts the new size, so the reservation
-            // must too, or dropping the reservation would release too little.
-            self.reservation.bytes = self.bytes;
+            // The budget granted the request after the last poll, and counts the new size. Record that size
+            // in the reservation too, or dropping the reservation would release too little.
+            self.reservation.bytes = self.new_bytes;
         }
     }
 }

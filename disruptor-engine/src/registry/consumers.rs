@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use disruptor_runtime::Sequence;
 
 use super::fence::Fence;
-use super::layout::{HOLD_PREFIX, check_name, remove_directory};
+use super::layout::{check_name, remove_directory};
 use super::{Named, Outcome, order};
 use crate::damage::Findings;
 use crate::lock::lock;
@@ -64,8 +64,8 @@ impl Consumers {
         findings: Arc<Findings>,
     ) -> Result<Self, Error> {
         let directory = stream.join("consumers");
-        // Skip `create_directories` if the directory exists, because it would sync the name of an empty one
-        // again. That sync can wait until the first consumer is created.
+        // If the directory exists but is empty, `create_directories` would sync its name to the disk again.
+        // Avoid that sync, which can wait until the first consumer is created.
         if !directory.is_dir() {
             files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         }
@@ -95,7 +95,7 @@ impl Consumers {
         for (name, upstream_names) in order::read(order)? {
             check_name(&name)?;
             // The order lists each consumer after its upstream consumers, so those are open already.
-            let upstream = upstream_names.iter().map(|it| Arc::clone(&by_name[it])).collect();
+            let upstream = upstream_names.iter().map(|upstream| Arc::clone(&by_name[upstream])).collect();
             by_name.insert(name.clone(), Arc::new(self.open_named(&name, upstream)?));
         }
         Ok(())
@@ -153,8 +153,8 @@ impl Consumers {
         if let Some(consumer) = self.get(name) {
             return Ok(consumer);
         }
-        // Opening creates the consumer's files. `guard` refuses that if the stream has been closed, and its
-        // directory might belong to a later opening by now.
+        // `open_named` creates the consumer's files. `fence.guard` refuses that if this stream has been
+        // closed, and someone else may have opened its directory since.
         let consumer = Arc::new(self.fence.guard(|| self.open_named(name, Vec::new()))?);
         // Lock `by_name` only now, because it must not be held while waiting for the disk.
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
@@ -166,13 +166,13 @@ impl Consumers {
         self.read().get(name).cloned()
     }
 
-    /// Returns a number that callers compare with an earlier result, to learn that this note may have
-    /// changed. It grows whenever the note is saved. It also grows whenever any entry other than a group is
-    /// removed, because that entry may be the note.
+    /// Returns a number that grows whenever this note may have changed: when it is saved, and when any note
+    /// or ordinary consumer is removed.
     pub(crate) fn note_version(&self, name: &str) -> u64 {
         let by_name = self.read();
         let saves = by_name.get(name).map_or(0, |note| note.saves());
-        // Relaxed: the lock of `by_name` orders this with `forget`.
+        // A removal adds the removed consumer's saves, plus one, to `removed_saves`, so the sum still grows.
+        // Relaxed: `removed_saves` changes only under the write lock of `by_name`.
         saves + self.removed_saves.load(Ordering::Relaxed)
     }
 
@@ -202,8 +202,8 @@ impl Consumers {
         }
     }
 
-    /// Describes the ordinary consumers, leaving out notes, groups and holds. `committed` is the stream's
-    /// committed sequence, from which the lag is computed.
+    /// Describes the ordinary consumers. `by_name` also has notes, consumer groups, and positions that only
+    /// hold back retention, but those are left out. The lag is measured up to the sequence `committed`.
     pub(crate) fn list(&self, committed: Sequence) -> Vec<ConsumerInfo> {
         let by_name = self.read();
         let info = |consumer: &Arc<Named>| {
@@ -212,27 +212,26 @@ impl Consumers {
                 name: consumer.name.clone(),
                 position,
                 lag: (committed - position).max(0) as u64,
-                is_reading: consumer.is_read(),
+                is_reading: consumer.is_running(),
             }
         };
-        let is_hidden = |it: &Named| it.is_note() || it.is_group() || it.name.starts_with(HOLD_PREFIX);
-        by_name.values().filter(|it| !is_hidden(it)).map(info).collect()
+        let is_hidden = |named: &Named| named.is_note() || named.is_group() || named.is_hold();
+        by_name.values().filter(|named| !is_hidden(named)).map(info).collect()
     }
 
     /// Returns the first event that retention must keep, because a consumer may need it now or after a
     /// restart. Returns `None` if no consumer has a position.
     ///
-    /// On a standby, `released` is the sequence below which the leader has removed the events. Groups and
-    /// consumers without a saved state can skip those events, so they don't count as needing them. Holds
-    /// still count.
-    pub(crate) fn needed(&self, released: Sequence) -> Option<Sequence> {
+    /// On a standby, `released` is the sequence below which the leader has removed the events. A consumer
+    /// that can skip those events, such as a group, doesn't count as needing them.
+    pub(crate) fn first_needed(&self, released: Sequence) -> Option<Sequence> {
         let by_name = self.read();
-        by_name.values().filter_map(|consumer| consumer.needed(released)).min()
+        by_name.values().filter_map(|consumer| consumer.first_needed(released)).min()
     }
 
     /// Whether any consumer is so far behind that the journal must wait for it. `next` is the sequence of
     /// the next event to write.
-    pub(crate) fn must_wait(&self, next: Sequence) -> bool {
+    pub(crate) fn any_exceeds_max_lag(&self, next: Sequence) -> bool {
         let by_name = self.read();
         by_name.values().any(|consumer| {
             // Relaxed: a new limit takes effect at one of the next batches.
@@ -252,13 +251,14 @@ impl Consumers {
         self.read().values().cloned().collect()
     }
 
-    /// Returns a number that grows whenever an entry is saved or removed. Groups and their notes don't count.
-    /// Users of `Mirror::saves` compare it with an earlier result, to learn that the saved states have
-    /// changed.
+    /// Returns a number that grows whenever a consumer's state or a note is saved or removed. A `Mirror`,
+    /// which copies these to other machines, polls the number. What consumer groups save doesn't count.
     pub(crate) fn mirrored_saves(&self) -> u64 {
         let by_name = self.read();
-        let saves: u64 = by_name.values().filter(|it| !it.is_part_of_group()).map(|it| it.saves()).sum();
-        // Relaxed: the lock of `by_name` orders this with `forget`.
+        let mirrored = by_name.values().filter(|named| !named.is_part_of_group());
+        let saves: u64 = mirrored.map(|named| named.saves()).sum();
+        // A removal adds the removed consumer's saves, plus one, to `removed_saves`, so the sum still grows.
+        // Relaxed: `removed_saves` changes only under the write lock of `by_name`.
         saves + self.removed_saves.load(Ordering::Relaxed)
     }
 
@@ -266,12 +266,12 @@ impl Consumers {
     pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
         let _changing = self.lock_changes();
         let Some(consumer) = self.get(name) else { return Ok(()) };
-        if consumer.is_read() {
+        if consumer.is_running() {
             return Err(Error::Taken { name: name.to_owned() });
         }
         self.remove_files(name)?;
-        // A group also has a note with its latest changes. Remove the note after the group. In the other
-        // order, a crash could leave the group without its note, and so lose acknowledgements.
+        // A consumer group saves its latest changes under a second name. Remove those changes last. In the
+        // other order, a crash could leave the group without its changes, and so lose acknowledgements.
         if consumer.is_group() {
             self.remove_files(&consumer.changes_name())?;
         }
@@ -281,28 +281,29 @@ impl Consumers {
     /// Removes a consumer's directory, and forgets the consumer if the directory is then gone.
     fn remove_files(&self, name: &str) -> Result<(), Error> {
         let Some(removed) = self.get(name) else { return Ok(()) };
-        // Readers of the files wait for this lock, so that they don't mistake the removal for damage. `slots`
-        // are the two files in which a group or its note is saved, and `None` for any other consumer.
-        let mut slots = lock(&removed.saving);
-        let outcome = self.fence.guard(|| remove_directory(&removed.directory));
+        // Whoever reads the consumer's files waits for this lock, and so doesn't take the removal for damage.
+        let mut slots = lock(&removed.slots);
+        let removal = self.fence.guard(|| remove_directory(&removed.directory));
         // `remove_directory` renames the directory first, so it may be gone despite an error. Keeping the
         // consumer without its files would make it count as damaged.
-        let is_gone = outcome.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists);
+        let is_gone = removal.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists);
         if is_gone {
-            // Whoever still has this consumer finds no saved state from now on.
+            // `slots` refers to the files with a consumer group's saved state. Clear it, so that a thread
+            // that still has this consumer finds no saved state from now on.
             *slots = None;
             self.forget(&removed);
         }
-        outcome
+        removal
     }
 
-    /// Takes a consumer out of the table. Its saves move to `removed_saves`, plus one for the removal, so
-    /// that `mirrored_saves` and `note_version` never return to an earlier value.
+    /// Takes a consumer out of `by_name`.
     fn forget(&self, removed: &Named) {
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         by_name.remove(&removed.name);
         if !removed.is_part_of_group() {
-            // Relaxed: the lock of `by_name` orders this with `mirrored_saves` and `note_version`.
+            // `note_version` and `mirrored_saves` add up how often states were saved, and must grow with
+            // every change. So carry this consumer's count over, and add one for the removal.
+            // Relaxed: `removed_saves` is read under the lock of `by_name`.
             self.removed_saves.fetch_add(removed.saves() + 1, Ordering::Relaxed);
         }
     }

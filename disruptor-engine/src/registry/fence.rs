@@ -14,6 +14,9 @@ use std::sync::{PoisonError, RwLock};
 
 use crate::Error;
 
+/// The file in a stream's directory that holds the token.
+const OWNER_FILE: &str = "owner";
+
 /// Guards every write to the files of a stream's consumers.
 #[derive(Debug)]
 pub(crate) struct Fence {
@@ -53,31 +56,51 @@ impl Drop for Locked {
     }
 }
 
+/// Waits for the writes that the consumers of a closed stream have in progress, and makes their later writes
+/// fail with [`Error::Fenced`]. Call this before you rename or remove the stream's directory. The consumers
+/// write by path, so they could otherwise recreate the directory, or write into its successor.
+///
+/// Does nothing if the directory has no stream.
+pub fn fence_off(stream_directory: &Path) {
+    // Errors are ignored, because a failing disk or a lack of file descriptors must not prevent a deletion.
+    let create = false;
+    if let Ok(locked) = Locked::open(&stream_directory.join(OWNER_FILE), create) {
+        // An empty file matches no token, and emptying it works on a full disk.
+        let _ = locked.0.set_len(0);
+    }
+}
+
 impl Fence {
-    /// Takes over from the previous owner, by writing a new token into the file. Locking the file waits for
-    /// any write that the previous owner's consumers have in progress.
+    /// Makes this opening of the stream the owner of its directory, by writing a new random token into the
+    /// file `owner`. Locking that file waits for any write that the previous owner's consumers have in
+    /// progress.
     pub(super) fn take_over(stream: &Path) -> Self {
-        let path = stream.join("owner");
+        let path = stream.join(OWNER_FILE);
         let token = fastrand::u64(..).to_le_bytes();
-        // A full disk must not prevent the stream from opening. If the token can't be written, consumers
-        // write nothing after the stream is closed.
         let create = true;
         let written = Locked::open(&path, create).and_then(|file| file.0.write_all_at(&token, 0));
+        // Go on even if the token wasn't written, because a full disk must not prevent the stream from
+        // opening. Without a token, the consumers can write only while the stream is open.
         let token = if written.is_ok() { Some(token) } else { None };
         Self { path, access: RwLock::new(Access { is_open: true, token }) }
     }
 
-    /// Waits for the writes in progress, and makes later writes check the token. Call this before the
-    /// journal's lock is released.
+    /// Marks the stream as closed, after waiting for the writes in progress. Each later write first checks
+    /// that nobody else has opened the stream since. Call this before the journal's lock is released.
     pub(crate) fn close(&self) {
         self.access.write().unwrap_or_else(PoisonError::into_inner).is_open = false;
     }
 
-    /// Forgets the token, so that all writes fail once the stream is closed, even if no other owner takes
-    /// over. Writes still succeed while the stream is open. The engine calls this if an agent is still
-    /// running after it should have stopped.
+    /// Makes all writes fail once the stream is closed. Until then, they still succeed. The engine calls this
+    /// if an agent is still running after it should have stopped.
     pub(crate) fn revoke(&self) {
+        // After the close, `guard` requires `token` to match the file `owner`. `None` never matches.
         self.access.write().unwrap_or_else(PoisonError::into_inner).token = None;
+    }
+
+    /// Fails with `Error::Fenced` if the directory may have another owner.
+    pub(crate) fn check_still_owner(&self) -> Result<(), Error> {
+        self.guard(|| Ok(()))
     }
 
     /// Runs `write`, or fails with `Error::Fenced` if the directory may have another owner. `write` must not
@@ -96,5 +119,31 @@ impl Fence {
         }
         // The file stays locked during the write, so that a new owner waits for it.
         write()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::TryLockError;
+    use std::thread;
+
+    use super::*;
+
+    #[test]
+    fn fencing_off_waits_for_the_write_in_progress_and_refuses_later_ones() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let fence = Fence::take_over(directory.path());
+        fence.close();
+        thread::scope(|scope| {
+            let write = || {
+                scope.spawn(|| fence_off(directory.path()));
+                let owner = File::open(&fence.path).expect("opened");
+                assert!(matches!(owner.try_lock(), Err(TryLockError::WouldBlock)));
+                assert_eq!(owner.metadata().expect("read").len(), 8, "the token outlasts the write");
+                Ok(())
+            };
+            fence.guard(write).expect("a closed stream's consumers may write");
+        });
+        assert!(matches!(fence.guard(|| Ok(())), Err(Error::Fenced)));
     }
 }

@@ -75,8 +75,8 @@ impl LazyFile {
         fs::metadata(&self.path).ok().map(|metadata| metadata.ino())
     }
 
-    /// Whether a replacement has failed after its rename, so that a power failure may leave either file. The
-    /// caller must replace the file again before it writes to it.
+    /// Whether `replace` has failed after it renamed the new file into place. A power failure may then leave
+    /// the old or the new contents. The caller must call `replace` again before it writes to the file.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.is_in_doubt
     }

@@ -91,11 +91,11 @@ impl ConsumerFiles {
     /// Returns an [`Error`] if they are damaged or can't be read.
     pub fn read(directory: &Path, consumer: &str) -> Result<Self, Error> {
         let directory = consumer_directory(directory, consumer)?;
-        let found = Self::read_some(&directory, &FILES)?;
+        let found = Self::read_existing(&directory, &FILES)?;
         let snapshot = directory.join(SNAPSHOT);
         // Verify the snapshot's checksum here, because `find_flaw` doesn't look at its contents.
         if let Some(bytes) = found.get(SNAPSHOT) {
-            files::check(&snapshot, bytes)?;
+            files::check_checksum(&snapshot, bytes)?;
         }
         match found.find_flaw(&directory) {
             None => Ok(found),
@@ -111,11 +111,12 @@ impl ConsumerFiles {
     /// Returns an [`Error`] if they can't be written.
     pub fn write(&self, directory: &Path, consumer: &str) -> Result<(), Error> {
         let directory = consumer_directory(directory, consumer)?;
-        // Without a position file, the other replica has no such consumer.
+        // `self` has the files that were read on another replica. If they include no position, that replica
+        // has no such consumer, so remove it here too.
         let Some(position) = self.get(POSITION) else { return remove_directory(&directory) };
-        // A consumer that has the file of outcomes but no position counts as damaged. So write the outcomes
-        // first, even if there are none, then remove the position, and write it last. An interruption in
-        // between is then noticed.
+        // A consumer that has the file of outcomes but no position counts as damaged. Keep the consumer in
+        // that condition while its state is replaced, so that an interruption is noticed. This is why the
+        // file of outcomes is written even if it is empty.
         write_file(&directory.join(OUTCOMES), self.get(OUTCOMES).unwrap_or_default())?;
         remove_file(&directory.join(POSITION))?;
         self.write_state(&directory)?;
@@ -138,7 +139,7 @@ impl ConsumerFiles {
     }
 
     /// Reads those of the named files that exist.
-    fn read_some(directory: &Path, names: &[&str]) -> Result<Self, Error> {
+    fn read_existing(directory: &Path, names: &[&str]) -> Result<Self, Error> {
         let mut found = Vec::new();
         for name in names {
             let path = directory.join(name);
@@ -154,11 +155,11 @@ impl ConsumerFiles {
         self.0.iter().find(|(known, _)| known == name).map(|(_, bytes)| &bytes[..])
     }
 
-    /// Returns the first flaw of these files, which were read from `directory`. Of the file `snapshot`, it
-    /// checks only that it hasn't vanished.
+    /// Returns the first flaw of these files, which were read from `directory`. A missing file `snapshot` is
+    /// noticed, but its contents aren't checked.
     fn find_flaw(&self, directory: &Path) -> Option<Flaw> {
         let Some(position) = self.get(POSITION) else {
-            // The file of the position is created first, so outcomes without it show that it is lost.
+            // `POSITION` is created before `OUTCOMES`. So if `OUTCOMES` exists, `POSITION` has been lost.
             let has_outcomes = self.get(OUTCOMES).is_some();
             return if has_outcomes { Some(lost(directory, POSITION, "is missing")) } else { None };
         };
@@ -171,18 +172,18 @@ impl ConsumerFiles {
         if let Some(flaw) = self.find_flaw_in_slots(directory) {
             return Some(flaw);
         }
-        // Finally, check that neither of the two copies in the file `position` has become unreadable.
-        if record::lacks_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
+        // The position is stored in two records. Losing one of them makes the file torn.
+        if record::has_lost_a_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
     }
 
     /// Checks that the file `outcomes` exists, and is readable as far as the position relies on it. Later
     /// records aren't checked, because a crash may have torn them.
     fn find_flaw_in_outcomes(&self, directory: &Path, position_file: &[u8]) -> Option<Flaw> {
-        // The position is stored with the sequence of the last outcome before it, if there is one.
-        let last_outcome = record::last_outcome(position_file)?;
+        // The position relies on the records up to the last exception (rejection or dead letter) below it.
+        let last_exception = record::last_exception(position_file)?;
         let reason = match self.get(OUTCOMES) {
             None => "is missing",
-            Some(records) if outcome::has_lost(records, last_outcome) => "is damaged",
+            Some(records) if outcome::is_damaged_up_to(records, last_exception) => "is damaged",
             Some(_) => return None,
         };
         Some(lost(directory, OUTCOMES, reason))
@@ -191,7 +192,7 @@ impl ConsumerFiles {
     /// Checks the two files in `SLOTS`, to which a state is saved in turn.
     fn find_flaw_in_slots(&self, directory: &Path) -> Option<Flaw> {
         let copies = SLOTS.map(|name| self.get(name).unwrap_or_default());
-        let damaged_index = slots::find_lost(copies)?;
+        let damaged_index = slots::find_damaged(copies)?;
         let path = directory.join(SLOTS[damaged_index]);
         let other_copy = copies[1 - damaged_index];
         if slots::is_intact(other_copy) {
@@ -203,9 +204,9 @@ impl ConsumerFiles {
     }
 }
 
-/// Returns the flaw for the file `name`, which a consumer's directory has lost in whole or in part. The
-/// error's `witness` is what the operator must delete to go on without the file: here, the whole directory.
+/// Returns the flaw for a consumer's file `name` that is missing or has lost data.
 fn lost(directory: &Path, name: &str, reason: &'static str) -> Flaw {
+    // The error's message tells the operator to restore `path` from a backup, or else to delete `witness`.
     Flaw::Lost(Error::Lost { path: directory.join(name), reason, witness: directory.to_owned() })
 }
 
@@ -228,5 +229,5 @@ fn consumer_directory(stream: &Path, consumer: &str) -> Result<PathBuf, Error> {
 /// Returns the first flaw of the files in a consumer's directory. This doesn't read the file `snapshot`, the
 /// first in `FILES`, because it may be large.
 pub(super) fn inspect(directory: &Path) -> Result<Option<Flaw>, Error> {
-    Ok(ConsumerFiles::read_some(directory, &FILES[1..])?.find_flaw(directory))
+    Ok(ConsumerFiles::read_existing(directory, &FILES[1..])?.find_flaw(directory))
 }

@@ -24,6 +24,7 @@ mod stored;
 pub use consumers::ConsumerInfo;
 pub(crate) use consumers::Consumers;
 pub use counts::Counts;
+pub use fence::fence_off;
 pub use layout::HOLD_PREFIX;
 pub(crate) use layout::{CHANGES_PREFIX, GROUP_PREFIX, NOTE_PREFIX, is_portable_name};
 pub(crate) use named::Named;

@@ -22,12 +22,18 @@ use super::fence::Fence;
 use super::inspect::{self, Flaw};
 use super::layout::{CHANGES_PREFIX, GROUP_PREFIX, HOLD_PREFIX, NOTE_PREFIX, OUTCOMES, POSITION, SNAPSHOT};
 use super::outcome::{self, Exceptions, Outcome};
-use super::record::{Record, Stored};
+use super::record::{PositionFile, StoredPosition};
 use super::slots::Slots;
 use crate::damage::Findings;
 use crate::lock::lock;
 use crate::memory::Account;
 use crate::{Error, files};
+
+/// What `position` and `stored_position` hold until the consumer starts.
+const NOT_STARTED: Sequence = -1;
+
+/// What `state_end` holds while the consumer has no saved state.
+const NO_STATE: Sequence = Sequence::MAX;
 
 /// The state of a named consumer. It also exists while no [`Consumer`](crate::Consumer) reads under this
 /// name.
@@ -37,26 +43,26 @@ pub(crate) struct Named {
     pub(super) directory: PathBuf,
     pub(super) fence: Arc<Fence>,
     findings: Arc<Findings>,
-    /// The file of which one copy was unreadable when the stream was opened.
-    pub(super) torn: Mutex<Option<PathBuf>>,
+    /// The file of which one copy was unreadable when the stream was opened. That copy may have held the last
+    /// save, which is then missing from memory too. `accept_torn_files` clears this.
+    pub(super) torn_at_open: Mutex<Option<PathBuf>>,
     /// Held while a supervisor moves the position, so that readers see matching position and counts.
     counts: Mutex<Counts>,
-    /// Every event below this sequence is handled. The value is -1 until the consumer starts.
+    /// Every event below this sequence is handled. It is `NOT_STARTED` until the consumer starts.
     position: AtomicI64,
-    /// The position that a restart continues from. The value is -1 until the consumer starts.
+    /// The position that a restart continues from. It is `NOT_STARTED` until the consumer starts.
     stored_position: AtomicI64,
-    /// The first event that the saved state doesn't include, or the maximum sequence if there is no state.
-    snapshot: AtomicI64,
+    /// The first event that the saved state doesn't include, or `NO_STATE`.
+    state_end: AtomicI64,
     /// The number of times that the state was saved since the stream was opened.
     saves: AtomicU64,
     /// Held while a state is saved, because several threads may save the same note concurrently. Only a
     /// group and its changes have slots, until they are removed.
-    pub(super) saving: Mutex<Option<Slots>>,
+    pub(super) slots: Mutex<Option<Slots>>,
     pub(crate) is_reading: AtomicBool,
-    pub(super) stored: Mutex<Record>,
+    pub(super) position_file: Mutex<PositionFile>,
     pub(crate) exceptions: Mutex<Exceptions>,
-    /// The consumers directly upstream.
-    pub(crate) before: Vec<Arc<Named>>,
+    pub(crate) direct_upstream: Vec<Arc<Named>>,
     /// All direct and indirect upstream consumers, in depth-first order. Each consumer is listed only once. A
     /// list with one entry per path would double in size with each pair of parallel stages.
     upstream: Vec<Arc<Named>>,
@@ -65,50 +71,50 @@ pub(crate) struct Named {
 }
 
 impl Named {
-    /// Opens the consumer in this directory, or creates it. `before` has the consumers directly upstream.
+    /// Opens the consumer in this directory, or creates it.
     pub(super) fn open(
         directory: PathBuf,
         name: &str,
-        before: Vec<Arc<Self>>,
+        direct_upstream: Vec<Arc<Self>>,
         fence: &Arc<Fence>,
         findings: &Arc<Findings>,
         memory: &Account,
     ) -> Result<Self, Error> {
         let is_new = !directory.is_dir();
         files::create_directories(&directory).map_err(Error::io("create", &directory))?;
-        let torn = check_files(&directory, findings)?;
-        let position_file = Record::open(&directory.join(POSITION))?;
-        let position = position_file.stored().map(|it| it.sequence);
-        let counts = position_file.stored().map(|it| it.counts).unwrap_or_default();
-        let last_outcome = position_file.stored().and_then(|it| it.last_outcome);
-        let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_outcome, memory)?;
+        let torn_at_open = check_files(&directory, findings)?;
+        let position_file = PositionFile::open(&directory.join(POSITION))?;
+        let (position, counts, last_exception) = match position_file.last_stored() {
+            Some(stored) => (Some(stored.position), stored.counts, stored.last_exception),
+            None => (None, Counts::default(), None),
+        };
+        let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_exception, memory)?;
         let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
         let slots = if has_slots { Some(Slots::open(&directory)?) } else { None };
-        let snapshot = read_snapshot_sequence(&directory, slots.as_ref())?;
-        let creation_may_be_unfinished = !is_new && position.is_none() && snapshot.is_none();
+        let state_end = read_state_end(&directory, slots.as_ref())?;
+        let creation_may_be_unfinished = !is_new && position.is_none() && state_end.is_none();
         if creation_may_be_unfinished {
             // The process that created the consumer may have crashed before it synced the consumer's
             // directory. Sync it now, so that the names of its files survive a power failure.
             files::sync_parent(&directory.join(POSITION)).map_err(Error::io("sync", &directory))?;
         }
-        let upstream = all_upstream(&before);
+        let upstream = all_upstream(&direct_upstream);
         Ok(Self {
             name: name.to_owned(),
             directory,
             fence: Arc::clone(fence),
             findings: Arc::clone(findings),
-            torn: Mutex::new(torn),
+            torn_at_open: Mutex::new(torn_at_open),
             counts: Mutex::new(counts),
-            // -1 means "not started", and `Sequence::MAX` means "no saved state".
-            position: position.unwrap_or(-1).into(),
-            stored_position: position.unwrap_or(-1).into(),
-            snapshot: snapshot.unwrap_or(Sequence::MAX).into(),
+            position: position.unwrap_or(NOT_STARTED).into(),
+            stored_position: position.unwrap_or(NOT_STARTED).into(),
+            state_end: state_end.unwrap_or(NO_STATE).into(),
             saves: AtomicU64::new(0),
-            saving: Mutex::new(slots),
+            slots: Mutex::new(slots),
             is_reading: AtomicBool::new(false),
-            stored: Mutex::new(position_file),
+            position_file: Mutex::new(position_file),
             exceptions: Mutex::new(exceptions),
-            before,
+            direct_upstream,
             upstream,
             max_lag: Sequence::MAX.into(),
         })
@@ -116,9 +122,10 @@ impl Named {
 
     /// Returns the sequence below which every event is handled, or `None` if the consumer has never started.
     pub(crate) fn position(&self) -> Option<Sequence> {
-        // Acquire: pairs with the Release in `move_to`, so this thread sees the exceptions below the
-        // position.
-        Some(self.position.load(Ordering::Acquire)).filter(|position| *position >= 0)
+        // Acquire: pairs with the Release in `move_to`, so this thread sees which events below the position
+        // were rejected or dead-lettered.
+        let position = self.position.load(Ordering::Acquire);
+        if position > NOT_STARTED { Some(position) } else { None }
     }
 
     pub(crate) fn move_to(&self, position: Sequence) {
@@ -126,10 +133,11 @@ impl Named {
         self.position.store(position, Ordering::Release);
     }
 
-    /// Returns the position with its counts, or `None` if the consumer has never started.
-    pub(crate) fn counts(&self) -> Option<(Sequence, Counts)> {
+    /// Returns the position, and how many of the events below it have had each outcome. Returns `None` if the
+    /// consumer has never started.
+    pub(crate) fn position_and_counts(&self) -> Option<(Sequence, Counts)> {
         let counts = lock(&self.counts);
-        // The position can move without the counts. `fit` adds the difference to `uncounted`.
+        // `move_to` doesn't update the counts, so `fit` makes them add up to the position.
         self.position().map(|position| (position, counts.fit(position)))
     }
 
@@ -146,22 +154,24 @@ impl Named {
         self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
     }
 
-    /// Encodes about `max_bytes` of the exceptions in `from..limit` as records for a replica. The counts of
-    /// the consumer's outcomes may follow. Returns the records, and the sequence up to which they are
+    /// Encodes the consumer's exceptions (its rejected and dead-lettered events) in `from..limit` as records
+    /// for a replica, up to about `max_bytes`. Returns the records, and the sequence up to which they are
     /// complete. Returns `None` if the consumer has never started.
-    pub(crate) fn export(
+    ///
+    /// A last record may hold the consumer's `Counts`: how many events have had each outcome.
+    pub(crate) fn export_progress(
         &self,
         from: Sequence,
         limit: Sequence,
         max_bytes: usize,
     ) -> Option<(Vec<u8>, Sequence)> {
-        let (position, counts) = self.counts()?;
+        let (position, counts) = self.position_and_counts()?;
         let handled_end = position.min(limit);
-        let (mut records, end) = lock(&self.exceptions).records(from, handled_end, max_bytes);
+        let (mut records, end) = lock(&self.exceptions).encode_range(from, handled_end, max_bytes);
         // The counts cover all events below the position. So send them only if the records get that far.
         let reaches_position = end == position;
-        // `uncounted` is how far the position has moved without counts. If that is all there is, the replica
-        // can derive the counts from the position.
+        // `uncounted` is the number of events for which no outcome was counted. If all events are uncounted,
+        // the replica can derive the counts from the position, and needs no record.
         let has_counted_events = counts.uncounted < counts.total();
         if reaches_position && has_counted_events {
             records.extend(outcome::encode_counts(position, &counts));
@@ -169,9 +179,15 @@ impl Named {
         Some((records, end))
     }
 
-    /// Applies what [`export`](Self::export) returned on the leader: replaces the exceptions from `from` on,
-    /// and moves the position. The counts are replaced too, if the records include the leader's.
-    pub(crate) fn import(&self, from: Sequence, position: Sequence, records: &[u8]) -> Result<(), Error> {
+    /// Replaces the exceptions (the rejected and dead-lettered events) starting at `from` with the `records`
+    /// that the leader has exported, and moves the consumer to `position`. If the records include the
+    /// leader's counts, the counts are replaced too.
+    pub(crate) fn import_progress(
+        &self,
+        from: Sequence,
+        position: Sequence,
+        records: &[u8],
+    ) -> Result<(), Error> {
         let leader_counts = self.fence.guard(|| lock(&self.exceptions).replace(from, records))?;
         match leader_counts {
             Some(counts) => self.advance(position, counts),
@@ -182,73 +198,76 @@ impl Named {
 
     /// Writes a position without syncing it. The position survives a process crash, but not a power failure.
     pub(crate) fn write_unsynced(&self, position: Sequence) -> Result<(), Error> {
-        let mut stored = lock(&self.stored);
-        self.fence.guard(|| stored.write_unsynced(position))
+        let mut position_file = lock(&self.position_file);
+        self.fence.guard(|| position_file.write_unsynced(position))
     }
 
     /// Syncs the exceptions (the rejected and dead-lettered events), and then stores the position.
     pub(crate) fn store(&self) -> Result<(), Error> {
-        let mut stored = lock(&self.stored);
-        let Some((position, counts)) = self.counts() else { return Ok(()) };
+        let mut position_file = lock(&self.position_file);
+        let Some((position, counts)) = self.position_and_counts() else { return Ok(()) };
         self.fence.guard(|| {
             let mut exceptions = lock(&self.exceptions);
             exceptions.sync(position)?;
-            // `witness` returns the sequence of the last exception below the position. Store it with the
-            // position, so that damage to the file of exceptions can be detected.
-            let last_outcome = exceptions.witness(position);
+            // `last_exception` tells a later check for damage how far the file of exceptions was synced.
+            let last_exception = exceptions.pin_last_below(position);
             drop(exceptions);
-            files::point("position.store");
-            stored.store(Stored { sequence: position, counts, last_outcome })
+            files::crash_point("position.store");
+            position_file.store(StoredPosition { position, counts, last_exception })
         })?;
-        // A stream may have a thousand groups, so they keep no file open.
+        // A stream may have a thousand consumer groups, so a group doesn't keep its file open.
         if self.is_group() {
-            stored.file.close();
+            position_file.file.close();
         }
-        // Release: pairs with the Acquire in `lowest_position`, so that `needed` also sees every snapshot
-        // below the position.
+        // Release: pairs with the Acquire in `lowest_position`. A thread that sees this position there also
+        // sees every snapshot below the position, which retention relies on.
         self.stored_position.store(position, Ordering::Release);
         Ok(())
     }
 
-    /// Like [`store`](Self::store), but doesn't write a position that is stored already. It still syncs the
-    /// exceptions.
+    /// Stores the position if it differs from the stored position. In either case, syncs the exceptions (the
+    /// rejected and dead-lettered events).
     pub(crate) fn store_if_moved(&self) -> Result<(), Error> {
         let position = self.position();
         // Relaxed: the value only decides whether to write.
-        if position.is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed)) {
+        let has_moved =
+            position.is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed));
+        if has_moved {
             return self.store();
         }
-        self.fence.guard(|| lock(&self.exceptions).sync(position.unwrap_or(0)))
+        let handled_end = position.unwrap_or(0);
+        self.fence.guard(|| lock(&self.exceptions).sync(handled_end))
     }
 
     /// Closes the consumer's files until the next write.
     pub(crate) fn close_files(&self) {
-        lock(&self.stored).file.close();
+        lock(&self.position_file).file.close();
         lock(&self.exceptions).file.close();
     }
 
     /// Whether a [`Consumer`](crate::Consumer) with this name exists now.
-    pub(crate) fn is_read(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         // Relaxed: a caller that waits for this flag is woken after each change, and then reads it again.
         self.is_reading.load(Ordering::Relaxed)
     }
 
     /// Returns the first event that isn't part of the saved state, if there is a state.
-    pub(crate) fn snapshot(&self) -> Option<Sequence> {
+    pub(crate) fn state_end(&self) -> Option<Sequence> {
         // Relaxed: this value guards no other data. The state is read from a file, which also stores the
         // state's sequence.
-        Some(self.snapshot.load(Ordering::Relaxed)).filter(|next| *next < Sequence::MAX)
+        let next = self.state_end.load(Ordering::Relaxed);
+        if next == NO_STATE { None } else { Some(next) }
     }
 
     /// Whether the saved state includes events from `end` on. A state that turns out to be damaged doesn't
     /// count, and is reported.
     pub(crate) fn has_state_beyond(&self, end: Sequence) -> bool {
-        let seems_beyond = self.snapshot().is_some_and(|next| next > end);
+        let seems_beyond = self.state_end().is_some_and(|state_end| state_end > end);
         if !seems_beyond {
             return false;
         }
-        // Opening the consumer may have read only the state's sequence, because a state may be large. So
-        // verify the checksum before relying on that sequence.
+        // `state_end` may have been read without the rest of the state, which may be large. So verify the
+        // checksum before relying on it.
         match self.verify_state() {
             Ok(()) => true,
             Err(damage @ Error::Damaged { .. }) => {
@@ -256,7 +275,7 @@ impl Named {
                 false
             }
             // Any other error, such as a failed read, doesn't show damage. A later load may succeed, so trust
-            // the sequence.
+            // `state_end`.
             Err(_) => true,
         }
     }
@@ -266,16 +285,16 @@ impl Named {
         if self.is_part_of_group() {
             self.load_snapshot().map(drop)
         } else {
-            files::verify(&self.snapshot_path()).map(drop)
+            files::verify_checksummed(&self.snapshot_path()).map(drop)
         }
     }
 
-    /// Reports a damaged state, and treats it as if it included no event. Its true sequence is unknown, and 0
-    /// makes retention keep all events for a replay.
+    /// Reports that the saved state is damaged, and sets `state_end` to 0, as if the state included no
+    /// event. The true end is unknown, and 0 makes retention keep all events for a replay.
     fn distrust_state(&self, damage: &Error) {
-        self.findings.notice(damage);
-        // Relaxed: as in `snapshot`.
-        self.snapshot.store(0, Ordering::Relaxed);
+        self.findings.report_if_damage(damage);
+        // Relaxed: this value guards no other data.
+        self.state_end.store(0, Ordering::Relaxed);
     }
 
     pub(crate) fn snapshot_path(&self) -> PathBuf {
@@ -284,18 +303,21 @@ impl Named {
 
     /// Saves a state that includes every event below `next`.
     pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
-        let mut slots = lock(&self.saving);
-        // A group or its changes go to the slots, which is faster. Any other state replaces the file
-        // `snapshot`.
+        let mut slots = lock(&self.slots);
         let contents = [&next.to_le_bytes(), state].concat();
         self.fence.guard(|| match &mut *slots {
+            // A group and the note with its changes each have `slots`: two files that are overwritten in
+            // turn, which is faster than replacing a file.
             Some(slots) => slots.write(&contents),
             None => {
                 let path = self.snapshot_path();
-                files::replace_checksummed(&path, &contents).map(|()| files::add_witness(&path))
+                files::replace_checksummed(&path, &contents)?;
+                // The witness is an empty file beside the snapshot, by which a lost snapshot is noticed.
+                files::add_witness(&path);
+                Ok(())
             }
         })?;
-        self.snapshot.store(next, Ordering::Relaxed);
+        self.state_end.store(next, Ordering::Relaxed);
         self.saves.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
@@ -316,16 +338,16 @@ impl Named {
                 // Report it if there was a state whose file has vanished. The load still succeeds, because
                 // deleting that file is a way to make the consumer start over.
                 if let Err(error) = files::check_not_lost(&self.snapshot_path()) {
-                    self.findings.notice(&error);
+                    self.findings.report_if_damage(&error);
                 }
             }
-            Err(error) => self.findings.notice(error),
+            Err(error) => self.findings.report_if_damage(error),
         }
         loaded
     }
 
-    /// Reads the saved state, from the two alternating files of a group (`Slots`) or from the file
-    /// `snapshot`.
+    /// Reads the saved state. A consumer group keeps its state in its *slots*, two files that are written in
+    /// turn. Other consumers keep theirs in the file `snapshot`.
     fn read_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         if self.is_part_of_group()
             && let Some(contents) = self.read_slots()?
@@ -339,21 +361,23 @@ impl Named {
 
     /// Returns what was last saved to the slots, or `None` if they are empty or were removed.
     fn read_slots(&self) -> Result<Option<Vec<u8>>, Error> {
-        lock(&self.saving).as_ref().map_or(Ok(None), Slots::read)
+        let slots = lock(&self.slots);
+        let Some(slots) = &*slots else { return Ok(None) };
+        slots.read()
     }
 
     pub(crate) fn is_group(&self) -> bool {
         self.name.starts_with(GROUP_PREFIX)
     }
 
-    /// Whether this note holds the changes of a group.
-    pub(crate) fn is_changes(&self) -> bool {
+    /// Whether this is the note that holds the changes of a group.
+    pub(crate) fn is_changes_note(&self) -> bool {
         self.name.starts_with(CHANGES_PREFIX)
     }
 
     /// Whether this is a group, or the note with a group's changes. Only these have slots.
-    pub(super) fn is_part_of_group(&self) -> bool {
-        self.is_group() || self.is_changes()
+    pub(crate) fn is_part_of_group(&self) -> bool {
+        self.is_group() || self.is_changes_note()
     }
 
     /// Returns the name of the note that holds this group's changes.
@@ -361,44 +385,62 @@ impl Named {
         self.name.replacen(GROUP_PREFIX, CHANGES_PREFIX, 1)
     }
 
-    /// Whether this consumer only holds a note. A consumer that has a position isn't a note, whatever its
-    /// name.
+    /// Whether this consumer exists only to hold a [note](crate::Stream::save_note) as its saved state. A
+    /// consumer that has a position isn't a note, even if its name has the prefix.
     pub(crate) fn is_note(&self) -> bool {
         self.name.starts_with(NOTE_PREFIX) && self.position().is_none()
     }
 
+    /// Whether this is a *hold*: a position that exists only to keep retention from removing events.
+    pub(crate) fn is_hold(&self) -> bool {
+        self.name.starts_with(HOLD_PREFIX)
+    }
+
     /// Returns the first event that the consumer may need after a restart, or `None` if it has never started.
-    /// Retention keeps the events from there on. On a standby, the leader has removed the events below
-    /// `released`, as in [`Options::release_before`](crate::Options::release_before).
-    pub(super) fn needed(&self, released: Sequence) -> Option<Sequence> {
+    /// Retention keeps the events from there on.
+    ///
+    /// On a standby, the leader has removed the events below `released`: see
+    /// [`Options::release_before`](crate::Options::release_before). If this consumer can skip events, it
+    /// doesn't need the events below `released`.
+    pub(super) fn first_needed(&self, released: Sequence) -> Option<Sequence> {
         let position = self.lowest_position()?;
-        let snapshot = self.snapshot();
-        // A state that is older than the position is brought up to date by a replay, which needs its events.
-        let resumes_at = snapshot.map_or(position, |next| next.min(position));
-        // A consumer that can skip events doesn't need those that the leader has removed.
-        let skips_to = if self.can_skip_events(snapshot.is_some()) { released } else { 0 };
-        Some(resumes_at.max(skips_to))
+        let state_end = self.state_end();
+        let resumes_at = match state_end {
+            // A state that lags behind the position catches up by replaying the events in between.
+            Some(state_end) => state_end.min(position),
+            None => position,
+        };
+        let has_saved_state = state_end.is_some();
+        let may_skip_below = if self.can_skip_events(has_saved_state) { released } else { 0 };
+        Some(resumes_at.max(may_skip_below))
     }
 
     /// Returns the lower of the stored position and the current one, or `None` if there is neither.
     ///
-    /// The current one counts too, because a replica may begin to lead before its next checkpoint has stored
-    /// a new or rewound position.
+    /// A restart continues from the stored position. But a replica may begin to lead before it has stored a
+    /// new or rewound position, so the current position matters too.
     fn lowest_position(&self) -> Option<Sequence> {
         // Acquire: pairs with the Release in `store`.
-        let stored = Some(self.stored_position.load(Ordering::Acquire)).filter(|position| *position >= 0);
-        [stored, self.position()].into_iter().flatten().min()
+        let stored = self.stored_position.load(Ordering::Acquire);
+        let is_stored = stored > NOT_STARTED;
+        match self.position() {
+            Some(current) if is_stored => Some(current.min(stored)),
+            Some(current) => Some(current),
+            None if is_stored => Some(stored),
+            None => None,
+        }
     }
 
     /// Whether the consumer can go on without events that were removed before it has handled them.
     fn can_skip_events(&self, has_saved_state: bool) -> bool {
-        // Only a group can skip events despite its state.
+        // A consumer group can skip events even if it has a saved state.
         if self.is_group() {
             return true;
         }
-        // Any other state needs every event to get up to date. A consumer named `_hold-…` can't skip either:
-        // it exists only to keep events for a state that is stored elsewhere.
-        !has_saved_state && !self.name.starts_with(HOLD_PREFIX)
+        // Any other saved state needs every event to get up to date. So does a state that is stored
+        // elsewhere. Its owner keeps the events with a *hold*, a position that only holds back retention.
+        let needs_every_event = has_saved_state || self.is_hold();
+        !needs_every_event
     }
 
     /// Returns the name of a direct or indirect upstream consumer that has rejected or dead-lettered this
@@ -407,72 +449,81 @@ impl Named {
         self.upstream.iter().find(|it| it.has_exception(sequence)).map(|it| it.name.clone())
     }
 
+    /// Whether this consumer, or one upstream of it, has rejected or dead-lettered the event.
+    #[inline]
+    pub(crate) fn withholds_from_followers(&self, sequence: Sequence) -> bool {
+        self.has_exception(sequence) || self.withheld_by(sequence).is_some()
+    }
+
     /// Whether this consumer rejected or dead-lettered the event.
     pub(crate) fn has_exception(&self, sequence: Sequence) -> bool {
         lock(&self.exceptions).get(sequence).is_some()
     }
 
-    /// Rolls the consumer back after a truncation that has left only these `events`. For a group, the caller
-    /// must first remove the truncated events from the saved state, with `saved::seal`.
-    pub(crate) fn cut(&self, events: Range<Sequence>) -> Result<(), Error> {
+    /// Rolls the consumer back after a truncation that has left only the `remaining` events. For a group, the
+    /// caller must first remove the truncated events from the saved state, with `saved::roll_back`.
+    pub(crate) fn cut(&self, remaining: Range<Sequence>) -> Result<(), Error> {
+        let end = remaining.end;
         // A saved state that includes a truncated event must be rebuilt by a replay. A group is exempt,
         // because the caller has repaired its state.
-        let must_start_over = !self.is_group() && self.has_state_beyond(events.end);
+        let must_start_over = !self.is_group() && self.has_state_beyond(end);
         let has_moved =
-            if must_start_over { self.move_back_for_replay(&events) } else { self.move_back_to(events.end) };
-        lock(&self.exceptions).forget_from(events.end)?;
+            if must_start_over { self.move_back_for_replay(&remaining) } else { self.move_back_to(end) };
+        lock(&self.exceptions).forget_from(end)?;
         if has_moved {
             self.store()?;
         }
-        // Move the state aside last. After a crash before this point, the state is still ahead of the events,
-        // which shows that the rollback must be repeated.
+        // This step must come last. If the process crashes earlier, the saved state still includes truncated
+        // events, which shows that the rollback must be repeated.
         if must_start_over {
             self.move_state_aside()?;
         }
         Ok(())
     }
 
-    /// Moves the position back to where a replay of these `events` begins. Returns whether the position has
-    /// changed.
-    fn move_back_for_replay(&self, events: &Range<Sequence>) -> bool {
-        let Some((position, Counts { expired, .. })) = self.counts() else { return false };
-        // A replay begins after the `expired` events, which retention removed before the consumer got them.
-        // Only their number is known, so assume that they had the sequences `0..expired`.
-        let end_of_expired = expired.cast_signed();
-        let replay_start = events.start.max(end_of_expired);
-        // The truncation may have cut the stream back to before the end of the expired events.
-        let to = replay_start.min(events.end);
-        let is_ahead = position > to;
+    /// Moves the position back to where a replay begins, after a truncation that has left only the
+    /// `remaining` events. Returns whether the position has changed.
+    fn move_back_for_replay(&self, remaining: &Range<Sequence>) -> bool {
+        let Some((position, Counts { expired, .. })) = self.position_and_counts() else { return false };
+        // `expired` counts the events that retention removed before the consumer got them. A replay skips
+        // those events. Their sequences aren't known, so assume that they were `0..expired`.
+        let first_unexpired = remaining.start.max(expired.cast_signed());
+        // The truncated stream may end before `first_unexpired`.
+        let replay_start = first_unexpired.min(remaining.end);
+        let is_ahead = position > replay_start;
         if is_ahead {
-            self.restart_at(to, expired);
+            self.move_back_and_reset_counts(replay_start, expired);
         }
         is_ahead
     }
 
     /// Moves the position back to `to`, if it is beyond that. Returns whether the position has changed.
     fn move_back_to(&self, to: Sequence) -> bool {
-        let Some((position, Counts { expired, .. })) = self.counts() else { return false };
+        let Some((position, Counts { expired, .. })) = self.position_and_counts() else { return false };
         let is_ahead = position > to;
         if is_ahead {
-            self.restart_at(to, expired);
+            self.move_back_and_reset_counts(to, expired);
         }
         is_ahead
     }
 
-    /// Sets an earlier position, and resets the counts, which can't be rolled back. Only the count of
-    /// `expired` events stays, up to the new position, because a later replay begins after those events.
-    fn restart_at(&self, position: Sequence, expired: u64) {
-        self.advance(position, Counts { expired: expired.min(position.unsigned_abs()), ..Counts::default() });
+    /// Moves back to `position`. The counts of outcomes can't be rolled back, so they are reset, except for
+    /// `expired`. That is the number of events that retention removed before the consumer got them, and a
+    /// later replay needs it to skip those events.
+    fn move_back_and_reset_counts(&self, position: Sequence, expired: u64) {
+        let events_below_position = position.unsigned_abs();
+        self.advance(position, Counts { expired: expired.min(events_below_position), ..Counts::default() });
     }
 
     /// Renames the file of the saved state, so that the consumer has no state.
     fn move_state_aside(&self) -> Result<(), Error> {
         let path = self.snapshot_path();
-        // Remove the witness first, or the renamed file would be reported as lost.
+        // The witness is an empty file that shows that `path` has existed. Remove the witness first, or
+        // `path` would be reported as lost after the rename.
         files::remove_witness(&path).map_err(Error::io("move", &path))?;
         files::rename(&path, &path.with_extension("cut")).map_err(Error::io("move", &path))?;
         // Relaxed: the stream is closed, and only this thread uses it.
-        self.snapshot.store(Sequence::MAX, Ordering::Relaxed);
+        self.state_end.store(NO_STATE, Ordering::Relaxed);
         Ok(())
     }
 
@@ -484,13 +535,17 @@ impl Named {
         if let Some(outcome) = lock(&self.exceptions).get(sequence) {
             return Some(outcome.clone());
         }
-        Some(self.withheld_by(sequence).map_or(Outcome::Handled, |by| Outcome::Withheld { by }))
+        match self.withheld_by(sequence) {
+            Some(by) => Some(Outcome::Withheld { by }),
+            None => Some(Outcome::Handled),
+        }
     }
 }
 
 /// Reports any damage to a consumer's files, and fails if its position or its outcomes can't be trusted.
-/// The position and a group's state are each stored in two copies. If one copy is unreadable, this succeeds,
-/// and returns the path of the file with that copy.
+///
+/// Returns the path of a torn file, if there is one. The position and a group's state are each stored in two
+/// copies, and "torn" means that only one of the copies is readable.
 fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>, Error> {
     let Some(flaw) = inspect::inspect(directory)? else { return Ok(None) };
     if let Some(damage) = flaw.damage() {
@@ -506,9 +561,9 @@ fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>,
 
 /// Returns the first event that a consumer's saved state doesn't include, if there is a state. If that state
 /// is in the file `snapshot`, this also makes the file's name durable.
-fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequence>, Error> {
-    // An error from the slots is ignored here, so that it doesn't keep the stream from opening. It is
-    // reported when the group is loaded.
+fn read_state_end(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequence>, Error> {
+    // `slots` are the two files in which a group saves its state. An error from reading them is ignored here,
+    // so that it doesn't keep the stream from opening. It is reported when the group is loaded.
     if let Some(slots) = slots
         && let Ok(Some(contents)) = slots.read()
         && let Some(next) = contents.first_chunk()
@@ -519,27 +574,32 @@ fn read_snapshot_sequence(directory: &Path, slots: Option<&Slots>) -> Result<Opt
     let path = directory.join(SNAPSHOT);
     let next = files::read_sequence(&path)?;
     if next.is_some() {
-        // An earlier process may have crashed during its save, before it synced the directory and added the
-        // witness. Do both now, or a power failure could undo that save after this process has relied on it.
+        // The process that saved the snapshot may have crashed before the last two steps of the save, so
+        // repeat them. Without the sync, a power failure could undo a save that this process has relied on.
         files::sync_parent(&path).map_err(Error::io("sync", directory))?;
+        // The witness is an empty file beside the snapshot, by which a lost snapshot is noticed.
         files::add_witness(&path);
     }
     Ok(next)
 }
 
 /// Returns these consumers and all their upstream consumers, each of them once.
-fn all_upstream(before: &[Arc<Named>]) -> Vec<Arc<Named>> {
+fn all_upstream(direct_upstream: &[Arc<Named>]) -> Vec<Arc<Named>> {
     let mut upstream: Vec<Arc<Named>> = Vec::new();
-    for consumer in before.iter().flat_map(|direct| [direct].into_iter().chain(&direct.upstream)) {
-        if !upstream.iter().any(|known| Arc::ptr_eq(known, consumer)) {
-            upstream.push(Arc::clone(consumer));
+    for direct in direct_upstream {
+        for consumer in std::iter::once(direct).chain(&direct.upstream) {
+            let is_listed = upstream.iter().any(|listed| Arc::ptr_eq(listed, consumer));
+            if !is_listed {
+                upstream.push(Arc::clone(consumer));
+            }
         }
     }
     upstream
 }
 
 pub(super) fn load_snapshot(path: PathBuf) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
-    files::read(&path)?.map_or(Ok(None), |contents| split_snapshot(path, contents))
+    let Some(contents) = files::read_checksummed(&path)? else { return Ok(None) };
+    split_snapshot(path, contents)
 }
 
 /// Splits a snapshot into the first event that it doesn't include, and the state. `path` is for the error.
@@ -547,6 +607,6 @@ fn split_snapshot(path: PathBuf, mut contents: Vec<u8>) -> Result<Option<(Sequen
     let Some(next) = contents.first_chunk().copied().map(Sequence::from_le_bytes) else {
         return Err(Error::Damaged { path, reason: "it has less than 8 bytes" });
     };
-    contents.drain(..8);
+    contents.drain(..size_of::<Sequence>());
     Ok(Some((next, contents)))
 }

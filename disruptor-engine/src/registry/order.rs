@@ -20,6 +20,7 @@ pub(super) fn read(order: &str) -> Result<Vec<(String, Vec<String>)>, Error> {
 
 /// Returns an error that lists the problems of an order, each with its help.
 fn wrong_order(order: &str, findings: &[Finding]) -> Error {
-    let lines: Vec<_> = findings.iter().map(|it| format!("{}\nhelp: {}", it.text, it.help)).collect();
+    let lines: Vec<_> =
+        findings.iter().map(|finding| format!("{}\nhelp: {}", finding.text, finding.help)).collect();
     Error::Order { order: order.to_owned(), problems: lines.join("\n") }
 }

@@ -6,7 +6,7 @@
 //! truncates the last record, that event is redelivered to the consumer.
 //!
 //! The consumer's position is in another file, together with the sequence of the last exception below that
-//! position. This is the *witnessed* exception. It was synced before the position, so an unreadable record
+//! position. This is the *pinned* exception. It was synced before the position, so an unreadable record
 //! before it is damage, and not the result of a crash.
 //!
 //! Replicas receive the same records, followed by a record with the counts. Older versions don't know that
@@ -59,18 +59,20 @@ const COUNTS: u8 = 3;
 /// The events that one consumer rejected or dead-lettered.
 #[derive(Debug)]
 pub(crate) struct Exceptions {
-    known: BTreeMap<Sequence, Outcome>,
+    by_sequence: BTreeMap<Sequence, Outcome>,
     pub(super) file: LazyFile,
     /// The offset after the last readable record. The next record is written there, over any torn one.
     end: u64,
-    /// Set while the file needs a rewrite, because it may differ from `known`. The file is still right about
-    /// the events below this sequence, so until the rewrite, only positions up to it may be stored.
+    /// Set while the file needs a rewrite, because it may differ from `by_sequence`. The file is still right
+    /// about the events below this sequence, so until the rewrite, only positions up to it may be stored.
     trusted_below: Option<Sequence>,
-    /// The exception that the stored position names. Pruning keeps it, because `has_lost` looks for it.
-    witnessed: Option<Sequence>,
+    /// The last exception below the stored position. Pruning keeps it, because `is_damaged_up_to` stops at
+    /// its record. Without that record, the check would read on to the end of the file, and mistake a record
+    /// that a crash has torn for damage.
+    pinned: Option<Sequence>,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
-    prune_from: usize,
-    /// The memory that `known` takes up.
+    pruning_threshold: usize,
+    /// The memory that `by_sequence` takes up.
     held_bytes: usize,
     reservation: Reservation,
 }
@@ -88,59 +90,61 @@ fn held_bytes(outcome: &Outcome) -> usize {
     }
 }
 
-/// The minimum threshold for pruning.
-const MIN_PRUNED_EXCEPTIONS: usize = 10_000;
+const MIN_PRUNING_THRESHOLD: usize = 10_000;
 
 impl Exceptions {
-    /// Opens the file, or creates it, and reads its exceptions up to the first unreadable record. `witnessed`
-    /// is the last exception below the stored position, which is known to be synced.
-    pub(super) fn open(path: &Path, witnessed: Option<Sequence>, account: &Account) -> Result<Self, Error> {
+    /// Opens or creates the file of a consumer's exceptions (its rejected and dead-lettered events), and
+    /// reads it up to the first unreadable record. `pinned` is the last exception below the consumer's stored
+    /// position. The file is known to be synced up to that exception.
+    pub(super) fn open(path: &Path, pinned: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let mut unread = &bytes[..];
-        let Decoded { exceptions: known, last } = decode_all(&mut unread);
+        let Decoded { exceptions: by_sequence, last } = decode_all(&mut unread);
         let mut exceptions = Self {
-            known,
+            by_sequence,
             file,
             end: (bytes.len() - unread.len()) as u64,
             trusted_below: None,
-            witnessed,
-            prune_from: MIN_PRUNED_EXCEPTIONS,
+            pinned,
+            pruning_threshold: MIN_PRUNING_THRESHOLD,
             held_bytes: 0,
             reservation: account.empty(Use::Outcomes),
         };
-        let has_records_after_witnessed = last.is_some() && last != witnessed;
-        if has_records_after_witnessed {
-            // These records may never have been synced, and exist only in the OS's cache.
+        let has_records_after_pinned = last.is_some() && last != pinned;
+        if has_records_after_pinned {
+            // These records may exist only in the OS's cache. Writing them again makes sure that they reach
+            // the disk.
             exceptions.request_rewrite();
         }
-        exceptions.recount();
+        exceptions.recount_memory();
         Ok(exceptions)
     }
 
     /// Makes the next `sync` rewrite the file, because some of its records may be unsynced.
     fn request_rewrite(&mut self) {
-        // Any `Some` causes the rewrite. `MAX` lets every position be stored even if the rewrite fails, as on
-        // a full disk. That is acceptable, because unsynced records are rarely lost.
+        // Any `Some` triggers the rewrite. The value matters only if the rewrite fails, as on a full disk: it
+        // is then the highest position that the consumer may store. `MAX` sets no limit, which is acceptable
+        // because unsynced records are rarely lost.
         self.trusted_below = Some(Sequence::MAX);
     }
 
-    /// Recomputes the memory that `known` takes up, and reserves that much, even beyond the budget.
-    fn recount(&mut self) {
-        self.held_bytes = self.known.values().map(held_bytes).sum();
+    /// Recomputes the memory that `by_sequence` takes up, and reserves that much, even beyond the budget.
+    fn recount_memory(&mut self) {
+        self.held_bytes = self.by_sequence.values().map(held_bytes).sum();
         self.reservation.resize(self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES));
     }
 
     /// Reserves the memory for another exception. Returns false if the budget has no room.
-    pub(crate) fn make_room(&mut self, outcome: &Outcome) -> bool {
+    pub(crate) fn try_reserve(&mut self, outcome: &Outcome) -> bool {
         let bytes = self.held_bytes + held_bytes(outcome);
         self.reservation.try_resize(bytes.next_multiple_of(RESERVATION_STEP_BYTES))
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&Outcome> {
-        self.known.get(&sequence)
+        self.by_sequence.get(&sequence)
     }
 
-    /// Appends an exception to the file, without a sync, and to `known`.
+    /// Appends an exception to the file, without a sync, and to `by_sequence`.
     pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         if self.file.is_in_doubt() {
             // An earlier rewrite has failed halfway, so a power failure could bring back the old file, which
@@ -151,34 +155,33 @@ impl Exceptions {
         self.file.write_at(&record, self.end)?;
         self.end += record.len() as u64;
         self.held_bytes += held_bytes(&outcome);
-        if let Some(replaced) = self.known.insert(sequence, outcome) {
+        if let Some(replaced) = self.by_sequence.insert(sequence, outcome) {
             self.held_bytes -= held_bytes(&replaced);
         }
-        // Unlike `make_room`, this may exceed the budget, because a replica must store the leader's
-        // exceptions even if its own budget has no room.
+        // `resize` succeeds even if the memory budget has no room. A replica needs that, because it must
+        // store all of the leader's exceptions.
         self.reservation.resize(self.held_bytes.next_multiple_of(RESERVATION_STEP_BYTES));
         Ok(())
     }
 
     /// Whether it is time to prune the exceptions of events that retention has removed.
-    pub(crate) fn are_many(&self) -> bool {
-        self.known.len() >= self.prune_from
+    pub(crate) fn is_pruning_due(&self) -> bool {
+        self.by_sequence.len() >= self.pruning_threshold
     }
 
-    /// Prunes the exceptions below `first`, whose events retention has removed.
-    pub(crate) fn forget_before(&mut self, first: Sequence) -> Result<(), Error> {
-        let count_before = self.known.len();
-        // Keep the witnessed exception. Without it, `has_lost` would take a torn last record for damage.
-        self.known.retain(|sequence, _| *sequence >= first || Some(*sequence) == self.witnessed);
-        let count = self.known.len();
-        // The next pruning is due when the number has doubled.
-        self.prune_from = (2 * count).max(MIN_PRUNED_EXCEPTIONS);
+    /// Forgets the outcomes of the events below `first`, which retention has removed. The entry for
+    /// `self.pinned` stays, because the consumer's position file refers to it.
+    pub(crate) fn prune_below(&mut self, first: Sequence) -> Result<(), Error> {
+        let count_before = self.by_sequence.len();
+        self.by_sequence.retain(|&sequence, _| sequence >= first || self.pinned == Some(sequence));
+        let count = self.by_sequence.len();
+        self.pruning_threshold = (2 * count).max(MIN_PRUNING_THRESHOLD);
         if count < count_before { self.rewrite() } else { Ok(()) }
     }
 
     /// Forgets the exceptions of this event and later ones.
     pub(super) fn forget_from(&mut self, first: Sequence) -> Result<(), Error> {
-        let forgotten = self.known.split_off(&first);
+        let forgotten = self.by_sequence.split_off(&first);
         let Some(&first_stale) = forgotten.keys().next() else { return Ok(()) };
         // The file still has the forgotten exceptions. Record that first, in case the rewrite fails.
         self.distrust_from(first_stale);
@@ -191,12 +194,12 @@ impl Exceptions {
         self.trusted_below = Some(self.trusted_below.unwrap_or(first).min(first));
     }
 
-    /// Rewrites the file with all known exceptions, and syncs it. Also updates the memory reservation,
-    /// because the caller may have removed exceptions from `known`.
+    /// Rewrites the file with all known exceptions, and syncs it.
     pub(super) fn rewrite(&mut self) -> Result<(), Error> {
-        self.recount();
+        // The caller may have removed exceptions from `by_sequence`.
+        self.recount_memory();
         let records: Vec<_> =
-            self.known.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
+            self.by_sequence.iter().flat_map(|(sequence, outcome)| encode(*sequence, outcome)).collect();
         let replaced = self.file.replace(&records);
         if self.file.is_in_doubt() {
             // The replacement has failed halfway, so a power failure may leave the old file or the new one.
@@ -209,12 +212,14 @@ impl Exceptions {
         Ok(())
     }
 
-    /// Returns the stored exceptions of the events in `from..to`, up to about `most` bytes, and the sequence
-    /// up to which the result is complete.
-    pub(super) fn records(&self, from: Sequence, to: Sequence, most: usize) -> (Vec<u8>, Sequence) {
+    /// Returns the records of the exceptions in `from..to`, up to about `max_bytes`, and the sequence up to
+    /// which the result is complete.
+    pub(super) fn encode_range(&self, from: Sequence, to: Sequence, max_bytes: usize) -> (Vec<u8>, Sequence) {
         let mut records = Vec::new();
-        for (sequence, outcome) in self.known.range(from..to.max(from)) {
-            if records.len() > most {
+        // `range` panics if the end is before the start.
+        let events = from..to.max(from);
+        for (sequence, outcome) in self.by_sequence.range(events) {
+            if records.len() > max_bytes {
                 return (records, *sequence);
             }
             records.extend(encode(*sequence, outcome));
@@ -225,13 +230,14 @@ impl Exceptions {
     /// Replaces the exceptions starting at `from` with the records from another replica. Returns the
     /// consumer's counts if a record with counts follows the exceptions, and otherwise `None`.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
+        // `decode_all` advances `records` past the exceptions, so that only the counts can be left.
         let theirs = decode_all(&mut records).exceptions;
         // `forget_from` rewrites the whole file. Avoid that if `theirs` only adds exceptions.
         if self.has_outdated(from, &theirs) {
             self.forget_from(from)?;
         }
         for (sequence, outcome) in theirs {
-            if !self.known.contains_key(&sequence) {
+            if !self.by_sequence.contains_key(&sequence) {
                 self.add(sequence, outcome)?;
             }
         }
@@ -240,48 +246,50 @@ impl Exceptions {
 
     /// Whether a known exception, at `from` or later, is missing or different in `theirs`.
     fn has_outdated(&self, from: Sequence, theirs: &BTreeMap<Sequence, Outcome>) -> bool {
-        self.known.range(from..).any(|(sequence, own)| theirs.get(sequence) != Some(own))
+        self.by_sequence.range(from..).any(|(sequence, own)| theirs.get(sequence) != Some(own))
     }
 
     /// Makes the outcomes below this position durable. This must happen before the position is stored.
     pub(super) fn sync(&mut self, position: Sequence) -> Result<(), Error> {
-        let needs_rewrite = self.trusted_below.is_some();
-        if needs_rewrite {
-            self.rewrite_for(position)?;
+        if self.needs_rewrite() {
+            let rewritten = self.rewrite();
+            // A failed rewrite is ignored if the old file is right about the events below `position`. So the
+            // position can advance even on a full disk, which lets retention free space.
+            if !self.is_file_trusted_below(position) {
+                rewritten?;
+            }
         }
-        // After a failed sync, the disk may lack any record.
+        // After a failed sync, any record may be missing from the disk. So distrust the whole file, which
+        // makes the next call rewrite it.
         self.file.sync().inspect_err(|_| self.distrust_from(0))
     }
 
-    /// Rewrites the file before `position` is stored. Ignores a failure if the old file is right about all
-    /// events below `position`. On a full disk, the position can then still advance, which lets retention
-    /// free space.
-    fn rewrite_for(&mut self, position: Sequence) -> Result<(), Error> {
-        let rewritten = self.rewrite();
-        // A successful rewrite has cleared `trusted_below`, so this can be true only after a failure.
-        let is_old_file_enough = self.trusted_below.is_some_and(|end| position <= end);
-        if is_old_file_enough { Ok(()) } else { rewritten }
+    fn needs_rewrite(&self) -> bool {
+        self.trusted_below.is_some()
     }
 
-    /// Returns the sequence of the last exception below `position`, if any, and records it as `witnessed`,
-    /// which protects it from pruning. The caller stores that sequence with the position, so that a damaged
-    /// file of outcomes can be detected.
-    pub(super) fn witness(&mut self, position: Sequence) -> Option<Sequence> {
-        self.witnessed = self.known.range(..position).next_back().map(|(sequence, _)| *sequence);
-        self.witnessed
+    fn is_file_trusted_below(&self, position: Sequence) -> bool {
+        self.trusted_below.is_none_or(|trusted_end| position <= trusted_end)
+    }
+
+    /// Pins the last exception below `position`, so that pruning keeps it, and returns its sequence. The
+    /// caller stores that with the position, so that a later check knows how far this file must be readable.
+    pub(super) fn pin_last_below(&mut self, position: Sequence) -> Option<Sequence> {
+        self.pinned = self.by_sequence.range(..position).next_back().map(|(sequence, _)| *sequence);
+        self.pinned
     }
 }
 
-/// Whether the file's `records` are damaged: an unreadable record comes before the record of the event
-/// `synced`, which is known to have reached the disk. A crash can tear only the records after that one.
-pub(super) fn has_lost(mut records: &[u8], synced: Sequence) -> bool {
+/// Whether the file's `records` are damaged. The record of the event `synced` is known to have reached the
+/// disk, so a crash can tear only later records. An unreadable record up to that point is therefore damage.
+pub(super) fn is_damaged_up_to(mut records: &[u8], synced: Sequence) -> bool {
     while !records.is_empty() {
         let Some((sequence, _)) = decode(&mut records) else { return true };
         if sequence == synced {
             return false;
         }
     }
-    // `synced` has no record. That alone doesn't count as damage, as long as all records are readable.
+    // All records are readable, but none is for `synced`. That doesn't count as damage.
     false
 }
 
@@ -304,26 +312,27 @@ pub(super) fn encode_counts(position: Sequence, counts: &Counts) -> Vec<u8> {
 /// Returns a record: the length and the checksum, and then the body. The body holds the sequence, the kind
 /// and the `payload`, which is an exception's reason or the encoded counts.
 fn frame(sequence: Sequence, kind: u8, payload: &[u8]) -> Vec<u8> {
-    // The first 8 bytes are for the length and the checksum of the body, and are filled in last.
-    let mut record = vec![0; 8];
+    const HEADER_BYTES: usize = 8;
+    // The header describes the body, so it is filled in last.
+    let mut record = vec![0; HEADER_BYTES];
     record.extend(sequence.to_le_bytes());
     record.push(kind);
     record.extend(payload);
-    let length = record.len() as u32 - 8;
-    record[..4].copy_from_slice(&length.to_le_bytes());
-    let checksum = crc32c::crc32c(&record[8..]);
-    record[4..8].copy_from_slice(&checksum.to_le_bytes());
+    let (header, body) = record.split_at_mut(HEADER_BYTES);
+    let (length, checksum) = header.split_at_mut(size_of::<u32>());
+    length.copy_from_slice(&(body.len() as u32).to_le_bytes());
+    checksum.copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
     record
 }
 
-/// Finds where to split `records` into a chunk of about `bytes` bytes and the rest. Returns the offset and
-/// the sequence of the first exception that begins beyond `bytes`, or `None` if there is no such exception.
-pub(crate) fn first_beyond(records: &[u8], bytes: usize) -> Option<(usize, Sequence)> {
+/// Finds where to split `records` into a chunk of about `max_bytes` and the rest. Returns the offset and the
+/// sequence of the first exception that begins beyond `max_bytes`, or `None` if there is no such exception.
+pub(crate) fn find_split(records: &[u8], max_bytes: usize) -> Option<(usize, Sequence)> {
     let mut rest = records;
     loop {
         let offset = records.len() - rest.len();
         let (sequence, _) = decode(&mut rest)?;
-        if offset > bytes {
+        if offset > max_bytes {
             return Some((offset, sequence));
         }
     }
@@ -350,8 +359,8 @@ fn unframe<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
     Some(Frame { sequence: Sequence::from_le_bytes(*sequence), kind: *kind, payload })
 }
 
-/// Reads the first exception, and moves `bytes` past it. Returns `None` at the end of the input, at a
-/// truncated or damaged record, and at a record of another kind, such as the counts.
+/// Reads one record of a rejected or dead-lettered event, and moves `bytes` past it. Returns `None` at the
+/// end of the input, at a truncated or damaged record, and at a record of another kind, such as the counts.
 fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     let mut rest = *bytes;
     let Frame { sequence, kind, payload } = unframe(&mut rest)?;
@@ -409,7 +418,7 @@ mod tests {
         assert_eq!(again.get(5), Some(&Outcome::Rejected("too large".to_owned())));
         assert_eq!(again.get(9), None);
         again.add(9, Outcome::Rejected("late".to_owned())).expect("written");
-        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").known;
+        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").by_sequence;
         assert_eq!(known.into_keys().collect::<Vec<_>>(), [5, 9]);
     }
 
@@ -422,10 +431,10 @@ mod tests {
             exceptions.add(sequence, Outcome::Rejected("too large".to_owned())).expect("written");
         }
         let length = std::fs::metadata(&path).expect("there").len();
-        exceptions.forget_before(5).expect("rewritten");
+        exceptions.prune_below(5).expect("rewritten");
         assert!(std::fs::metadata(&path).expect("there").len() < length);
         exceptions.add(12, Outcome::Dead("never".to_owned())).expect("written");
-        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").known;
+        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").by_sequence;
         assert_eq!((known.len(), &known[&5]), (3, &Outcome::Rejected("too large".to_owned())));
         assert!(known.contains_key(&9) && known.contains_key(&12));
     }
@@ -449,14 +458,14 @@ mod tests {
         // A directory in the place of the new file makes each rewrite fail.
         let obstacle = path.with_extension("unfinished");
         std::fs::create_dir(&obstacle).expect("created");
-        exceptions.forget_before(2).expect_err("it can't be rewritten");
+        exceptions.prune_below(2).expect_err("it can't be rewritten");
         exceptions.sync(10).expect("the exception of a removed event does no harm");
         exceptions.forget_from(7).expect_err("it can't be rewritten");
         exceptions.sync(9).expect("the file is right about these events");
         exceptions.sync(10).expect_err("event 9 would count as rejected");
         std::fs::remove_dir(&obstacle).expect("removed");
         exceptions.sync(10).expect("rewritten");
-        assert_eq!(open(&path).known.into_keys().collect::<Vec<_>>(), [5]);
+        assert_eq!(open(&path).by_sequence.into_keys().collect::<Vec<_>>(), [5]);
     }
 
     #[test]

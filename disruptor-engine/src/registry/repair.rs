@@ -16,38 +16,41 @@ use crate::{Damage, Error, files};
 
 impl Named {
     /// Rewrites the position and the outcomes from memory.
-    fn rewrite(&self) -> Result<(), Error> {
-        let mut stored = lock(&self.stored);
-        self.fence.guard(|| lock(&self.exceptions).rewrite().and_then(|()| stored.rewrite()))
+    fn rewrite_position_and_outcomes(&self) -> Result<(), Error> {
+        let mut position_file = lock(&self.position_file);
+        self.fence.guard(|| lock(&self.exceptions).rewrite().and_then(|()| position_file.rewrite()))
     }
 
     /// Repairs the two copies of a group's state, by writing the newest readable copy over the other one.
     /// Does nothing for a consumer that keeps its state in a single file.
-    fn rewrite_slot(&self) -> Result<(), Error> {
-        let mut saving = lock(&self.saving);
-        let Some(slots) = &mut *saving else { return Ok(()) };
-        self.fence.guard(|| slots.read()?.map_or(Ok(()), |contents| slots.write(&contents)))
+    fn repair_slots(&self) -> Result<(), Error> {
+        let mut slots = lock(&self.slots);
+        let Some(slots) = &mut *slots else { return Ok(()) };
+        self.fence.guard(|| {
+            let Some(newest) = slots.read()? else { return Ok(()) };
+            slots.write(&newest)
+        })
     }
 
-    /// Returns the first flaw of the small files, like [`inspect`]. It holds the locks of the position, the
-    /// state and the outcomes meanwhile, so that a write in progress doesn't look like damage.
+    /// Runs [`inspect`] while holding the locks of the position, the state and the outcomes, so that a write
+    /// in progress doesn't look like damage.
     fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
-        let _stored = lock(&self.stored);
-        let _saving = lock(&self.saving);
+        let _position_file = lock(&self.position_file);
+        let _slots = lock(&self.slots);
         let _exceptions = lock(&self.exceptions);
         inspect(&self.directory)
     }
 
-    /// Returns a flaw of the consumer's small files that a scrub must deal with, if there is one.
+    /// Returns a flaw of the consumer's files that a scrub must deal with, if there is one. The contents of
+    /// the file `snapshot` aren't checked here.
     fn flaw_to_repair(&self) -> Result<Option<Flaw>, Error> {
         let looks_intact = matches!(inspect(&self.directory), Ok(None));
         if looks_intact {
             return Ok(None);
         }
-        // `torn` is set if a file was already torn when the stream was opened. Its last save might then be
-        // missing from memory too. A standby can still get that save from another replica, so rewrite nothing
-        // yet. `accept_torn_files` rewrites the file once the stream is about to lead.
-        if lock(&self.torn).is_some() {
+        // If a file was torn before the stream was opened, its last save may be missing from memory too. A
+        // standby can still get that save from another replica, so rewrite nothing until it takes over.
+        if lock(&self.torn_at_open).is_some() {
             return Ok(None);
         }
         // The first check took no locks, so it may have mistaken a write in progress for a flaw.
@@ -56,14 +59,15 @@ impl Named {
 }
 
 impl Consumers {
-    /// Rewrites each torn file from its readable copy, which may be one save behind. Call this when the
-    /// stream is about to lead, because from then on no other replica can supply the lost save.
+    /// Repairs the files that were *torn* when the stream was opened: only one of their two copies was
+    /// readable. The unreadable copy may have held the last save, which the repair gives up. So call this
+    /// when the stream is about to lead, and no other replica can supply that save any more.
     pub(crate) fn accept_torn_files(&self) {
         for named in self.all() {
-            let Some(path) = lock(&named.torn).take() else { continue };
+            let Some(path) = lock(&named.torn_at_open).take() else { continue };
             // The torn file holds the position or a group's state, so rewrite both. An error is ignored,
             // because the next open then finds the file torn again.
-            let _ = named.rewrite().and_then(|()| named.rewrite_slot());
+            let _ = named.rewrite_position_and_outcomes().and_then(|()| named.repair_slots());
             self.findings.add_repair(format!(
                 "{} was damaged, or a crash had torn it, so `{}` may get some events again",
                 path.display(),
@@ -79,11 +83,11 @@ impl Consumers {
     /// gone.
     pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
         let Some(named) = self.get(name) else { return Ok(0) };
-        let checked = self.scrub_named(&named);
-        // The files of a consumer that was removed meanwhile look damaged, so discard the result for such a
-        // consumer. Taking the lock waits for a removal that is in progress.
+        let result = self.scrub_named(&named);
+        // If the consumer was removed during the check, its files may have looked damaged, so `result` is
+        // discarded. Taking the lock waits for a removal that is in progress.
         let _changing = self.lock_changes();
-        if self.has(&named) { checked } else { Ok(0) }
+        if self.has(&named) { result } else { Ok(0) }
     }
 
     /// Repairs a flaw of the consumer's small files, and then verifies its snapshot, whose size it returns.
@@ -91,23 +95,21 @@ impl Consumers {
         if let Some(flaw) = named.flaw_to_repair()? {
             self.repair_flaw(named, flaw)?;
         }
-        files::verify(&named.snapshot_path())
+        files::verify_checksummed(&named.snapshot_path())
     }
 
-    /// Rewrites the damaged file, and records the repair.
+    /// Rewrites the damaged file, and records the repair. Fails for `Flaw::State`, which can't be repaired.
     fn repair_flaw(&self, named: &Named, flaw: Flaw) -> Result<(), Error> {
         if let Flaw::State(error) = flaw {
             // The saved state is lost: either the snapshot is missing, or a group has no intact copy left.
             return Err(error);
         }
         let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };
-        let is_slot = SLOTS.iter().any(|slot| path.ends_with(slot));
-        if is_slot {
-            // A slot is one of the two copies of a group's state. It is restored from the other copy.
-            named.rewrite_slot()?;
+        let is_copy_of_group_state = SLOTS.iter().any(|slot| path.ends_with(slot));
+        if is_copy_of_group_state {
+            named.repair_slots()?;
         } else {
-            // The position and the outcomes are restored from memory.
-            named.rewrite()?;
+            named.rewrite_position_and_outcomes()?;
         }
         self.findings.add_repair(format!("{} was damaged, and is rewritten", path.display()));
         Ok(())
@@ -115,7 +117,8 @@ impl Consumers {
 
     /// Returns the damage to report for a file that was torn when the stream was opened, if any consumer
     /// still has such a file.
-    pub(crate) fn torn_file(&self) -> Option<Damage> {
-        self.all().iter().find_map(|named| Flaw::Torn(lock(&named.torn).clone()?).damage())
+    pub(crate) fn torn_damage(&self) -> Option<Damage> {
+        let torn_path = self.all().iter().find_map(|named| lock(&named.torn_at_open).clone())?;
+        Flaw::Torn(torn_path).damage()
     }
 }

@@ -23,13 +23,14 @@ const BLOCK_BYTES: usize = 4096;
 pub(super) struct Slots {
     directory: PathBuf,
     files: [LazyFile; 2],
-    writes: u64,
+    /// The counter of the last complete save, or 0 if there is none.
+    counter: u64,
 }
 
 /// What an intact file holds.
 struct Save<'a> {
-    /// The counter: how many saves there have been, including this one.
-    writes: u64,
+    /// How many saves there have been, including this one.
+    counter: u64,
     contents: &'a [u8],
 }
 
@@ -39,22 +40,22 @@ impl Slots {
     pub(super) fn open(directory: &Path) -> Result<Self, Error> {
         let (first, first_bytes) = LazyFile::read(&path(directory, 0))?;
         let (second, second_bytes) = LazyFile::read(&path(directory, 1))?;
-        let writes = [first_bytes, second_bytes].iter().filter_map(|bytes| decode_counter(bytes)).max();
-        Ok(Self { directory: directory.to_owned(), files: [first, second], writes: writes.unwrap_or(0) })
+        let counter = [first_bytes, second_bytes].iter().filter_map(|bytes| decode_counter(bytes)).max();
+        Ok(Self { directory: directory.to_owned(), files: [first, second], counter: counter.unwrap_or(0) })
     }
 
     /// Returns the contents of the last complete save, or `None` if there has been none.
     pub(super) fn read(&self) -> Result<Option<Vec<u8>>, Error> {
-        let current = path(&self.directory, self.writes);
+        let current = path(&self.directory, self.counter);
         let bytes = match std::fs::read(&current) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             read => read.map_err(Error::io("read", &current))?,
         };
         match decode(&bytes) {
             Some(save) => Ok(Some(save.contents.to_vec())),
-            // With `writes == 0`, neither file is intact, and `bytes` are those of file 0. The first save
-            // goes to file 1. So an empty file 0 means that nothing was saved, or the first save was torn.
-            None if self.writes == 0 && bytes.is_empty() => Ok(None),
+            // A counter of 0 means that neither of the two files is intact, and `current` is file 0. That
+            // file is written only after a complete save to file 1. So if it is empty, no save has completed.
+            None if self.counter == 0 && bytes.is_empty() => Ok(None),
             None => Err(Error::Damaged { path: current, reason: "its checksum is wrong" }),
         }
     }
@@ -64,7 +65,7 @@ impl Slots {
         self.write_next_file(contents)?;
         // The first save also goes to the other file, to allocate its space. A consumer group can then save
         // its acknowledgements even on a full disk, which lets retention remove events.
-        if self.writes == 1 {
+        if self.counter == 1 {
             self.write_next_file(contents)?;
         }
         Ok(())
@@ -72,28 +73,28 @@ impl Slots {
 
     /// Writes and syncs the file that doesn't have the last complete save.
     fn write_next_file(&mut self, contents: &[u8]) -> Result<(), Error> {
-        let writes = self.writes + 1;
-        let bytes = encode(writes, contents);
-        let file = &mut self.files[writes as usize % 2];
+        let counter = self.counter + 1;
+        let bytes = encode(counter, contents);
+        let file = &mut self.files[counter as usize % 2];
         file.write_at(&bytes, 0)?;
         file.sync()?;
         // The file isn't kept open, because a stream may have a thousand groups.
         file.close();
         // Count the save only now. After a failure, the next save then overwrites the same file, so the last
         // complete save stays intact.
-        self.writes = writes;
+        self.counter = counter;
         Ok(())
     }
 }
 
 /// Checks the bytes of both files, and returns the index of a file that should hold a save but is empty or
 /// damaged. That file may have held the newest save. Returns `None` if no save is missing.
-pub(super) fn find_lost(files: [&[u8]; 2]) -> Option<usize> {
+pub(super) fn find_damaged(files: [&[u8]; 2]) -> Option<usize> {
     // An empty or damaged file has no counter.
     match files.map(decode_counter) {
         // The first save goes to file 1, and the second to file 0. From then on, both files must be intact.
-        [Some(writes), None] if writes > 1 => Some(1),
-        [None, Some(writes)] if writes > 1 => Some(0),
+        [Some(counter), None] if counter > 1 => Some(1),
+        [None, Some(counter)] if counter > 1 => Some(0),
         // File 0 is written only after a complete save to file 1. So if it has bytes, a save has been lost.
         [None, None] if !files[0].is_empty() => Some(0),
         _ => None,
@@ -104,16 +105,16 @@ pub(super) fn is_intact(bytes: &[u8]) -> bool {
     decode(bytes).is_some()
 }
 
-/// Returns the file to which the save with the counter `writes` goes: file 0 if it is even, else file 1.
-fn path(directory: &Path, writes: u64) -> PathBuf {
-    directory.join(format!("snapshot.{}", writes % 2))
+/// Returns the file to which the save with this counter goes: file 0 if it is even, else file 1.
+fn path(directory: &Path, counter: u64) -> PathBuf {
+    directory.join(format!("snapshot.{}", counter % 2))
 }
 
 /// Returns a file's bytes: the checksum, the length of the contents, the counter, the contents, and padding.
-fn encode(writes: u64, contents: &[u8]) -> Vec<u8> {
+fn encode(counter: u64, contents: &[u8]) -> Vec<u8> {
     let length = (contents.len() as u32).to_le_bytes();
     // The checksum covers what follows it, so it is filled in afterwards.
-    let mut bytes = [&[0; CHECKSUM_BYTES][..], &length[..], &writes.to_le_bytes()[..], contents].concat();
+    let mut bytes = [&[0; CHECKSUM_BYTES][..], &length[..], &counter.to_le_bytes()[..], contents].concat();
     let checksum = crc32c::crc32c(&bytes[CHECKSUM_BYTES..]);
     bytes[..CHECKSUM_BYTES].copy_from_slice(&checksum.to_le_bytes());
     bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
@@ -124,18 +125,18 @@ fn encode(writes: u64, contents: &[u8]) -> Vec<u8> {
 fn decode(bytes: &[u8]) -> Option<Save<'_>> {
     let (checksum, rest) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
-    let (writes, rest) = rest.split_first_chunk::<8>()?;
+    let (counter, rest) = rest.split_first_chunk::<8>()?;
     let contents = rest.get(..u32::from_le_bytes(*length) as usize)?;
     let covered = &bytes[CHECKSUM_BYTES..HEAD_BYTES + contents.len()];
     if crc32c::crc32c(covered) != u32::from_le_bytes(*checksum) {
         return None;
     }
-    Some(Save { writes: u64::from_le_bytes(*writes), contents })
+    Some(Save { counter: u64::from_le_bytes(*counter), contents })
 }
 
 /// Returns a file's counter, if the file is intact.
 fn decode_counter(bytes: &[u8]) -> Option<u64> {
-    decode(bytes).map(|save| save.writes)
+    decode(bytes).map(|save| save.counter)
 }
 
 #[cfg(test)]

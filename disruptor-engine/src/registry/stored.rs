@@ -32,7 +32,7 @@ pub(crate) fn read_positions(stream: &Path, prefix: &str) -> Result<Vec<(String,
             continue;
         }
         let bytes = fs::read(&path).map_err(Error::io("read", &path))?;
-        if let (_writes, Some(position)) = record::current(&bytes) {
+        if let (_, Some(position)) = record::newest_counter_and_position(&bytes) {
             positions.push((name, position));
         }
     }

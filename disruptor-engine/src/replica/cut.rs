@@ -19,38 +19,36 @@ use crate::{ConsumeError, Error, Options, files, history};
 /// The stream must be closed. The journal saves the removed data in files whose names end with `.cut`.
 ///
 /// # Errors
-/// Returns [`ConsumeError::Gone`] if retention has removed that event, and [`ConsumeError::Stream`] if the
-/// stream is open or can't be written. An interrupted cut can be repeated.
+/// Returns [`ConsumeError::Gone`] if retention has removed the event `to`, and [`ConsumeError::Stream`] if
+/// the stream is open or can't be written. An interrupted cut can be repeated.
 pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
-    let path = directory.join("journal");
-    let first = disruptor_journal::Reader::open(&path)?.first_sequence();
-    let consumers =
-        Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), Default::default())?;
+    let journal = directory.join("journal");
+    let first = disruptor_journal::Reader::open(&journal)?.first_sequence();
+    let findings = Default::default();
+    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), findings)?;
     for named in consumers.all() {
         cut_consumer(&consumers, &named, first..to)?;
     }
-    Timers::open(&directory)?.cut(to)?;
-    // `point` only names a step at which a crash test may kill the process.
-    files::point("cut.positions");
+    Timers::open(&directory)?.roll_back_and_save(to)?;
+    files::crash_point("cut.positions");
     cut_journal(&directory, options, to)
 }
 
 /// Rolls a consumer, a note or a consumer group back to the `remaining` events.
 fn cut_consumer(consumers: &Consumers, named: &Named, remaining: Range<Sequence>) -> Result<(), Error> {
-    // A group may save the latest changes to its state in a separate note, which `is_changes` recognises.
-    let is_part_of_group = named.is_group() || named.is_changes();
-    if !is_part_of_group {
-        // Unlike `history::roll_back`, this doesn't keep a note that was saved after a removed event, but
-        // moves it aside. The leader has its own version of the note.
+    if !named.is_part_of_group() {
+        // If `named` is a note that was saved after a removed event, `cut` sets its value aside.
+        // `history::roll_back` would keep the value, but that is needless here: the leader has its own.
         return named.cut(remaining);
     }
     // A group is ahead if its position or its saved state includes removed events.
     if history::is_ahead(consumers, named, remaining.end) {
         return history::roll_back(consumers, named, remaining);
     }
-    // A group that isn't ahead stays unchanged. It must remain an exact copy of the leader's group, or the
-    // changes that the leader sends wouldn't fit. If it has leases on removed events, the leader limits them.
+    // Any other group stays unchanged. The leader sends changes that build on its own state of the group, so
+    // this copy must remain identical. The group may still have leases on removed events, but the leader
+    // limits those leases.
     Ok(())
 }
 
@@ -62,7 +60,7 @@ fn cut_journal(directory: &Path, options: &Options, to: Sequence) -> Result<(), 
     // events before `to`, and append them again after the truncation.
     let kept = if plan.end() < to { read_events(&path, plan.end()..to)? } else { Vec::new() };
     plan.apply()?;
-    files::point("cut.journal");
+    files::crash_point("cut.journal");
     append_together(directory, options, &kept)
 }
 
@@ -79,7 +77,7 @@ fn read_events(journal: &Path, range: Range<Sequence>) -> Result<Vec<Vec<u8>>, C
 }
 
 /// Appends stored events to the journal of the stream in this directory, so that a crash keeps all of them or
-/// none. They need that because they may include a conditional append.
+/// none. The events may include a conditional append, which a crash must not split.
 fn append_together(directory: &Path, options: &Options, events: &[Vec<u8>]) -> Result<(), ConsumeError> {
     let mut journal = open_journal(options, directory)?;
     for (index, event) in events.iter().enumerate() {

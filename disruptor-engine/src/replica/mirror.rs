@@ -9,13 +9,13 @@ use std::sync::Arc;
 
 use disruptor_runtime::Sequence;
 
-use super::source::{read, reader};
+use super::source::{read_events, reader_at};
 use super::{Batch, Progress, SavedState};
-use crate::group::{replace, saved, stored_position};
+use crate::group::{saved, stored_position, with_group_unloaded};
 use crate::registry::Named;
 use crate::stream::StreamCore;
 use crate::stream::retention::RETENTION_NOTE;
-use crate::{ConsumeError, Error, HOLD_PREFIX, Stream};
+use crate::{ConsumeError, Error, Stream};
 
 /// If a consumer's outcomes exceed this size, only the outcomes that a downstream consumer still needs are
 /// exported.
@@ -39,22 +39,28 @@ impl Mirror {
     }
 
     /// Reads committed events like [`Source::read_from`](super::Source::read_from), to send them to a machine
-    /// that can't compute these events itself. It reads up to `most` bytes, but at least one event.
+    /// that can't compute these events itself. It reads up to `max_bytes`, but at least one event.
     ///
     /// # Errors
     /// Fails like [`Consumer::next`](crate::Consumer::next).
-    pub fn read(&self, events: Range<Sequence>, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
-        read(&mut reader(&self.0, events.start)?, events.end, into, most)
+    pub fn read(
+        &self,
+        events: Range<Sequence>,
+        into: &mut Batch,
+        max_bytes: usize,
+    ) -> Result<(), ConsumeError> {
+        read_events(&mut reader_at(&self.0, events.start)?, events.end, into, max_bytes)
     }
 
     /// Returns the progress of every consumer that has started. Groups are left out, and so are positions
     /// that only hold back retention, because each machine manages its own retention.
     ///
-    /// If a consumer has many outcomes, they begin at the position of the slowest consumer.
+    /// A consumer's progress lists the events that it has rejected or dead-lettered. If that list is long, it
+    /// starts only at the position of the slowest consumer.
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
         let mut consumers = self.0.consumers.all();
-        consumers.retain(|named| !named.name.starts_with(HOLD_PREFIX) && !named.is_group());
+        consumers.retain(|named| !named.is_hold() && !named.is_group());
         let slowest = consumers.iter().filter_map(|named| named.position()).min().unwrap_or(0);
         consumers.iter().filter_map(|named| progress_of(named, slowest)).collect()
     }
@@ -65,7 +71,7 @@ impl Mirror {
         self.0.consumers.mirrored_saves()
     }
 
-    /// Returns the saved states of all consumers, and the notes.
+    /// Returns the notes, and the saved states of all consumers except [groups](Self::groups).
     ///
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`](crate::Consumer::load_snapshot).
@@ -74,8 +80,15 @@ impl Mirror {
     }
 
     fn saved_states(&self, is_wanted: fn(&Named) -> bool) -> Result<Vec<SavedState>, Error> {
-        let wanted = self.0.consumers.all().into_iter().filter(|named| is_wanted(named));
-        wanted.filter_map(|named| self.saved_state(&named).transpose()).collect()
+        let mut states = Vec::new();
+        for named in self.0.consumers.all() {
+            if is_wanted(&named)
+                && let Some(state) = self.saved_state(&named)?
+            {
+                states.push(state);
+            }
+        }
+        Ok(states)
     }
 
     /// Returns a consumer's saved state, or `None` if it has none. For a group, this includes the changes
@@ -108,9 +121,9 @@ impl Mirror {
         self.remove_groups_except(groups)?;
         for group in groups {
             let named = self.0.consumers.get_or_add(&group.consumer)?;
-            // `replace` first unloads the group from memory. That is needed even if the stored state stays
-            // the same, because the loaded group may have changes that were never saved.
-            replace(&self.0, &named.name, || self.store_group(&named, group))?;
+            // Unload the group even if the stored state stays the same, because the loaded group may have
+            // changes that were never saved.
+            with_group_unloaded(&self.0, &named.name, || self.store_group(&named, group))?;
         }
         self.0.update_retention();
         Ok(())
@@ -122,14 +135,14 @@ impl Mirror {
         for named in consumers.all().iter().filter(|named| named.is_group()) {
             let is_kept = kept.iter().any(|group| group.consumer == named.name);
             if !is_kept {
-                // `replace` first unloads the group from memory, so that it can't write its files again.
-                replace(&self.0, &named.name, || consumers.remove(&named.name))?;
+                with_group_unloaded(&self.0, &named.name, || consumers.remove(&named.name))?;
             }
         }
         Ok(())
     }
 
-    /// Stores a group's state and position in its consumer, unless the same state is stored already.
+    /// Stores `group`, the state of a group on another machine, in the group's local consumer `named`, and
+    /// sets the position to match. Does nothing if the same state is stored already.
     fn store_group(&self, named: &Named, group: &SavedState) -> Result<(), Error> {
         let is_unchanged = self.saved_state(named).is_ok_and(|own| own.as_ref() == Some(group));
         if is_unchanged {
@@ -149,12 +162,12 @@ impl Mirror {
     /// Returns an [`Error`] if the progress can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&progress.consumer)?;
-        let is_running_here = named.is_read();
+        let is_running_here = named.is_running();
         if !is_running_here {
-            named.import(progress.from, progress.position, &progress.outcomes)?;
+            named.import_progress(progress.from, progress.position, &progress.outcomes)?;
             named.store()?;
             // Wake whoever waits for this consumer, and tell retention which events are still needed.
-            self.0.has_moved(&named, progress.position);
+            self.0.announce_position(&named, progress.position);
             self.0.update_retention();
         }
         Ok(())
@@ -168,17 +181,17 @@ impl Mirror {
     /// Returns an [`Error`] if the state can't be stored.
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&state.consumer)?;
-        let is_running_here = named.is_read();
+        let is_running_here = named.is_running();
         let is_ahead_of_position = || named.position().is_some_and(|position| position < state.next);
         if is_running_here || is_ahead_of_position() {
             return Ok(());
         }
         named.save_snapshot(state.next, &state.bytes)?;
         if named.name == RETENTION_NOTE {
-            // This note says which events all machines keep. It has just come from the leader, so it is a
-            // decision and not a mere proposal, and retention may act on it at once.
-            let is_decided = true;
-            self.0.load_retention(is_decided);
+            // In this note, the leader proposes which events all machines keep. Retention acts on a proposal
+            // only once it is replicated. This one is, because it has just come from the leader.
+            let is_replicated = true;
+            self.0.load_retention_proposal(is_replicated);
         }
         Ok(())
     }
@@ -188,10 +201,10 @@ impl Mirror {
     ///
     /// Each decision is saved as a note, so it reaches the other machines with the [states](Self::states).
     pub fn lead_retention(&self, leads: bool) {
-        self.0.lead_retention(leads);
+        self.0.set_retention_leader(leads);
     }
 
-    /// Returns how many saves of notes and groups there have been since the stream was opened.
+    /// Returns how often a note or a consumer group has been saved since the stream was opened.
     ///
     /// Call this before [`states`](Self::states), and pass the number to
     /// [`confirm_notes`](Self::confirm_notes) once the other machines have those states.
@@ -200,19 +213,25 @@ impl Mirror {
         self.0.notes.saved()
     }
 
-    /// Confirms that the other machines have the first `count` saves, as counted by `saved_notes`. If
-    /// retention's last proposal is among these saves, retention may now remove the events.
+    /// Confirms that the other machines have the first `count` saves, as counted by
+    /// [`saved_notes`](Self::saved_notes).
+    ///
+    /// With shared retention, the leader saves a note that says which events to remove. Those events may be
+    /// removed once the latest save of that note is confirmed.
     pub fn confirm_notes(&self, count: u64) {
-        self.0.confirm_retention(count);
+        self.0.decide_retention_if_replicated(count);
     }
 }
 
-/// Returns a consumer's progress, or `None` if it has never started. If its outcomes exceed
+/// Returns a consumer's position and its `outcomes`, the records of the events that it has rejected or
+/// dead-lettered. Returns `None` if the consumer has never started. If the records exceed
 /// `MAX_OUTCOME_BYTES`, those below `slowest_position` are left out, because no consumer still needs them.
 fn progress_of(named: &Named, slowest_position: Sequence) -> Option<Progress> {
-    // Export a sample, only to see whether the outcomes exceed the limit.
-    let (sample, _) = named.export(0, Sequence::MAX, MAX_OUTCOME_BYTES)?;
-    let from = if sample.len() > MAX_OUTCOME_BYTES { slowest_position } else { 0 };
-    let (outcomes, position) = named.export(from, Sequence::MAX, usize::MAX)?;
+    let (first_event, no_event_limit, no_byte_limit) = (0, Sequence::MAX, usize::MAX);
+    // Export once only to measure the outcomes. This export stops just beyond `MAX_OUTCOME_BYTES`.
+    let (sample, _) = named.export_progress(first_event, no_event_limit, MAX_OUTCOME_BYTES)?;
+    let are_too_large = sample.len() > MAX_OUTCOME_BYTES;
+    let from = if are_too_large { slowest_position } else { first_event };
+    let (outcomes, position) = named.export_progress(from, no_event_limit, no_byte_limit)?;
     Some(Progress { consumer: named.name.clone(), from, position, outcomes })
 }

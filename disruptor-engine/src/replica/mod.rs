@@ -37,6 +37,7 @@ mod progress;
 mod source;
 mod target;
 
+pub use crate::registry::fence_off;
 pub use crate::registry::inspect::ConsumerFiles;
 pub use crate::stream::batch::Batch;
 pub use crate::stream::notes::NoteWatch;

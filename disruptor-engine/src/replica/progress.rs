@@ -19,23 +19,24 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Splits the progress into consecutive chunks, each with up to about `most` bytes of outcomes.
+    /// Splits the progress into consecutive chunks, each with up to about `max_bytes` of outcomes.
     #[must_use]
-    pub fn split(self, most: usize) -> Vec<Self> {
-        let mut parts = Vec::new();
+    pub fn split(self, max_bytes: usize) -> Vec<Self> {
+        let mut chunks = Vec::new();
         let mut from = self.from;
         let mut rest = &self.outcomes[..];
-        // The outcomes are records in the order of their events. Cut before the first record that begins
-        // beyond `most` bytes. `position`, the sequence of that record's event, ends the chunk's range.
-        while let Some((offset, position)) = outcome::first_beyond(rest, most) {
-            let (outcomes, later) = rest.split_at(offset);
-            parts.push(Self { consumer: self.consumer.clone(), from, position, outcomes: outcomes.to_vec() });
-            from = position;
+        // `rest` has one record for each rejected or dead-lettered event, in order. `find_split` returns the
+        // offset and the sequence of the record that begins the next chunk.
+        while let Some((offset, next_from)) = outcome::find_split(rest, max_bytes) {
+            let (records, later) = rest.split_at(offset);
+            let consumer = self.consumer.clone();
+            chunks.push(Self { consumer, from, position: next_from, outcomes: records.to_vec() });
+            from = next_from;
             rest = later;
         }
-        // The last chunk gets the remaining records, the counts, and the original position.
-        parts.push(Self { from, outcomes: rest.to_vec(), ..self });
-        parts
+        // The last chunk gets the remaining bytes, and ends at `self.position`.
+        chunks.push(Self { from, outcomes: rest.to_vec(), ..self });
+        chunks
     }
 }
 

@@ -31,6 +31,9 @@ use crate::{ConsumeError, Error, Stream};
 /// The interval at which the position is stored.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The `end` of a read that doesn't stop at any particular sequence.
+const NO_END: Sequence = Sequence::MAX;
+
 /// A named consumer that reads stored events with their envelopes, to replicate them.
 ///
 /// With [`Options::commit_after`](crate::Options::commit_after), it reads events before they are committed.
@@ -40,12 +43,12 @@ pub struct Source {
     /// When the position was last stored.
     stored_at: Instant,
     /// For each other consumer, the position that was returned last.
-    told: HashMap<String, Sequence>,
+    reported_positions: HashMap<String, Sequence>,
     /// For each consumer, the save whose state was returned last.
-    told_states: HashMap<String, SaveId>,
+    reported_saves: HashMap<String, SaveId>,
     /// The consumers that have been reported to the replicas. A consumer that is removed and recreated counts
     /// as a new one.
-    known: HashMap<String, Weak<Named>>,
+    reported_consumers: HashMap<String, Weak<Named>>,
 }
 
 /// Identifies one save of a state. The count alone doesn't, because a recreated consumer counts from zero.
@@ -58,6 +61,10 @@ struct SaveId {
 impl SaveId {
     fn latest(named: &Arc<Named>) -> Self {
         Self { named: Arc::downgrade(named), saves: named.saves() }
+    }
+
+    fn consumer_exists(&self) -> bool {
+        self.named.strong_count() > 0
     }
 }
 
@@ -79,9 +86,9 @@ impl Source {
         Ok(Self {
             consumer,
             stored_at: Instant::now(),
-            told: HashMap::new(),
-            told_states: HashMap::new(),
-            known: HashMap::new(),
+            reported_positions: HashMap::new(),
+            reported_saves: HashMap::new(),
+            reported_consumers: HashMap::new(),
         })
     }
 
@@ -97,7 +104,9 @@ impl Source {
         self.consumer.limit()
     }
 
-    /// Returns the oldest event in the journal's files, even if a leader has let it expire.
+    /// Returns the oldest event in the journal's files. With [shared
+    /// retention](crate::Options::share_retention), the leader may have let this event expire already, so
+    /// that readers no longer get it.
     ///
     /// # Errors
     /// Fails like [`Stream::first_sequence`].
@@ -124,27 +133,27 @@ impl Source {
         self.consumer.wait_async().await
     }
 
-    /// Reads the available events, up to `most` bytes. The batch is empty if there are none. An event larger
-    /// than `most` is returned alone.
+    /// Reads the available events, up to `max_bytes`. The batch is empty if there are none. An event larger
+    /// than `max_bytes` is returned alone.
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
-    pub fn read(&mut self, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
-        read(&mut self.consumer, Sequence::MAX, into, most)
+    pub fn read(&mut self, into: &mut Batch, max_bytes: usize) -> Result<(), ConsumeError> {
+        read_events(&mut self.consumer, NO_END, into, max_bytes)
     }
 
     /// Like [`read`](Self::read), but never ends within a [conditional append](crate::Publisher::publish_if).
-    /// The batch may therefore exceed `most` with several events. Store it with
+    /// The batch may therefore exceed `max_bytes` with several events. Store it with
     /// [`Replica::append_whole`](super::Replica::append_whole), so that a failover keeps all events of an
     /// append or none.
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
-    pub fn read_whole(&mut self, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
-        read_units(&mut self.consumer, Sequence::MAX, into, most, Batch::is_joined)
+    pub fn read_whole(&mut self, into: &mut Batch, max_bytes: usize) -> Result<(), ConsumeError> {
+        read_whole_appends(&mut self.consumer, NO_END, into, max_bytes)
     }
 
-    /// Reads the committed events in this range, up to `most` bytes, regardless of this source's position. If
+    /// Reads the committed events in this range, up to `max_bytes`, regardless of this source's position. If
     /// retention has removed the start of the range, the batch begins with the oldest remaining event.
     ///
     /// # Errors
@@ -153,18 +162,24 @@ impl Source {
         &self,
         events: Range<Sequence>,
         into: &mut Batch,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<(), ConsumeError> {
-        read(&mut reader(&self.consumer.core, events.start)?, events.end, into, most)
+        read_events(&mut reader_at(&self.consumer.core, events.start)?, events.end, into, max_bytes)
     }
 
-    /// Like [`read_from`](Self::read_from), but never ends within a conditional append, as in
-    /// [`read_whole`](Self::read_whole).
+    /// Reads the committed events starting at `from`, regardless of this source's position, like
+    /// [`read_from`](Self::read_from). The batch never ends within a conditional append, and so may exceed
+    /// `max_bytes`: see [`read_whole`](Self::read_whole).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
-    pub fn read_whole_from(&self, from: Sequence, into: &mut Batch, most: usize) -> Result<(), ConsumeError> {
-        read_units(&mut reader(&self.consumer.core, from)?, Sequence::MAX, into, most, Batch::is_joined)
+    pub fn read_whole_from(
+        &self,
+        from: Sequence,
+        into: &mut Batch,
+        max_bytes: usize,
+    ) -> Result<(), ConsumeError> {
+        read_whole_appends(&mut reader_at(&self.consumer.core, from)?, NO_END, into, max_bytes)
     }
 
     /// Like [`read_from`](Self::read_from), but includes events that are on disk and not yet committed.
@@ -175,13 +190,14 @@ impl Source {
         &self,
         events: Range<Sequence>,
         into: &mut Batch,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<(), ConsumeError> {
-        read(&mut self.stored_reader(events.start)?, events.end, into, most)
+        read_events(&mut self.uncommitted_reader_at(events.start)?, events.end, into, max_bytes)
     }
 
-    /// Like [`read_stored`](Self::read_stored), but `most` never splits a conditional append, as in
-    /// [`read_whole`](Self::read_whole).
+    /// Reads the events in this range that are on disk, committed or not, like
+    /// [`read_stored`](Self::read_stored). The batch exceeds `max_bytes` if that is needed to keep a
+    /// conditional append together: see [`read_whole`](Self::read_whole).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -189,14 +205,14 @@ impl Source {
         &self,
         events: Range<Sequence>,
         into: &mut Batch,
-        most: usize,
+        max_bytes: usize,
     ) -> Result<(), ConsumeError> {
-        read_units(&mut self.stored_reader(events.start)?, events.end, into, most, Batch::is_joined)
+        read_whole_appends(&mut self.uncommitted_reader_at(events.start)?, events.end, into, max_bytes)
     }
 
-    /// Like `reader`, but the consumer also gets the events that are on disk and not yet committed.
-    fn stored_reader(&self, from: Sequence) -> Result<Consumer, Error> {
-        let mut reader = reader(&self.consumer.core, from)?;
+    /// Like `reader_at`, but the consumer also gets the events that are on disk and not yet committed.
+    fn uncommitted_reader_at(&self, from: Sequence) -> Result<Consumer, Error> {
+        let mut reader = reader_at(&self.consumer.core, from)?;
         reader.reads_uncommitted = true;
         Ok(reader)
     }
@@ -222,13 +238,13 @@ impl Source {
         NoteWatch::new(Arc::clone(&self.consumer.core))
     }
 
-    /// Returns the dead letters starting at number `from`, in their stored format, up to about `most` bytes.
+    /// Returns the dead letters starting at number `from`, in their stored format, up to about `max_bytes`.
     ///
     /// # Errors
     /// Fails like [`Stream::dead_letters`] and [`Consumer::next`].
-    pub fn dead_letters(&self, from: Sequence, most: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
-        let letters = DeadLetters::existing(&self.consumer.core)?;
-        letters.map_or(Ok(Vec::new()), |letters| letters.stored(from, most))
+    pub fn dead_letters(&self, from: Sequence, max_bytes: usize) -> Result<Vec<Vec<u8>>, ConsumeError> {
+        let Some(letters) = DeadLetters::existing(&self.consumer.core)? else { return Ok(Vec::new()) };
+        letters.stored(from, max_bytes)
     }
 
     /// Confirms that every event below this sequence is replicated.
@@ -238,12 +254,12 @@ impl Source {
     pub fn confirm(&mut self, next: Sequence) -> Result<(), Error> {
         let named = self.consumer.named.as_ref().expect("a source has a name");
         if self.consumer.core.is_confirmer(named) {
-            // The stream commits only the events that this source has confirmed.
+            // The option `commit_after` names this source, so confirming the events also commits them.
             self.commit_below(named, next)?;
         } else if named.position() != Some(next) {
             // Commits don't wait for this source, so only move its position, and wake whoever waits for that.
             named.move_to(next);
-            self.consumer.core.has_moved(named, next);
+            self.consumer.core.announce_position(named, next);
         }
         if self.stored_at.elapsed() >= STORE_INTERVAL {
             self.stored_at = Instant::now();
@@ -252,19 +268,21 @@ impl Source {
         Ok(())
     }
 
-    /// Moves `confirmer`, the consumer that commits wait for, to `next`. That commits the events below it.
+    /// Commits the events below `next`, by moving `confirmer` there. `confirmer` is this source's own
+    /// consumer, and the stream commits an event once that consumer has passed it.
     fn commit_below(&self, confirmer: &Arc<Named>, next: Sequence) -> Result<(), Error> {
         let core = &self.consumer.core;
-        // A position at `next` doesn't prove that the events below it are committed. A new source's position
-        // begins at the oldest retained event, although the source has committed nothing yet.
-        if core.signal.committed() >= next && confirmer.position() == Some(next) {
+        // Check `committed` as well as the position. A new source's position begins at the oldest retained
+        // event, so it may equal `next` although the source has committed nothing yet.
+        let is_done_already = core.signal.committed() >= next && confirmer.position() == Some(next);
+        if is_done_already {
             return Ok(());
         }
-        // Write the position before any event is acknowledged. After a crash, it shows which events were
-        // acknowledged, and which later events may be truncated.
+        // `announce_position` commits and acknowledges the events, so write the position to its file first.
+        // After a crash, the file shows which events were acknowledged, and which may be truncated.
         confirmer.write_unsynced(next)?;
         confirmer.move_to(next);
-        core.has_moved(confirmer, next);
+        core.announce_position(confirmer, next);
         Ok(())
     }
 
@@ -274,16 +292,17 @@ impl Source {
         let own = self.consumer.named.as_ref().expect("a source has a name");
         let consumers = self.consumer.core.consumers.all();
         let progress = |named: &Arc<Named>| {
-            let (outcomes, position) = named.export(0, limit, usize::MAX)?;
-            Some(Progress { consumer: named.name.clone(), from: 0, position, outcomes })
+            let (from, max_bytes) = (0, usize::MAX);
+            let (outcomes, position) = named.export_progress(from, limit, max_bytes)?;
+            Some(Progress { consumer: named.name.clone(), from, position, outcomes })
         };
         consumers.iter().filter(|named| named.name != own.name).filter_map(progress).collect()
     }
 
     /// Returns the progress of the other named consumers since the last call, up to the event `limit`. A call
-    /// returns up to about `most` bytes for each consumer; call again until the result is empty.
+    /// returns up to about `max_bytes` for each consumer; call again until the result is empty.
     #[must_use]
-    pub fn progress(&mut self, limit: Sequence, most: usize) -> Vec<Progress> {
+    pub fn progress(&mut self, limit: Sequence, max_bytes: usize) -> Vec<Progress> {
         let own = self.consumer.named.as_ref().expect("a source has a name");
         let mut changes = Vec::new();
         for named in self.consumer.core.consumers.all() {
@@ -292,11 +311,11 @@ impl Source {
             }
             let Some(from) = self.start_of_new_progress(&named, limit) else { continue };
             // The replicas now learn of this consumer, so `removed_consumers` must report its removal.
-            self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
-            // `end` is the consumer's position, unless `limit` or `most` ends the report earlier. The next
-            // report continues there.
-            let Some((outcomes, end)) = named.export(from, limit, most) else { continue };
-            self.told.insert(named.name.clone(), end);
+            self.reported_consumers.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
+            // `end` is the consumer's position, unless `limit` or `max_bytes` ends the report earlier. The
+            // next report continues there.
+            let Some((outcomes, end)) = named.export_progress(from, limit, max_bytes) else { continue };
+            self.reported_positions.insert(named.name.clone(), end);
             changes.push(Progress { consumer: named.name.clone(), from, position: end, outcomes });
         }
         changes
@@ -307,15 +326,17 @@ impl Source {
     fn start_of_new_progress(&self, named: &Named, limit: Sequence) -> Option<Sequence> {
         let position = named.position()?;
         let end = position.min(limit);
-        match self.told.get(&named.name).copied() {
+        let Some(&reported) = self.reported_positions.get(&named.name) else {
             // The first report begins at 0, unless a negative `limit` makes it end before that.
-            None => Some(end.min(0)),
-            // The consumer has advanced.
-            Some(told) if end > told => Some(told),
-            // The consumer was rewound. Report an empty range at `end`, which moves the replicas back.
-            Some(told) if position < told => Some(end),
-            Some(_) => None,
+            return Some(end.min(0));
+        };
+        let has_advanced = end > reported;
+        if has_advanced {
+            return Some(reported);
         }
+        // After a rewind, report an empty range at `end`, which moves the replicas back.
+        let was_rewound = position < reported;
+        if was_rewound { Some(end) } else { None }
     }
 
     /// Makes [`progress`](Self::progress) start at the current positions. Call this when the stream becomes
@@ -323,7 +344,7 @@ impl Source {
     pub fn skip_progress(&mut self) {
         for named in self.consumer.core.consumers.all() {
             if let Some(position) = named.position() {
-                self.told.insert(named.name.clone(), position);
+                self.reported_positions.insert(named.name.clone(), position);
             }
         }
     }
@@ -331,10 +352,15 @@ impl Source {
     /// Makes [`progress`](Self::progress) resume from the positions that the replicas have. For a consumer
     /// that isn't in `positions`, progress is reported from its first event.
     pub fn resume_progress(&mut self, positions: impl IntoIterator<Item = (String, Sequence)>) {
-        self.told = positions.into_iter().collect();
-        // A consumer that only the replicas have gets an empty `Weak`, so that it is reported as removed.
-        let find = |name: &str| self.consumer.core.consumers.get(name).as_ref().map(Arc::downgrade);
-        self.known = self.told.keys().map(|name| (name.clone(), find(name).unwrap_or_default())).collect();
+        self.reported_positions = positions.into_iter().collect();
+        let consumers = &self.consumer.core.consumers;
+        let find = |name: &str| match consumers.get(name) {
+            Some(named) => Arc::downgrade(&named),
+            // Only the replicas have this consumer. An empty `Weak` makes `removed_consumers` report it.
+            None => Weak::new(),
+        };
+        self.reported_consumers =
+            self.reported_positions.keys().map(|name| (name.clone(), find(name))).collect();
     }
 
     /// Returns the consumers that were removed since the last call, and that the replicas know about. Call
@@ -342,30 +368,31 @@ impl Source {
     #[must_use]
     pub fn removed_consumers(&mut self) -> Vec<String> {
         let consumers = &self.consumer.core.consumers;
-        let is_removed = |name: &String, known: &mut Weak<Named>| match consumers.get(name) {
+        let is_removed = |name: &String, reported: &mut Weak<Named>| match consumers.get(name) {
             // The name may belong to a new consumer by now.
-            Some(current) => Arc::as_ptr(&current) != known.as_ptr(),
+            Some(current) => Arc::as_ptr(&current) != reported.as_ptr(),
             None => true,
         };
-        let removed: Vec<_> = self.known.extract_if(is_removed).map(|(name, _)| name).collect();
+        let removed: Vec<_> = self.reported_consumers.extract_if(is_removed).map(|(name, _)| name).collect();
         for name in &removed {
-            self.forget_told(name);
+            self.forget_reported(name);
         }
-        // Also forget the saves of removed notes, whose `Weak` is dead. The loop above misses them, because
-        // `known` has no notes.
-        self.told_states.retain(|_, save| save.named.strong_count() > 0);
+        // The loop misses removed notes, because `reported_consumers` doesn't track notes. Forget them too.
+        self.reported_saves.retain(|_, save| save.consumer_exists());
         removed
     }
 
-    /// Forgets what was returned about a removed consumer, so that a new one with its name is told in full.
-    fn forget_told(&mut self, name: &str) {
-        self.told.remove(name);
-        self.told_states.remove(name);
-        // When a replica removes a group, it also removes the note with the group's changes. If the group has
-        // been recreated, that note must therefore be sent again.
+    /// Forgets what was reported of a removed consumer, so that a new one with its name is reported in full.
+    fn forget_reported(&mut self, name: &str) {
+        self.reported_positions.remove(name);
+        self.reported_saves.remove(name);
+        // A consumer group saves its latest `changes` under a second name, which a replica removes together
+        // with the group. So if the group has been recreated, its `changes` must be reported again.
         let consumers = &self.consumer.core.consumers;
-        if let Some(changes) = consumers.get(name).and_then(|recreated| consumers.changes_of(&recreated)) {
-            self.told_states.remove(&changes.name);
+        if let Some(recreated) = consumers.get(name)
+            && let Some(changes) = consumers.changes_of(&recreated)
+        {
+            self.reported_saves.remove(&changes.name);
         }
     }
 
@@ -383,13 +410,13 @@ impl Source {
         self.consumer.core.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
     }
 
-    /// Makes [`new_states`](Self::new_states) omit a consumer's current state if that state was saved at
-    /// `next`. Call this if the replicas already have the state.
+    /// Tells the source that the replicas already have a saved state of `consumer`, which includes the events
+    /// below `next`. If the current saved state ends there too, [`new_states`](Self::new_states) omits it.
     pub fn skip_state(&mut self, consumer: &str, next: Sequence) {
-        if let Some(named) =
-            self.consumer.core.consumers.get(consumer).filter(|it| it.snapshot() == Some(next))
+        if let Some(named) = self.consumer.core.consumers.get(consumer)
+            && named.state_end() == Some(next)
         {
-            self.told_states.insert(consumer.to_owned(), SaveId::latest(&named));
+            self.reported_saves.insert(consumer.to_owned(), SaveId::latest(&named));
         }
     }
 
@@ -398,9 +425,10 @@ impl Source {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        // A consumer group is saved as a full state, and a note with the changes since that state. The note
-        // must be read first. Otherwise, if the group saved both between the two reads, a replica would get
-        // changes to a full state that it lacks. The list has the note after its group, so go backwards.
+        // A consumer group is saved as a full state, and a note with the changes since that state. Read the
+        // note first. In the other order, the group might save both between the two reads, and a replica
+        // would get the new changes with the old full state. `all` is sorted by name, which puts a group
+        // before its note, so go backwards.
         let backwards = self.consumer.core.consumers.all().into_iter().rev();
         let mut states = self.read_new_states(backwards)?;
         // A replica must get the full state before the changes that build on it.
@@ -408,7 +436,7 @@ impl Source {
         Ok(states)
     }
 
-    /// Reads the states of these consumers that the replicas haven't been told yet, and marks them as told.
+    /// Reads the states that these consumers have saved since the last report, and marks them as reported.
     fn read_new_states(
         &mut self,
         consumers: impl Iterator<Item = Arc<Named>>,
@@ -416,25 +444,27 @@ impl Source {
         let mut states = Vec::new();
         let mut saves = Vec::new();
         for named in consumers {
-            let Some(save) = self.untold_save(&named) else { continue };
-            states.extend(saved_state(&named)?);
+            let Some(save) = self.unreported_save(&named) else { continue };
+            if let Some(state) = saved_state(&named)? {
+                states.push(state);
+            }
             saves.push((named.name.clone(), save));
             // The replicas now learn of this consumer, so `removed_consumers` must report its removal.
             if !named.is_note() {
-                self.known.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
+                self.reported_consumers.entry(named.name.clone()).or_insert_with(|| Arc::downgrade(&named));
             }
         }
-        // Mark the states as told only after all reads have succeeded, because after an error the caller gets
-        // none of the states.
-        self.told_states.extend(saves);
+        // Mark the states as reported only now, because after an error the caller gets none of them.
+        self.reported_saves.extend(saves);
         Ok(states)
     }
 
-    /// Returns a consumer's latest save, if it has a state that the replicas haven't been told yet.
-    fn untold_save(&self, named: &Arc<Named>) -> Option<SaveId> {
+    /// Returns a consumer's latest save, or `None` if it has no state or that save is reported already.
+    fn unreported_save(&self, named: &Arc<Named>) -> Option<SaveId> {
         let save = SaveId::latest(named);
-        let is_untold = named.snapshot().is_some() && self.told_states.get(&named.name) != Some(&save);
-        is_untold.then_some(save)
+        let has_state = named.state_end().is_some();
+        let is_reported = self.reported_saves.get(&named.name) == Some(&save);
+        if has_state && !is_reported { Some(save) } else { None }
     }
 
     /// Returns the pending timers whose events were removed by retention, with their sequences. A new replica
@@ -444,7 +474,7 @@ impl Source {
     /// Fails like [`Stream::first_sequence`].
     pub fn old_timers(&self) -> Result<Vec<(Sequence, Vec<u8>)>, Error> {
         let core = &self.consumer.core;
-        Ok(core.timers.before(core.first_sequence()?))
+        Ok(core.timers.pending_below(core.first_sequence()?))
     }
 }
 
@@ -453,32 +483,42 @@ fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
 }
 
 /// Returns an unnamed consumer at `from`, or at the oldest event if retention has removed that one.
-pub(super) fn reader(core: &Arc<StreamCore>, from: Sequence) -> Result<Consumer, Error> {
+pub(super) fn reader_at(core: &Arc<StreamCore>, from: Sequence) -> Result<Consumer, Error> {
     let first = from.max(core.first_sequence()?);
     let mut consumer = Consumer::new(Arc::clone(core), Start::At(first));
-    // `read_units` loads batches directly, and so skips the step in which a consumer applies its `Start`.
+    // A consumer applies its `Start` when it is asked for an event. `read_units` bypasses that step.
     consumer.next = first;
     Ok(consumer)
 }
 
-/// Reads the available events below `end`, up to `most` bytes but at least one event.
-pub(super) fn read(
+/// Reads the available events below `end`, up to `max_bytes` but at least one event.
+pub(super) fn read_events(
     consumer: &mut Consumer,
     end: Sequence,
     into: &mut Batch,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<(), ConsumeError> {
     let never_joined = |_: &Batch, _: Sequence| false;
-    read_units(consumer, end, into, most, never_joined)
+    read_units(consumer, end, into, max_bytes, never_joined)
 }
 
-/// Reads the available events below `end` into `into`, up to `most` bytes, without splitting a unit. A unit
-/// is a run of events that must stay together: `is_joined` says whether an event belongs with the next one.
+/// Like `read_events`, but exceeds `max_bytes` if that is needed to keep a conditional append together.
+fn read_whole_appends(
+    consumer: &mut Consumer,
+    end: Sequence,
+    into: &mut Batch,
+    max_bytes: usize,
+) -> Result<(), ConsumeError> {
+    read_units(consumer, end, into, max_bytes, Batch::is_joined)
+}
+
+/// Reads the available events below `end` into `into`, up to `max_bytes`, without splitting a unit. A unit is
+/// a run of events that must stay together: `is_joined` says whether an event belongs with the next one.
 fn read_units(
     consumer: &mut Consumer,
     end: Sequence,
     into: &mut Batch,
-    most: usize,
+    max_bytes: usize,
     is_joined: impl Fn(&Batch, Sequence) -> bool,
 ) -> Result<(), ConsumeError> {
     let limit = consumer.limit().min(end);
@@ -486,14 +526,14 @@ fn read_units(
     let mut unit_start = consumer.next;
     into.begin(consumer.next);
     while consumer.next < limit {
+        // `consumer.batch` has the events that the consumer has loaded into memory.
         let Some(event) = consumer.batch.get(consumer.next) else {
-            consumer.load()?;
+            consumer.load_next_event()?;
             continue;
         };
-        // The first unit is read even if it is larger than `most`. Otherwise the reader could never get past
-        // it.
+        // The first unit is read whatever its size. Otherwise the reader could never get past it.
         let is_after_first_unit = unit_start > into.first();
-        if is_after_first_unit && into.size() + event.len() > most {
+        if is_after_first_unit && into.size() + event.len() > max_bytes {
             // Leave this whole unit to the next read.
             into.truncate(unit_start);
             consumer.next = unit_start;

@@ -48,9 +48,8 @@ impl Replica {
     /// Returns a [`PublishError`] if the stream is closed, or its journal can't be written now.
     pub fn new(stream: &Stream) -> Result<Self, PublishError> {
         let core = Arc::clone(stream.core());
-        let has_write_ahead_log = core.unwritten.is_some();
-        // `join_any` returns the stream's current queue, even on a standby, and wakes an idle stream.
-        let queue = if has_write_ahead_log { None } else { Some(core.join_any()?) };
+        // With a write-ahead log, events bypass the queue, so the stream may stay idle.
+        let queue = if core.has_write_ahead_log() { None } else { Some(core.get_queue_or_wake()?) };
         Ok(Self { next: stream.next_sequence(), core, queue })
     }
 
@@ -92,10 +91,10 @@ impl Replica {
                 format!("cannot replicate event {first}, because the next sequence is {}", self.next);
             return Err(PublishError::Unavailable { reason });
         }
-        // A stream with a write-ahead log has no queue here. `append_committed` takes the batch directly, and
+        // A stream with a write-ahead log has no queue here. `commit_batch` takes the batch directly, and
         // remembers the ids itself.
         let Some(queue) = &self.queue else {
-            self.core.append_committed(&Arc::new(batch.clone()))?;
+            self.core.commit_batch(&Arc::new(batch.clone()))?;
             self.next = batch.end();
             return Ok(());
         };
@@ -116,13 +115,16 @@ impl Replica {
             self.enqueue(queue, part, is_atomic)?;
             return Ok(());
         }
-        // Lock before enqueuing. Otherwise the journal could lose the events, and recovery could forget their
-        // ids before they are added here. Those ids would then stay known without their events.
+        // Hold the lock from before the events are enqueued until their ids are added. If the journal fails
+        // and loses the events, its recovery takes this lock to forget their ids. Ids that were added after
+        // that would stay known without their events.
         let mut ids = lock(&self.core.ids);
         let first = self.enqueue(queue, part, is_atomic)?;
         for (sequence, stored) in (first..).zip(part.iter()) {
             // An id is one of an event's optional fields, so an event without such fields has none.
-            if let Some(event) = Event::decode(sequence, stored).filter(Event::has_fields) {
+            if let Some(event) = Event::decode(sequence, stored)
+                && event.has_fields()
+            {
                 ids.add_stored(&event);
             }
         }
@@ -165,10 +167,15 @@ impl Replica {
     fn may_have_lost_events_before(&self, next: Sequence) -> bool {
         // With a write-ahead log, such a failure loses no event.
         let Some(queue) = &self.queue else { return false };
+        // A failure loses all events from some sequence on, so it is enough to check `last_event`.
+        let last_event = next - 1;
+        // Lost sequences are reused once the journal is reopened. `queue.epoch` tells such events apart.
+        if self.core.signal.is_lost(queue.epoch, last_event) {
+            return true;
+        }
         // Events are "in doubt" while the failed journal can't be read to find out which ones it has stored.
-        // Count them as lost, or `wait` would never end if the journal is too damaged to open. `queue.epoch`
-        // says which opening of the journal this replica has appended to.
-        self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt()
+        // Count them as lost, or `wait` would never end if the journal is too damaged to open.
+        self.core.signal.is_in_doubt()
     }
 
     /// Returns the sequence below which every event is on the disk.
@@ -184,7 +191,7 @@ impl Replica {
     /// Returns an [`Error`] if it can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let consumer = self.core.consumers.get_or_add(&progress.consumer)?;
-        consumer.import(progress.from, progress.position, &progress.outcomes)?;
+        consumer.import_progress(progress.from, progress.position, &progress.outcomes)?;
         // Readers downstream of this consumer may be waiting for its position.
         self.core.signal.wake_readers();
         Ok(())
@@ -198,21 +205,20 @@ impl Replica {
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.core.consumers.get_or_add(&state.consumer)?;
         if id_notes::is_id_note(&named.name) && !self.core.has_room_for_ids(state.bytes.len()) {
-            // Skip the note instead of failing. A failure would hold up the leader's next decision on
-            // retention, which makes room. This replica keeps the ids in memory, and gets the note again from
-            // the next leader.
+            // Don't fail here. An error would keep the leader from deciding to remove old events, which is
+            // what frees disk space. This replica has the ids in memory, and the next leader sends this state
+            // again.
             return Ok(());
         }
-        // If this is the state of a consumer group, `replace` first unloads the group, so that it can't
-        // overwrite the new state.
-        group::replace(&self.core, &named.name, || named.save_snapshot(state.next, &state.bytes))?;
+        let save = || named.save_snapshot(state.next, &state.bytes);
+        group::with_group_unloaded(&self.core, &named.name, save)?;
         if named.name == RETENTION_NOTE {
-            // This state is the leader's decision on which events to remove. Store the consumers' current
-            // positions first, because retention keeps every event that an older stored position needs. If
-            // storing fails, more events stay until the next decision.
+            // This state is the leader's proposal of which events to keep. Retention also keeps the events
+            // that the consumers' stored positions need, so bring those positions up to date first. If that
+            // fails, more events stay until the next proposal.
             let _ = self.core.consumers.store_moved();
-            let is_decided_by_leader = true;
-            self.core.load_retention(is_decided_by_leader);
+            let is_replicated = true;
+            self.core.load_retention_proposal(is_replicated);
         }
         Ok(())
     }
@@ -222,19 +228,17 @@ impl Replica {
     /// # Errors
     /// Returns an [`Error`] if its files can't be removed.
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
-        // If the name belongs to a consumer group, `replace` first unloads the group, so that it can't write
-        // its files again.
-        match group::replace(&self.core, name, || self.core.consumers.remove(name)) {
+        match group::with_group_unloaded(&self.core, name, || self.core.consumers.remove(name)) {
             Ok(()) => {}
             // The consumer is reading this stream, so it stays.
             Err(Error::Taken { .. }) => return Ok(()),
             Err(error) => return Err(error),
         }
-        // This "consumer" is the note with the leader's decision on retention. Reload the decision, so that
-        // the removed one no longer applies.
         if name == RETENTION_NOTE {
-            let is_decided_by_leader = true;
-            self.core.load_retention(is_decided_by_leader);
+            // The leader's proposal of which events to keep was stored under this name. Loading it again
+            // finds no proposal, and so clears the one in memory.
+            let is_replicated = true;
+            self.core.load_retention_proposal(is_replicated);
         }
         Ok(())
     }
@@ -252,7 +256,7 @@ impl Replica {
     /// state.
     #[must_use]
     pub fn saved_up_to(&self, consumer: &str) -> Option<Sequence> {
-        self.core.consumers.get(consumer)?.snapshot()
+        self.core.consumers.get(consumer)?.state_end()
     }
 
     /// Adds the leader's [old timers](super::Source::old_timers). Call this before appending later events,
@@ -262,7 +266,7 @@ impl Replica {
     /// Returns an [`Error`] if they can't be stored.
     pub fn add_timers(&self, timers: &[(Sequence, Vec<u8>)]) -> Result<(), Error> {
         for (sequence, stored) in timers {
-            self.core.timers.copy(*sequence, stored);
+            self.core.timers.update_from_event(*sequence, stored);
         }
         self.core.timers.save()
     }

@@ -96,10 +96,9 @@ impl Batch {
         for length in lengths {
             ends.push(ends[ends.len() - 1].checked_add(*length)?);
         }
-        let is_valid = ends.last() == Some(&bytes.len())
-            && first >= 0
-            && first.checked_add(ends.len() as Sequence).is_some();
-        if !is_valid {
+        let lengths_add_up = ends.last() == Some(&bytes.len());
+        let sequences_fit = first >= 0 && first.checked_add(ends.len() as Sequence).is_some();
+        if !lengths_add_up || !sequences_fit {
             return None;
         }
         let mut batch = Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() };
@@ -111,12 +110,15 @@ impl Batch {
     /// unless they are over four times the needed size. The batch may stay in memory for live consumers, so
     /// larger buffers would waste memory. Call `begin` on the result before adding events.
     pub(super) fn recycle(old: Option<Self>, bytes: usize, events: usize) -> Self {
-        let fits = |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * (events + 1);
-        let mut batch = old.filter(fits).unwrap_or_default();
+        // `ends` has a leading 0 besides the events' ends.
+        let offsets = events + 1;
+        let is_small_enough =
+            |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * offsets;
+        let mut batch = old.filter(is_small_enough).unwrap_or_default();
         batch.bytes.clear();
         batch.ends.clear();
         batch.bytes.reserve(bytes);
-        batch.ends.reserve(events + 1);
+        batch.ends.reserve(offsets);
         batch
     }
 
@@ -124,10 +126,15 @@ impl Batch {
     /// single event needs no record. The range must not begin before the range of an earlier call.
     #[inline]
     pub(crate) fn join(&mut self, events: Range<Sequence>) {
-        match self.joined.last_mut() {
-            Some(last) if events.start < last.end => last.end = last.end.max(events.end),
-            _ if events.end - events.start > 1 => self.joined.push(events),
-            _ => {}
+        if let Some(last) = self.joined.last_mut()
+            && events.start < last.end
+        {
+            last.end = last.end.max(events.end);
+            return;
+        }
+        let has_several_events = events.end - events.start > 1;
+        if has_several_events {
+            self.joined.push(events);
         }
     }
 
@@ -147,8 +154,9 @@ impl Batch {
         self.ends.truncate(count + 1);
     }
 
-    /// Returns a copy of the events from this sequence on, all of them [joined](Self::join).
-    /// A crash then keeps all of them or none, so it can't split a conditional append among them.
+    /// Returns a copy of the events from the sequence `first` on. Some of them may belong to one conditional
+    /// append, which a crash must not split. So the copy [joins](Self::join) all its events: the journal then
+    /// stores all of them or none.
     pub(super) fn rest(&self, first: Sequence) -> Self {
         let mut rest = Self::default();
         rest.begin(first);
@@ -216,6 +224,11 @@ impl Batch {
     #[inline]
     pub fn size(&self) -> usize {
         self.bytes.len()
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.ends().is_empty()
     }
 
     /// Returns the size of the batch's allocations.

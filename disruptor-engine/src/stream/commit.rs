@@ -32,34 +32,34 @@ use super::StreamCore;
 use crate::registry::Named;
 
 impl StreamCore {
-    /// Returns the sequence below which every event is on the disk. With a confirmer, these events may not
-    /// be committed yet.
+    /// Returns the sequence below which every event is on the disk. In a replicated stream, these events may
+    /// not be committed yet.
     pub(crate) fn synced(&self) -> Sequence {
-        // Acquire: pairs with the Release in `sync_to`, so this thread finds the batch in the window.
+        // Acquire: pairs with the Release in `announce_synced`, so this thread also finds the synced batch
+        // in `self.window`, the cache of recent batches.
         self.synced.load(Ordering::Acquire)
     }
 
     /// Whether the stream has stopped writing to disk. Once this has returned true, [`synced`](Self::synced)
     /// returns its final value.
-    pub(crate) fn has_written(&self) -> bool {
-        // Acquire: pairs with the Release in `end`, so this thread sees the last events.
-        self.has_written.load(Ordering::Acquire)
+    pub(crate) fn has_stopped_writing(&self) -> bool {
+        // Acquire: pairs with the Release in `announce_end`, so this thread sees the last events.
+        self.has_stopped_writing.load(Ordering::Acquire)
     }
 
     /// Announces that nothing more will be written, and then that nothing more will be committed. In between,
     /// a stream without a write-ahead log waits for its last commits. The journal's thread must have exited.
-    pub(super) fn end(&self) {
-        // The flag `has_written` means that writing has stopped for good. `unwritten` exists only if the
-        // stream has a write-ahead log, such as Raft's. That log's commits check the flag under this lock, so
-        // each commit either ends before the flag is set, or fails.
+    pub(super) fn announce_end(&self) {
+        // Only a stream with a write-ahead log, such as Raft's, has this lock. Each commit by that log holds
+        // the lock, and checks `has_stopped_writing`. So a commit either finishes before the flag is set, or
+        // fails.
         let commit_lock = self.unwritten.as_ref().map(|unwritten| unwritten.lock_commits());
-        // Release: pairs with the Acquire in `has_written`.
-        self.has_written.store(true, Ordering::Release);
+        // Release: pairs with the Acquire in `has_stopped_writing`.
+        self.has_stopped_writing.store(true, Ordering::Release);
         drop(commit_lock);
         self.signal.wake_readers();
         // A write-ahead log commits the events itself, so there is no consumer to wait for.
-        let has_write_ahead_log = self.unwritten.is_some();
-        if !has_write_ahead_log {
+        if !self.has_write_ahead_log() {
             self.wait_for_last_commits();
         }
         self.signal.end();
@@ -70,17 +70,17 @@ impl StreamCore {
     fn wait_for_last_commits(&self) {
         let Some(confirmer) = &self.confirmer else { return };
         // A confirmer that has stopped reading commits nothing more.
-        let is_commit_final = || self.signal.committed() >= self.synced() || !confirmer.is_read();
+        let is_commit_final = || self.signal.committed() >= self.synced() || !confirmer.is_running();
         self.signal.wait_until(None, is_commit_final);
     }
 
     /// Announces that every event below this sequence is on the disk.
-    pub(super) fn sync_to(&self, next: Sequence) {
+    pub(super) fn announce_synced(&self, next: Sequence) {
         // Release: pairs with the Acquire in `synced`.
         self.synced.store(next, Ordering::Release);
         if self.confirmer.is_some() {
-            // Wake the confirmer, the consumer that replicates the events. They are committed only once it
-            // has passed them, in `has_moved`.
+            // Wake the confirmer, the consumer that replicates the events. They are committed only once the
+            // confirmer has handled them.
             self.signal.wake_readers();
         } else {
             self.commit(next);
@@ -104,13 +104,13 @@ impl StreamCore {
         self.confirmer.as_ref().is_some_and(|confirmer| Arc::ptr_eq(confirmer, consumer))
     }
 
-    /// Announces a consumer's new position. This wakes downstream consumers, receipts that are waiting for an
-    /// outcome, and the journal if `Consumer::hold` has blocked it until this consumer catches up.
-    pub(crate) fn has_moved(&self, consumer: &Arc<Named>, position: Sequence) {
+    /// Announces that `consumer` has moved to `position`. This wakes everyone who may be waiting for the
+    /// consumer: downstream consumers, receipts that await an outcome, and the journal's writer, which
+    /// `Consumer::hold` can block until the consumer catches up.
+    pub(crate) fn announce_position(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
-            // This consumer replicates the stream, so the events that it has passed are committed.
-            // `latencies` only measures how long that took.
-            self.latencies.commit(position);
+            // This consumer replicates the stream, so the events below its position are now committed.
+            self.latencies.record_commit(position);
             self.commit(position);
         }
         self.signal.wake();

@@ -63,7 +63,7 @@ pub(super) struct Check<'a> {
     /// The check has looked at the events below this sequence.
     committed: Sequence,
     /// The last committed event of the condition's key, or else of the stream.
-    actual: Option<Sequence>,
+    actual_last: Option<Sequence>,
     /// The oldest retained sequence, if the condition has a key.
     first_retained: Sequence,
     /// Whether uncommitted events were published before their keys were tracked.
@@ -78,56 +78,58 @@ impl<'a> Check<'a> {
         inlet: &mut Inlet,
         condition: Condition<'a>,
     ) -> Result<Self, PublishError> {
-        let queue = Arc::clone(inlet.open_queue(core)?);
-        // `send` must see the keys of uncommitted events, so make publishers record them. They begin to do so
-        // at the stream's first conditional append. `tracked_from` is the first sequence that they cover.
-        let tracked_from = core.in_flight.track(|| queue.next_sequence());
+        let queue = Arc::clone(inlet.try_get_open_queue(core)?);
+        // The check needs the keys of uncommitted events, which publishers record only on demand.
+        let tracked_from = core.in_flight.start_tracking(|| queue.next_sequence());
         // Start any sync that a publisher has delayed, because the check may have to wait for that commit.
         core.hurry();
         // Read the committed sequence, and keep the keys of all later events until the `Check` is dropped.
         let committed = register_check(core);
-        // If the key of an uncommitted event is unknown, a condition with a key must wait for that commit.
+        // An event is *untracked* if `in_flight` doesn't know its key. It may have any key, so a condition
+        // with a key must wait until all untracked events are committed.
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
-        // This is the last committed event. For a condition with a key, `look_up` replaces it below.
-        let actual = if committed > 0 { Some(committed - 1) } else { None };
+        // This is the stream's last committed event. If there is a key, `narrow_to_key` replaces the value.
+        let actual_last = if committed > 0 { Some(committed - 1) } else { None };
         // Build the `Check` first, so that dropping it undoes `register_check` if the lookup fails.
-        let mut check = Self { core, queue, condition, committed, actual, first_retained: 0, has_untracked };
+        let mut check =
+            Self { core, queue, condition, committed, actual_last, first_retained: 0, has_untracked };
         if let Some(key) = condition.key {
-            check.look_up(key)?;
+            check.narrow_to_key(key)?;
         }
         Ok(check)
     }
 
-    /// Sets `actual` to the last committed event of this key, and notes how far back the stream reaches.
-    fn look_up(&mut self, key: &str) -> Result<(), PublishError> {
-        // Ask the key index for the key's last event below `committed`.
+    /// Sets `actual_last` to the last committed event with this key, and `first_retained` to the stream's
+    /// oldest retained event.
+    fn narrow_to_key(&mut self, key: &str) -> Result<(), PublishError> {
         let count = 1;
-        let found = self.core.find_last(key, self.committed, count);
+        let found = self.core.find_last_of_key(key, self.committed, count);
         let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
-        self.actual = found.sequence;
+        self.actual_last = found.sequence;
         self.first_retained = found.first_retained;
         Ok(())
     }
 
-    /// Adapts the condition for a retry, if the request's earlier attempt has stored some of its events.
-    /// Those events would make the original condition fail. So the condition expects `last` instead, which is
-    /// the last of them. `None` changes nothing.
-    pub(super) fn continuing(mut self, last: Option<Sequence>) -> Self {
-        self.condition.last = last.or(self.condition.last);
+    /// Adapts the condition for the retry of a request. An earlier attempt may have stored some of the
+    /// request's events, which would make the original condition fail. So the condition now expects
+    /// `last_stored`, the last of those events. If `last_stored` is `None`, the condition stays as it is.
+    pub(super) fn resuming_after(mut self, last_stored: Option<Sequence>) -> Self {
+        self.condition.last = last_stored.or(self.condition.last);
         self
     }
 
     /// Checks that the condition holds for the committed events.
     fn compare_with_committed(&self) -> Result<(), PublishError> {
         if self.expects_uncommitted() {
-            // `Full` makes the caller repeat the check.
+            // The event that the condition expects wasn't committed yet when the check began. `Full` makes
+            // the caller repeat the check.
             return Err(PublishError::Full);
         }
         if self.depends_on_removed() {
             return Err(PublishError::HistoryRemoved { first: self.first_retained });
         }
-        if self.actual != self.condition.last {
-            return Err(PublishError::Conflict { actual: self.actual });
+        if self.actual_last != self.condition.last {
+            return Err(PublishError::Conflict { actual: self.actual_last });
         }
         Ok(())
     }
@@ -141,12 +143,14 @@ impl<'a> Check<'a> {
     /// Whether the condition can't be checked, because retention may have removed the key's last event.
     /// Always false for a condition without a key, whose `first_retained` stays 0.
     fn depends_on_removed(&self) -> bool {
-        let asks_only_for_retained = self.condition.ignores_removed && self.condition.last.is_none();
-        if asks_only_for_retained {
+        let expects_no_retained_event = self.condition.ignores_removed && self.condition.last.is_none();
+        if expects_no_retained_event {
+            // Removed events don't matter to this condition.
             return false;
         }
-        // If the key has no retained event, its last event may be among the removed ones.
-        self.actual.is_none() && self.first_retained > 0
+        let key_has_retained_event = self.actual_last.is_some();
+        let stream_has_removed_events = self.first_retained > 0;
+        stream_has_removed_events && !key_has_retained_event
     }
 
     /// Whether an event that the check hasn't looked at may change the result. The queue must be locked, and
@@ -156,7 +160,7 @@ impl<'a> Check<'a> {
             // An event whose key wasn't recorded may have any key.
             Some(_) if self.has_untracked => true,
             // Look for this key among the events that were published from the sequence `committed` on.
-            Some(key) => self.core.in_flight.records().has_key(key, self.queue.epoch, self.committed),
+            Some(key) => self.core.in_flight.records().may_have_key(key, self.queue.epoch, self.committed),
             // Any newer event changes the stream's last event.
             None => next != self.committed,
         }
@@ -174,9 +178,10 @@ impl<'a> Check<'a> {
         let queue = &*self.queue;
         let waits = false;
         let events = Prepared::new(stored, ends);
-        // Reserve the events' memory, and lock the queue. A closed queue is reported as `Full` too: the next
-        // attempt then uses the new queue, or reports the journal's failure.
-        let mut appender = core.make_room_for(queue, events.encoded(), waits).or(Err(PublishError::Full))?;
+        // A closed queue is reported as `Full` too: the next attempt then uses the new queue, or reports the
+        // journal's failure.
+        let mut appender =
+            core.reserve_and_lock(queue, events.encoded(), waits).or(Err(PublishError::Full))?;
         // The appender holds the queue's lock, so no event can get between this check and the append.
         if self.depends_on_uncommitted(appender.next_sequence()) {
             return Err(PublishError::Full);
@@ -186,32 +191,34 @@ impl<'a> Check<'a> {
             return Ok(Sent { epoch: queue.epoch, first: None });
         }
         let is_atomic = true;
-        core.fill(&mut appender, queue.epoch, events, is_atomic);
-        // Publish the events, and unlock the queue. The zero duration means that their sync doesn't linger.
-        let first = appender.finish(ends.len(), Duration::ZERO);
+        core.add_to_queue(&mut appender, queue.epoch, events, is_atomic);
+        let no_linger = Duration::ZERO;
+        let first = appender.finish(ends.len(), no_linger);
         Ok(Sent { epoch: queue.epoch, first: Some(first) })
     }
 }
 
-/// Returns the committed sequence. The keys of the events from there on stay recorded until the `Check` is
-/// dropped, even if these events are committed meanwhile.
+/// Registers the check of a condition, and returns the stream's committed sequence. Until the `Check` is
+/// dropped, `in_flight` keeps the keys of all events from that sequence on, even of those that are committed
+/// meanwhile.
 fn register_check(core: &StreamCore) -> Sequence {
-    // Lock first, so that no publisher can drop these keys between the read and `begin_check`.
+    // Lock `records` before reading `committed`. Otherwise a publisher could drop the needed keys before
+    // `begin_check` protects them.
     let mut records = core.in_flight.records();
     let committed = core.signal.committed();
     records.begin_check(committed);
     committed
 }
 
-/// Returns the sequence below which a check can't see the keys of uncommitted events. The check must wait
-/// until the events below it are committed. Publishers have recorded the keys from `tracked_from` on.
+/// Returns the sequence below which events are *untracked*: a conditional append can't find their keys in
+/// `in_flight`, so it must wait until they are committed.
 fn end_of_untracked(queue: &Queue, tracked_from: Sequence) -> Sequence {
-    // The keys of the events below `tracked_from` weren't recorded. A journal failure may have lost some of
-    // these events, so count only those that exist.
-    let unrecorded_end = tracked_from.min(queue.next_sequence());
-    // A check also ignores the keys that were recorded for an earlier queue, before a journal failure. Those
-    // events lie below `base`, the first sequence of this queue.
-    unrecorded_end.max(queue.base)
+    // Publishers began to record keys at the sequence `tracked_from`. If a journal failure has lost events
+    // since then, the queue's next sequence can be lower.
+    let tracking_start = tracked_from.min(queue.next_sequence());
+    // After a journal failure, the stream gets a new queue, which begins at `queue.base`. A conditional
+    // append ignores the keys from before the failure, so the events below `queue.base` are untracked too.
+    tracking_start.max(queue.base)
 }
 
 /// Fails if the encoded events are too large for one frame of the journal.

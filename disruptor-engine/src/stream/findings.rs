@@ -14,9 +14,9 @@ impl StreamCore {
     /// Records the error as the stream's damage if it reports a damaged file, and returns the error
     /// unchanged. Records nothing once the stream has ended: another writer may then be changing the files,
     /// so intact files can look damaged.
-    pub(crate) fn noticed(&self, error: Error) -> Error {
+    pub(crate) fn record_if_damage(&self, error: Error) -> Error {
         if !self.signal.has_ended() {
-            self.findings().notice(&error);
+            self.findings().report_if_damage(&error);
         }
         error
     }

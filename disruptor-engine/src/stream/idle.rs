@@ -9,8 +9,7 @@
 //! closed asks the stream for a new one, which wakes the stream.
 //!
 //! An idle stream has no threads. Its *alarm*, which the idle policy runs, wakes it when a timer or retention
-//! is due. The policy limits how many streams are active, and how many of those count as *waking*. A stream
-//! *settles* when it stops counting as waking.
+//! is due. The policy limits how many streams are active, and how many of those count as *waking*.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,7 +30,7 @@ use crate::{IdlePolicy, PublishError, system};
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A stream stops counting as waking once it has been active for this long.
-const SETTLING_TIME: Duration = Duration::from_millis(100);
+const WAKING_TIME: Duration = Duration::from_millis(100);
 
 /// Why a writer has stopped without a failure.
 pub(super) enum Stopped {
@@ -70,78 +69,86 @@ impl fmt::Debug for Idleness {
 
 /// Tracks how long an active stream has been without an event.
 pub(super) struct Activity {
-    /// Counts the stream as active in the idle policy, and as waking until it has settled.
+    /// Counts the stream as active in the idle policy, and as waking until `waking_ends`.
     permit: Permit,
     /// Whether a publisher has woken the stream, and not an alarm.
     is_for_publisher: bool,
     /// The stream's next sequence at the time when the stream woke.
-    first: Sequence,
-    /// The stream's next sequence at the last check.
-    next: Sequence,
-    /// When a check first saw `next`.
+    next_at_waking: Sequence,
+    next_at_last_check: Sequence,
+    /// When a check first saw `next_at_last_check`.
     quiet_since: Instant,
     /// The time at which the stream stops counting as waking. `None` once that has happened.
-    settles_at: Option<Instant>,
+    waking_ends: Option<Instant>,
 }
 
 impl Activity {
     /// Starts tracking a stream that has just woken, and whose next sequence is `first`.
     fn after_waking(permit: Permit, is_for_publisher: bool, first: Sequence) -> Self {
         let now = Instant::now();
-        let settles_at = Some(now + SETTLING_TIME);
-        Self { permit, is_for_publisher, first, next: first, quiet_since: now, settles_at }
+        Self {
+            permit,
+            is_for_publisher,
+            next_at_waking: first,
+            next_at_last_check: first,
+            quiet_since: now,
+            waking_ends: Some(now + WAKING_TIME),
+        }
     }
 
     /// Stops counting the stream as waking, so that another stream may wake.
-    pub(super) fn settle(&mut self) {
-        self.settles_at = None;
-        self.permit.settle();
+    pub(super) fn finish_waking(&mut self) {
+        self.waking_ends = None;
+        self.permit.finish_waking();
     }
 
     /// Returns how long the stream must be without an event before it goes idle.
     fn timeout(&self) -> Duration {
         let usual = self.permit.timeout();
-        let has_had_event_since_waking = self.next != self.first;
+        let has_had_event_since_waking = self.next_at_last_check != self.next_at_waking;
         if has_had_event_since_waking {
             return usual;
         }
         if self.is_for_publisher {
-            // That publisher's event is still to come, so the stream waits for it even if `usual` is short.
+            // A publisher has woken the stream, and is about to publish. Wait for that event even if `usual`
+            // is short.
             return usual.max(FIRST_EVENT_TIMEOUT);
         }
-        // An alarm has woken the stream, and no event is expected, so it goes idle again soon. It uses the
-        // short timeout that otherwise applies when many streams are active.
+        // The stream has woken for a timer or for retention, and expects no event, so it can soon go idle
+        // again. `CROWDED_TIMEOUT` is the short timeout that streams get when many of them are active.
         usual.min(CROWDED_TIMEOUT)
     }
 
     /// Returns when to check again whether the stream can go idle.
     pub(super) fn next_check(&self) -> Instant {
         let check = Instant::now() + self.check_interval();
-        match self.settles_at {
-            // The number of waking streams is limited. Check in time to give up this stream's place.
-            Some(settles_at) => check.min(settles_at),
+        match self.waking_ends {
+            // Only a limited number of streams may count as waking, and it takes a check to stop counting
+            // this one. So check at `waking_ends` at the latest.
+            Some(waking_ends) => check.min(waking_ends),
             None => check,
         }
     }
 
     /// Returns a quarter of the shortest idle timeout that may apply, within fixed bounds.
     fn check_interval(&self) -> Duration {
-        // Before the first event, the timeout may be longer than after it, and that event may arrive before
-        // the next check. So use the shorter of the two.
         let current_timeout = self.timeout();
+        // A stream that has just woken changes to this timeout with its first event, which may arrive before
+        // the next check.
         let timeout_after_event = self.permit.timeout();
         (current_timeout.min(timeout_after_event) / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
     }
 
-    /// Records a check that has found this next sequence, and returns for how long no event has been seen.
-    fn record_check(&mut self, next: Sequence) -> Duration {
+    /// Returns how long the stream has been without a new event, given its current `next` sequence. Also
+    /// stops counting the stream as waking, once the time `waking_ends` has come.
+    fn update_quiet_time(&mut self, next: Sequence) -> Duration {
         let now = Instant::now();
-        // A stream that has been active for long enough no longer counts as waking.
-        if self.settles_at.is_some_and(|settles_at| settles_at <= now) {
-            self.settle();
+        // The idle policy limits how many streams may be waking at once, so this lets another stream wake.
+        if self.waking_ends.is_some_and(|waking_ends| waking_ends <= now) {
+            self.finish_waking();
         }
-        if next != self.next {
-            self.next = next;
+        if next != self.next_at_last_check {
+            self.next_at_last_check = next;
             self.quiet_since = now;
         }
         now - self.quiet_since
@@ -152,19 +159,21 @@ impl Activity {
 struct WakeWhenDue(Weak<StreamCore>);
 
 impl Wake for WakeWhenDue {
+    /// Runs when an idle stream's alarm rings. Wakes the stream if a timer or retention is due, and otherwise
+    /// sets the alarm again.
     fn wake(self: Arc<Self>) {
         let Some(core) = self.0.upgrade() else { return };
         let mut state = core.state();
         let State::Idle(idle) = &*state else { return };
-        let is_due = core.time_to_work(idle) == Some(Duration::ZERO);
+        let is_due = core.time_until_work_is_due(idle) == Some(Duration::ZERO);
         if !is_due {
-            // The alarm has rung early, for example to reread the system clock. Set it for the due time.
+            // An alarm can ring early, for example so that a change of the system clock is noticed.
             let min_delay = Duration::ZERO;
             core.set_alarm(&mut state, min_delay);
             return;
         }
         let is_for_publisher = false;
-        let woken = core.wake(&mut state, is_for_publisher);
+        let woken = core.wake_if_idle(&mut state, is_for_publisher);
         if woken.is_err() {
             // Too many streams are active or waking, or no thread could be spawned. Try again soon.
             core.set_alarm(&mut state, ALARM_RETRY_DELAY);
@@ -179,7 +188,7 @@ impl StreamCore {
     }
 
     fn set_idle(&self, is_idle: bool) {
-        // Relaxed: as in `is_idle`.
+        // Relaxed: the flag guards no other data, and `Signal::wake` orders it before a waiter's next check.
         self.idleness.is_idle.store(is_idle, Ordering::Relaxed);
     }
 
@@ -187,23 +196,24 @@ impl StreamCore {
         self.options.idle_policy().expect("only a stream with a policy goes idle")
     }
 
-    /// Keeps the current queue open until the result is dropped.
+    /// Keeps the stream from going idle, and so keeps its current queue open, until the result is dropped.
+    /// The result is a clone of `holds`, and the stream stays active while any such clone exists.
     pub(super) fn hold_active(&self) -> Arc<()> {
-        // Take the state lock so that this can't race with going idle. Either the stream sees the hold and
+        // Take the state lock so that this can't race with going idle. Either the stream sees the clone and
         // stays active, or it has already closed its queue.
         let _state = self.state();
         Arc::clone(&self.idleness.holds)
     }
 
-    /// Closes the queue if the stream can go idle now, and otherwise returns `None`. The returned guard keeps
-    /// the timer thread from publishing, and from writing its file.
+    /// Begins to go idle, by closing the queue. Returns a guard that keeps the timer thread from publishing
+    /// and from writing its file. Returns `None`, and leaves the queue open, if the stream must stay active.
     pub(super) fn begin_suspension(
         &self,
         activity: &mut Activity,
         journal: &Journal,
     ) -> Option<MutexGuard<'_, ()>> {
         let next = self.next_sequence();
-        let quiet_time = activity.record_check(next);
+        let quiet_time = activity.update_quiet_time(next);
         if quiet_time < activity.timeout() || self.has_work_ahead(next, activity) {
             return None;
         }
@@ -218,12 +228,12 @@ impl StreamCore {
     /// Whether the stream has a reason to stay active even without new events. `next` is its next sequence.
     fn has_work_ahead(&self, next: Sequence, activity: &Activity) -> bool {
         let has_unwritten_events = self.written() != next;
-        // The journal must wait while a consumer lags by more than its limit.
-        if has_unwritten_events || self.consumers.must_wait(next) {
+        if has_unwritten_events || self.consumers.any_exceeds_max_lag(next) {
             return true;
         }
-        // A publisher can protect recent events from retention for some time, so that their ids are still
-        // known after a restart. Stay active until that hold ends, because no alarm is set for its end.
+        // A publisher can *hold* recent events: retention then keeps them for some time, so that their ids
+        // are still known after a restart. Nothing would wake an idle stream when the hold ends, so stay
+        // active until then.
         if self.first_held().is_some() {
             return true;
         }
@@ -238,28 +248,32 @@ impl StreamCore {
         let State::Open(queue) = &*state else { return false };
         // The stream has one reference itself, and each `hold_active` adds another.
         let is_held_active = Arc::strong_count(&self.idleness.holds) > 1;
-        if is_held_active || !queue.close_at(next) {
+        if is_held_active {
+            return false;
+        }
+        let has_closed = queue.close_at(next);
+        if !has_closed {
             return false;
         }
         *state = State::Suspending(Arc::clone(queue));
         true
     }
 
-    /// Suspends the journal, and frees what the stream doesn't need while idle. `_timers` is the guard from
-    /// `begin_suspension`. `epoch` counts the writer's failures, and is kept for the next queue. Returns
-    /// `Stopped::Closed` if the stream was closed meanwhile. Fails if the journal can't be suspended.
+    /// Suspends the journal, and frees what the stream doesn't need while idle. `epoch` counts the writer's
+    /// failures, and is kept for the next queue. Returns `Stopped::Closed` if the stream was closed
+    /// meanwhile. Fails if the journal can't be suspended.
     pub(super) fn suspend(
         &self,
-        _timers: MutexGuard<'_, ()>,
+        _paused_timers: MutexGuard<'_, ()>,
         journal: Journal,
         epoch: usize,
     ) -> Result<Stopped, String> {
         let journal = journal.suspend().map_err(|error| error.to_string())?;
         *lock(&self.tail) = journal.tail();
-        // Retention removes events in the background, and suspending has waited for that. So only now can the
-        // stream save the removed events' ids (`Options::keep_ids`), and delete their index files ("runs").
+        // Retention removes events in the background, and `journal.suspend()` has waited for it to finish.
+        // Now save the ids of the removed events (`Options::keep_ids`), and delete their index files.
         let has_unsaved_ids = !self.save_removed_ids();
-        self.remove_expired_runs();
+        self.remove_expired_index_files();
         // Save the timers' file, if that lets retention remove events or speeds up the next opening.
         self.timers.save_if_useful();
         self.update_retention();
@@ -316,23 +330,23 @@ impl StreamCore {
     /// Finishes closing a stream that was idle when it was closed. An idle stream has no thread that could do
     /// this.
     pub(super) fn close_idle(&self, idle: Idle) {
-        // Drop the suspended journal, which releases its lock, before `end` announces that the stream is
-        // done.
+        // `idle` holds the journal's lock. Release that lock before anyone learns that the stream has ended.
         drop(idle);
         self.set_idle(false);
-        self.end();
+        self.announce_end();
     }
 
-    /// Starts the threads of the stream, if it is idle. Fails if the idle policy doesn't admit it now, or if
-    /// a thread can't be spawned. With `is_for_publisher`, the stream waits longer for its first event.
-    pub(super) fn wake(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
+    /// Starts the threads of the stream, if it is idle. Fails if the idle policy lets no further stream wake
+    /// now, or if a thread can't be spawned. `is_for_publisher` says that an event is about to be published,
+    /// so the stream waits longer for that event before it goes idle again.
+    pub(super) fn wake_if_idle(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
-        // The policy treats a stream that wakes soon after going idle as regularly used. A stream that was
-        // opened in the idle state has never gone idle, so it has no such time.
+        // The policy counts a stream as regularly used if it wakes soon after it went idle. `went_idle_at` is
+        // `None` if the stream has been idle ever since it was opened.
         let went_idle_at = idle.was_active.then_some(idle.since);
         let permit = self.policy().admit(went_idle_at, &self.options.memory)?;
-        // The thread gets the journal through a channel, so that the stream keeps the journal and stays idle
-        // if the thread can't be spawned.
+        // The new thread needs the journal, which is in `idle`. Send it through a channel once the thread
+        // runs. If the thread can't be spawned, the stream then still has its journal, and stays idle.
         let (sender, receiver) = std::sync::mpsc::sync_channel::<Box<Idle>>(1);
         let this = self.this.upgrade().expect("the caller has a reference");
         let spawned = this.spawn_threads(move |core| {
@@ -342,7 +356,8 @@ impl StreamCore {
         spawned.map_err(|error| PublishError::Unavailable { reason: system::explain(&error) })?;
         self.set_idle(false);
         // The thread runs, so it can have the journal now. The old state is always `Idle` here.
-        if let State::Idle(mut idle) = std::mem::replace(state, State::Waking) {
+        let old_state = std::mem::replace(state, State::Waking);
+        if let State::Idle(mut idle) = old_state {
             // Dropping the alarm cancels it.
             idle.alarm = None;
             sender.send(idle).expect("the thread waits for it");
@@ -360,38 +375,41 @@ impl StreamCore {
         is_for_publisher: bool,
     ) {
         let first = journal.next_sequence();
-        let writer = journal.reopen().map(|journal| self.open_queue(journal, epoch));
+        let opened = journal.reopen().map(|journal| self.open_queue(journal, epoch));
         let activity = Activity::after_waking(permit, is_for_publisher, first);
-        // This starts a new writer after each failure, including a failure to reopen the journal.
-        self.supervise(writer.map_err(|error| error.to_string()), epoch, Some(activity), None);
+        // A failed `reopen` is recovered from like any other failure of the writer.
+        let writer = opened.map_err(|error| error.to_string());
+        let suspended_journal = None;
+        self.supervise_writer(writer, epoch, Some(activity), suspended_journal);
     }
 
-    /// Waits until the stream is neither idle nor in a transition, but at most `PUBLISHER_RETRY_INTERVAL`.
-    /// This doesn't wake the stream: the blocked publisher tries that again afterwards.
+    /// Makes a blocked publisher wait while the stream is going idle, idle or waking, but for at most
+    /// `PUBLISHER_RETRY_INTERVAL`. This doesn't wake the stream. The publisher tries to wake it again after
+    /// the wait.
     pub(super) fn wait_for_queue(&self) {
         let must_wait = || matches!(*self.state(), State::Suspending(_) | State::Idle(_) | State::Waking);
         self.signal.wait_until(Some(Instant::now() + PUBLISHER_RETRY_INTERVAL), || !must_wait());
     }
 
     /// Returns the time until the next timer or retention is due, or `None` if neither is pending.
-    fn time_to_work(&self, idle: &Idle) -> Option<Duration> {
-        let until_retention = self.time_to_retention(idle);
+    fn time_until_work_is_due(&self, idle: &Idle) -> Option<Duration> {
+        let until_retention = self.time_until_retention_is_due(idle);
         let until_timer = self.timers.next_due().map(time_until);
         [until_timer, until_retention].into_iter().flatten().min()
     }
 
     /// Returns the time until an idle stream must wake for retention, or `None` if it needn't.
-    fn time_to_retention(&self, idle: &Idle) -> Option<Duration> {
-        // Wait at least one retention period (the interval at which an active stream applies retention) after
-        // going idle. Otherwise, a segment that is due but can't be removed would wake the stream over and
-        // over.
-        let min_wait = self.retention_period().unwrap_or_default().saturating_sub(idle.since.elapsed());
+    fn time_until_retention_is_due(&self, idle: &Idle) -> Option<Duration> {
+        // An active stream applies retention once per `period`, and an idle one wakes no more often. Without
+        // `min_wait`, a segment that is due but can't be removed would wake the stream over and over.
+        let period = self.retention_period().unwrap_or_default();
+        let min_wait = period.saturating_sub(idle.since.elapsed());
         let until_due = idle.journal.retention_due().map(time_until);
-        // Replicas remove expired events only once their leader has proposed that. So a leader must wake if
-        // more events have expired than it has proposed to remove.
+        // If replicas share their retention, they remove only the events that the leader proposes to remove.
+        // So when more events have expired, the leader must wake to make a new proposal.
         let is_proposal_due =
-            self.options.shares_retention && self.may_propose(idle.journal.tail().expirable());
-        // A stream must also wake to retry a failed save of the ids of removed events.
+            self.options.shares_retention && self.may_propose_removal_below(idle.journal.tail().expirable());
+        // `has_unsaved_ids` means that saving the ids of removed events has failed, and must be retried.
         if is_proposal_due || idle.has_unsaved_ids {
             return Some(min_wait);
         }
@@ -402,10 +420,13 @@ impl StreamCore {
     /// `min_delay`.
     fn set_alarm(&self, state: &mut State, min_delay: Duration) {
         let State::Idle(idle) = state else { return };
-        idle.alarm = self.time_to_work(idle).map(|left| {
-            let waker = Waker::from(Arc::new(WakeWhenDue(self.this.clone())));
-            self.policy().wake_at(Instant::now() + left.clamp(min_delay, MAX_ALARM_DELAY), waker)
-        });
+        let Some(until_due) = self.time_until_work_is_due(idle) else {
+            idle.alarm = None;
+            return;
+        };
+        let waker = Waker::from(Arc::new(WakeWhenDue(self.this.clone())));
+        let delay = until_due.clamp(min_delay, MAX_ALARM_DELAY);
+        idle.alarm = Some(self.policy().wake_at(Instant::now() + delay, waker));
     }
 
     /// Reschedules an idle stream's alarm after a consumer has advanced, because retention may now remove

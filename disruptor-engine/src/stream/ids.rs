@@ -39,13 +39,13 @@ pub(crate) struct Ids {
     keys: HashMap<Arc<str>, Entry>,
     /// The keys in the order in which events were added to them. Each entry has the key's last sequence at
     /// that time.
-    order: VecDeque<(Sequence, Arc<str>)>,
+    expiry_queue: VecDeque<(Sequence, Arc<str>)>,
     /// The number of events in all entries.
-    events: usize,
+    event_count: usize,
     window: Sequence,
     /// The sequence and the time of the last stored event with a plain id.
     last_plain: Option<(Sequence, u64)>,
-    /// The total length of all keys in `order`.
+    /// The total length of all keys in `expiry_queue`.
     key_bytes: usize,
     reservation: Reservation,
 }
@@ -53,7 +53,7 @@ pub(crate) struct Ids {
 #[derive(Debug)]
 struct Entry {
     /// The key's events, sorted by position. There is always at least one.
-    events: VecDeque<Known>,
+    events: VecDeque<KnownEvent>,
     origin: Origin,
 }
 
@@ -69,7 +69,7 @@ enum Origin {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct KnownEvent {
     position: Position,
     sequence: Sequence,
     digest: u64,
@@ -89,21 +89,27 @@ struct EarlierAttempts<'a> {
     /// The events under the request's key.
     entry: Option<&'a Entry>,
     /// The events of the request's current part, if an earlier release has stored them as the key `KEY-PART`.
-    plain_part: Option<&'a Entry>,
+    legacy_part: Option<&'a Entry>,
 }
 
 impl EarlierAttempts<'_> {
-    /// Returns the stored event at the position of `event`, which is the request's key narrowed to one event.
+    /// Returns the event that an earlier attempt has stored at the position of `event_key`, which is the
+    /// idempotency key of one event of the request.
     #[inline]
-    fn find(&self, event: IdempotencyKey<'_>) -> Option<&Known> {
-        // An earlier release stored each part as a key of its own, so the part's number there is always 0.
-        let plain_position = Position::in_first_part(event.first);
-        let in_plain_part = self.plain_part.and_then(|part| part.at(plain_position));
-        in_plain_part.or_else(|| self.entry?.at(event.position()))
+    fn find(&self, event_key: IdempotencyKey<'_>) -> Option<&KnownEvent> {
+        let index_in_part = event_key.first_index;
+        // A request can have several parts. An earlier release of this software stored each part as a
+        // separate request, `legacy_part`. All positions in that request are therefore in its first part.
+        if let Some(part) = self.legacy_part
+            && let Some(stored) = part.at(Position::in_first_part(index_in_part))
+        {
+            return Some(stored);
+        }
+        self.entry?.at(event_key.position())
     }
 }
 
-impl Known {
+impl KnownEvent {
     /// Returns the events of one publish call, whose sequences begin at `first`.
     #[inline]
     fn of_call(key: IdempotencyKey<'_>, first: Sequence, digests: &[u64]) -> impl Iterator<Item = Self> {
@@ -116,8 +122,10 @@ impl Known {
     /// Returns `KeyReused` unless a retried event has the same digest as this stored one, and agrees about
     /// what follows it. `Next::Unknown` on either side agrees with anything.
     fn check_same(&self, digest: u64, next: Next) -> Result<(), PublishError> {
-        let ends_alike = self.next == next || [self.next, next].contains(&Next::Unknown);
-        if self.digest != digest || !ends_alike {
+        let is_next_unknown = self.next == Next::Unknown || next == Next::Unknown;
+        let agrees_on_next = is_next_unknown || self.next == next;
+        let is_same = self.digest == digest && agrees_on_next;
+        if !is_same {
             return Err(PublishError::KeyReused { sequence: self.sequence });
         }
         Ok(())
@@ -125,15 +133,15 @@ impl Known {
 }
 
 impl Entry {
-    fn first(&self) -> &Known {
+    fn first(&self) -> &KnownEvent {
         self.events.front().expect("an entry has events")
     }
 
-    fn last(&self) -> &Known {
+    fn last(&self) -> &KnownEvent {
         self.events.back().expect("an entry has events")
     }
 
-    fn at(&self, position: Position) -> Option<&Known> {
+    fn at(&self, position: Position) -> Option<&KnownEvent> {
         self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
     }
 
@@ -150,7 +158,7 @@ impl Entry {
     /// Checks that an event that isn't stored may be added to this key at `position`. Returns `KeyExpired` if
     /// the position is before the key's oldest remembered event, and `KeyReused` if the event can't follow
     /// the key's last event.
-    fn check_new(&self, position: Position) -> Result<(), PublishError> {
+    fn check_can_add_at(&self, position: Position) -> Result<(), PublishError> {
         let last = self.last();
         if position < self.first().position {
             return Err(PublishError::KeyExpired {
@@ -160,13 +168,13 @@ impl Entry {
         }
         // The earlier attempt has said what follows its last event. A retry that adds anything else is a
         // different request.
-        let fits = match last.next {
+        let is_as_announced = match last.next {
             Next::Unknown => true,
             Next::Event => position.part == last.position.part,
             Next::Part => position.part > last.position.part,
             Next::End => false,
         };
-        if fits && position > last.position {
+        if is_as_announced && position > last.position {
             Ok(())
         } else {
             Err(PublishError::KeyReused { sequence: last.sequence })
@@ -178,8 +186,8 @@ impl Ids {
     pub(crate) fn new(window: Sequence) -> Self {
         Self {
             keys: HashMap::new(),
-            order: VecDeque::new(),
-            events: 0,
+            expiry_queue: VecDeque::new(),
+            event_count: 0,
             window,
             last_plain: None,
             key_bytes: 0,
@@ -193,22 +201,28 @@ impl Ids {
     }
 
     fn held_bytes(&self) -> usize {
-        self.key_bytes + self.order.len() * KEY_OVERHEAD_BYTES + self.events * size_of::<Known>()
+        self.key_bytes
+            + self.expiry_queue.len() * KEY_OVERHEAD_BYTES
+            + self.event_count * size_of::<KnownEvent>()
     }
 
-    /// Makes sure that there is memory for more ids, or returns `TooManyIds`. `window_end` returns the
-    /// sequence at which the id window ends now.
+    /// Makes sure that there is memory for more ids, or returns `TooManyIds`. This may evict the ids
+    /// that have expired by the sequence that `window_end` returns.
     pub(crate) fn make_room(&mut self, window_end: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
-        let held = self.held_bytes();
+        let used_bytes = self.held_bytes();
         // Every stream may store a few ids, no matter how much memory other streams use.
-        let allowed = self.reservation.bytes().max(RESERVATION_STEP_BYTES);
-        if held < allowed || self.reservation.try_resize(held + RESERVATION_STEP_BYTES) {
+        let allowed_bytes = self.reservation.bytes().max(RESERVATION_STEP_BYTES);
+        if used_bytes < allowed_bytes {
+            return Ok(());
+        }
+        let has_grown = self.reservation.try_resize(used_bytes + RESERVATION_STEP_BYTES);
+        if has_grown {
             return Ok(());
         }
         // The budget has no room, so new ids can only reuse the memory of expired ones. Evicting any others
         // would let duplicates through.
-        self.evict(window_end());
-        let has_freed_memory = self.held_bytes() < held;
+        self.evict_expired(window_end());
+        let has_freed_memory = self.held_bytes() < used_bytes;
         if has_freed_memory { Ok(()) } else { Err(PublishError::TooManyIds) }
     }
 
@@ -216,8 +230,8 @@ impl Ids {
         self.window
     }
 
-    /// Returns the sequence of the event with this plain id. For an idempotency key, that is the key's oldest
-    /// remembered event.
+    /// Returns the sequence of the event with this id. If `id` is an idempotency key, which can cover several
+    /// events, this returns the oldest one that is still remembered.
     pub(crate) fn find(&self, id: &str) -> Option<Sequence> {
         self.keys.get(id).map(|entry| entry.first().sequence)
     }
@@ -225,19 +239,20 @@ impl Ids {
     /// Returns the plain ids that begin with `prefix`, of the events with these sequences.
     pub(super) fn plain_with_prefix(&self, prefix: &str, sequences: Range<Sequence>) -> Vec<PlainId> {
         let mut ids = Vec::new();
-        for (sequence, id) in &self.order {
-            if !id.starts_with(prefix) || !sequences.contains(sequence) {
-                continue;
-            }
-            if self.keys.get(id).is_some_and(|entry| entry.origin == Origin::Plain) {
+        for (sequence, id) in &self.expiry_queue {
+            let is_wanted = id.starts_with(prefix) && sequences.contains(sequence);
+            if is_wanted
+                && let Some(entry) = self.keys.get(id)
+                && entry.origin == Origin::Plain
+            {
                 ids.push(PlainId { sequence: *sequence, id: Arc::clone(id) });
             }
         }
         ids
     }
 
-    /// Adds saved ids whose events retention has removed, unless an id is known already. Their sequences may
-    /// be lower than those of the known ids.
+    /// Adds the saved `ids` of events that retention has removed, and skips any id that is known already. The
+    /// added ids may be older than the known ones.
     pub(super) fn add_earlier(&mut self, ids: &[PlainId]) {
         // Only requests with an idempotency key are compared by their digests.
         let no_digest = 0;
@@ -246,13 +261,12 @@ impl Ids {
                 self.add(id, *sequence, no_digest);
             }
         }
-        // `evict` expects the oldest keys at the front.
-        self.order.make_contiguous().sort_by_key(|(sequence, _)| *sequence);
+        // The oldest keys must be at the front.
+        self.expiry_queue.make_contiguous().sort_by_key(|(sequence, _)| *sequence);
     }
 
     /// Compares a request's events, given by their digests, with the events stored under its key. Returns
-    /// how many of them are stored already, or an error if the request differs from the stored one. If all
-    /// are stored, this may also record what follows the last one.
+    /// how many of them are stored already, or an error if the request differs from the stored one.
     pub(crate) fn compare(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -264,16 +278,17 @@ impl Ids {
         };
         let prefix = self.stored_prefix(key, digests)?;
         if prefix.events == digests.len() {
-            // This retry may know what follows its last event, even if the earlier attempt didn't.
+            // The earlier attempt may not have known whether the request continues after its last event. If
+            // this retry knows, record that.
             let last_event = key.of_event(last_index, digests.len());
             self.record_what_follows(last_event);
         }
         Ok(prefix)
     }
 
-    /// Checks a publish call that has no events. Returns `KeyReused` if the call begins a request, and the
-    /// key already has events, because a retry would have those events too. A call that continues a request
-    /// passes.
+    /// Checks a publish call that has no events. If the call begins a request whose key already has events,
+    /// it can't be a retry, because a retry would repeat those events. So this returns `KeyReused`. A call
+    /// that continues a request always passes.
     fn check_empty_request(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
         match self.find_request(key.key) {
             Some(entry) if key.position() == Position::FIRST => {
@@ -283,19 +298,19 @@ impl Ids {
         }
     }
 
-    /// Returns how many of a request's events are stored already. Fails if one of them differs from the
-    /// stored event, or if the first new event can't follow the stored ones.
+    /// Returns how many of a request's events are stored already. `digests` has a hash of each event. Fails
+    /// if an event differs from the stored one, or if the first new event can't follow the stored ones.
     #[inline]
     fn stored_prefix(&self, key: IdempotencyKey<'_>, digests: &[u64]) -> Result<StoredPrefix, PublishError> {
         let earlier = self.earlier_attempts(key);
         let mut last = None;
         for (index, digest) in digests.iter().enumerate() {
-            let event = key.of_event(index, digests.len());
-            let Some(known) = earlier.find(event) else {
-                self.check_can_follow(&earlier, event)?;
+            let event_key = key.of_event(index, digests.len());
+            let Some(known) = earlier.find(event_key) else {
+                self.check_can_follow(&earlier, event_key)?;
                 return Ok(StoredPrefix { events: index, last });
             };
-            known.check_same(*digest, event.next)?;
+            known.check_same(*digest, event_key.next)?;
             last = Some(known.sequence);
         }
         Ok(StoredPrefix { events: digests.len(), last })
@@ -305,48 +320,54 @@ impl Ids {
     #[inline]
     fn earlier_attempts(&self, key: IdempotencyKey<'_>) -> EarlierAttempts<'_> {
         let entry = self.find_request(key.key);
-        // An earlier release stored each part as a key of its own, `KEY-PART`. Don't look for such a key if
-        // this release has stored the request's first event, because the request then has no such parts.
-        let began_in_this_release =
-            entry.is_some_and(|it| it.origin == Origin::Key && it.first().position == Position::FIRST);
-        let plain_part = if began_in_this_release { None } else { self.find_plain_part(key.key, key.part) };
-        EarlierAttempts { entry, plain_part }
+        // An earlier release of this software stored each part of a request under a separate key. Look for
+        // such a `legacy_part`, unless this release has stored the request's first event.
+        let began_in_this_release = entry
+            .is_some_and(|entry| entry.origin == Origin::Key && entry.first().position == Position::FIRST);
+        let legacy_part = if began_in_this_release { None } else { self.find_legacy_part(key.key, key.part) };
+        EarlierAttempts { entry, legacy_part }
     }
 
-    /// Checks that a request's first new event fits after the stored ones. `event` is the request's key,
-    /// narrowed to that event.
+    /// Checks that a request's first new event may follow the events that `earlier` attempts have stored.
+    /// `event_key` is the idempotency key of that one event.
     #[inline]
     fn check_can_follow(
         &self,
         earlier: &EarlierAttempts<'_>,
-        event: IdempotencyKey<'_>,
+        event_key: IdempotencyKey<'_>,
     ) -> Result<(), PublishError> {
-        let is_part_from_earlier_release = earlier.plain_part.is_some();
-        if is_part_from_earlier_release {
-            self.check_no_later_plain_part(event)?;
+        if earlier.legacy_part.is_some() {
+            // An earlier release has stored the part of the request that this event would extend. A part
+            // can't grow once the next part is stored.
+            self.check_no_later_legacy_part(event_key)?;
         }
-        earlier.entry.map_or(Ok(()), |entry| entry.check_new(event.position()))
+        let Some(entry) = earlier.entry else { return Ok(()) };
+        entry.check_can_add_at(event_key.position())
     }
 
-    /// Returns the events of the request with this key. An entry `KEY/N` that only stands for event `N` of
-    /// the request `KEY` doesn't count, so that a new request may use `KEY/N` as its key.
+    /// Returns the events of the request with this key.
+    ///
+    /// An earlier release stored event `N` of the request `KEY` under the id `KEY/N`. An entry with the
+    /// origin `PlainInBatch` is such an event, and not a request. It is ignored, so that a new request may
+    /// use `KEY/N` as its key.
     #[inline]
     fn find_request(&self, key: &str) -> Option<&Entry> {
         self.keys.get(key).filter(|entry| entry.origin != Origin::PlainInBatch)
     }
 
-    /// Returns a *plain part*: a part of a request that an earlier release has stored as a separate key,
+    /// Returns a *legacy part*: a part of a request that an earlier release has stored as a separate key,
     /// `KEY-PART`. A request without parts has none.
-    fn find_plain_part(&self, key: &str, part: Option<u32>) -> Option<&Entry> {
+    fn find_legacy_part(&self, key: &str, part: Option<u32>) -> Option<&Entry> {
         let part = part?;
         self.keys.get(format!("{key}-{part}").as_str()).filter(|entry| entry.origin == Origin::Plain)
     }
 
-    /// Returns `KeyReused` if an earlier release has stored the part after `key.part`. That proves that
-    /// `key.part` is complete, so a true retry adds no event to it.
-    fn check_no_later_plain_part(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
+    /// Checks that a retry may add an event to the part `key.part` of its request. Returns `KeyReused` if an
+    /// earlier release has already stored the next part: `key.part` is then complete, so a true retry would
+    /// add nothing to it.
+    fn check_no_later_legacy_part(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
         let next_part = key.part.and_then(|part| part.checked_add(1));
-        match self.find_plain_part(key.key, next_part) {
+        match self.find_legacy_part(key.key, next_part) {
             Some(next) => Err(PublishError::KeyReused { sequence: next.first().sequence }),
             None => Ok(()),
         }
@@ -354,8 +375,9 @@ impl Ids {
 
     /// Records what follows `event`, if it is the last event of its key and was stored with `Next::Unknown`.
     fn record_what_follows(&mut self, event: IdempotencyKey<'_>) {
-        let entry = self.keys.get_mut(event.key).filter(|entry| entry.origin == Origin::Key);
-        if let Some(last) = entry.and_then(|entry| entry.events.back_mut())
+        if let Some(entry) = self.keys.get_mut(event.key)
+            && entry.origin == Origin::Key
+            && let Some(last) = entry.events.back_mut()
             && last.position == event.position()
             && last.next == Next::Unknown
         {
@@ -368,14 +390,14 @@ impl Ids {
         self.insert(
             id,
             Origin::Plain,
-            [Known { position: Position::FIRST, sequence, digest, next: Next::Unknown }],
+            [KnownEvent { position: Position::FIRST, sequence, digest, next: Next::Unknown }],
         );
     }
 
     /// Remembers the events of one publish call under their idempotency key. Their sequences begin at
     /// `first`.
     pub(crate) fn add_to_key(&mut self, key: IdempotencyKey<'_>, first: Sequence, digests: &[u64]) {
-        let events = Known::of_call(key, first, digests);
+        let events = KnownEvent::of_call(key, first, digests);
         let start = key.position();
         if let Some(previous) = self.last_of_request(key.key)
             && previous.position < start
@@ -389,10 +411,10 @@ impl Ids {
         }
     }
 
-    /// Returns the last event of the request with this key. An entry `KEY/N` that only stands for event `N`
-    /// of the request `KEY` doesn't count.
+    /// Returns the last event of the request with this key. An entry with the origin `PlainInBatch` is
+    /// ignored, because it is one event of another request, and not a request of its own.
     #[inline]
-    fn last_of_request(&mut self, key: &str) -> Option<&mut Known> {
+    fn last_of_request(&mut self, key: &str) -> Option<&mut KnownEvent> {
         self.keys.get_mut(key).filter(|entry| entry.origin != Origin::PlainInBatch)?.events.back_mut()
     }
 
@@ -409,97 +431,110 @@ impl Ids {
 
     /// Adds a stored event that has a plain id, and no idempotency key.
     ///
-    /// The id `KEY/N` is ambiguous. An earlier release gave it to event `N` of the request `KEY`, but a
-    /// publisher can also choose it. So if the last event under `KEY` has the index `N - 1`, the new event is
-    /// added under both `KEY` and `KEY/N`.
+    /// An id of the form `KEY/N` is ambiguous. An earlier release gave such an id to event `N` of the request
+    /// `KEY`, but a publisher can also choose it for a single event. So the event is always added under `id`,
+    /// and also to the request `KEY` if it continues that request.
     #[inline]
     fn add_stored_plain(&mut self, id: &str, sequence: Sequence, time: u64, digest: u64) {
-        let known = Known { position: Position::FIRST, sequence, digest, next: Next::Unknown };
+        let event = KnownEvent { position: Position::FIRST, sequence, digest, next: Next::Unknown };
         // All events of one publish call share their time, which is the only hint that they belong together.
         let has_time_of_previous = self.last_plain == Some((sequence - 1, time));
         self.last_plain = Some((sequence, time));
+        let origin = self.continue_legacy_request(id, event, has_time_of_previous);
+        self.insert(id, origin, [event]);
+    }
 
-        let mut origin = Origin::Plain;
-        if let Some((key, index @ 1..)) = split_number(id, '/')
-            && let Some(previous) = self.last_of_plain_id(key)
-            && previous.position == Position::in_first_part(index - 1)
-        {
-            // If one call has published `previous` and the new event, both belong to the request `KEY`, and
-            // `KEY/N` names no request. Otherwise, the new event might also be a request of its own.
-            let is_in_same_batch = has_time_of_previous && previous.sequence == sequence - 1;
-            if is_in_same_batch {
-                previous.next = Next::Event;
-                origin = Origin::PlainInBatch;
-            }
-            self.extend(key, [Known { position: Position::in_first_part(index), ..known }]);
+    /// Adds `event` to the request `KEY` if its `id` is `KEY/N`, and that request so far ends with event
+    /// `N - 1`. Returns the origin with which the caller must also store the event under `id`.
+    ///
+    /// `has_time_of_previous` says whether `event` has the same time as the event before it in the stream.
+    #[inline]
+    fn continue_legacy_request(&mut self, id: &str, event: KnownEvent, has_time_of_previous: bool) -> Origin {
+        let Some((key, index @ 1..)) = split_number(id, '/') else { return Origin::Plain };
+        let Some(previous) = self.last_of_plain_id(key) else { return Origin::Plain };
+        if previous.position != Position::in_first_part(index - 1) {
+            return Origin::Plain;
         }
-        self.insert(id, origin, [known]);
+        // Adjacent events with the same time count as one published batch. `KEY/N` then wasn't a request of
+        // its own, which the origin `PlainInBatch` records.
+        let is_in_same_batch = has_time_of_previous && previous.sequence == event.sequence - 1;
+        if is_in_same_batch {
+            previous.next = Next::Event;
+        }
+        self.extend(key, [KnownEvent { position: Position::in_first_part(index), ..event }]);
+        if is_in_same_batch { Origin::PlainInBatch } else { Origin::Plain }
     }
 
     /// Returns the last event under `id`, if its entry has the origin `Plain`.
     #[inline]
-    fn last_of_plain_id(&mut self, id: &str) -> Option<&mut Known> {
+    fn last_of_plain_id(&mut self, id: &str) -> Option<&mut KnownEvent> {
         self.keys.get_mut(id).filter(|entry| entry.origin == Origin::Plain)?.events.back_mut()
     }
 
     /// Adds a key with its first events, which replace any events that the key had. Also evicts expired keys.
-    fn insert(&mut self, key: &str, origin: Origin, events: impl IntoIterator<Item = Known>) {
+    fn insert(&mut self, key: &str, origin: Origin, events: impl IntoIterator<Item = KnownEvent>) {
         let events = events.into_iter();
         let mut entry = Entry { events: VecDeque::with_capacity(events.size_hint().0), origin };
         entry.events.extend(events);
         let key = Arc::<str>::from(key);
         let last = entry.last().sequence;
-        self.events += entry.events.len();
+        self.event_count += entry.events.len();
         if let Some(replaced) = self.keys.insert(Arc::clone(&key), entry) {
-            self.events -= replaced.events.len();
+            self.event_count -= replaced.events.len();
         }
-        self.renew(key, last);
+        self.set_expiry(key, last);
+        self.evict_expired(last);
     }
 
     /// Adds events to a known key, and evicts expired keys. If all keys together then have too many events,
     /// this key's oldest events are forgotten.
-    fn extend(&mut self, key: &str, events: impl IntoIterator<Item = Known>) {
+    fn extend(&mut self, key: &str, events: impl IntoIterator<Item = KnownEvent>) {
+        // Take the entry out to get the map's `Arc` of the key, so that `set_expiry` can share that `Arc`.
         let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
-        let events_of_other_keys = self.events - entry.events.len();
+        let events_of_other_keys = self.event_count - entry.events.len();
         entry.events.extend(events);
 
-        let max_events = MAX_WINDOWS_KEPT * self.window as usize;
+        let max_total_events = MAX_WINDOWS_KEPT * self.window as usize;
         // An entry always keeps at least one event.
-        let room = max_events.saturating_sub(events_of_other_keys).max(1);
-        entry.trim(room, self.window);
-        self.events = events_of_other_keys + entry.events.len();
+        let max_events_of_key = max_total_events.saturating_sub(events_of_other_keys).max(1);
+        entry.trim(max_events_of_key, self.window);
+        self.event_count = events_of_other_keys + entry.events.len();
 
         let last = entry.last().sequence;
         self.keys.insert(Arc::clone(&key), entry);
-        self.renew(key, last);
+        self.set_expiry(key, last);
+        self.evict_expired(last);
     }
 
-    /// Records that the key's last event now has this sequence, which postpones the key's expiry. Then evicts
-    /// the keys that have left the window.
-    fn renew(&mut self, key: Arc<str>, sequence: Sequence) {
+    /// Makes the key expire one window after `last`, the sequence of its last event.
+    fn set_expiry(&mut self, key: Arc<str>, last: Sequence) {
         self.key_bytes += key.len();
-        self.order.push_back((sequence, key));
-        self.evict(sequence);
+        self.expiry_queue.push_back((last, key));
     }
 
-    /// Evicts the keys that fall out of the window when the stream reaches this sequence.
-    fn evict(&mut self, sequence: Sequence) {
-        while self.order.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
-            let (oldest, key) = self.order.pop_front().expect("there is one");
+    /// Evicts the keys that have expired when the stream reaches `sequence`. A key expires once its last
+    /// event is `self.window` sequences old.
+    fn evict_expired(&mut self, sequence: Sequence) {
+        while self.expiry_queue.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
+            let (queued_sequence, key) = self.expiry_queue.pop_front().expect("there is one");
             self.key_bytes -= key.len();
-            // A key appears in `order` once for each time that it got events. It expires only when its newest
-            // appearance leaves the window.
-            let is_expired = self.keys.get(&key).is_some_and(|entry| entry.last().sequence == oldest);
-            if is_expired {
-                self.events -= self.keys.remove(&key).map_or(0, |entry| entry.events.len());
+            // A key is queued again each time it gets events. Only the item for its last event evicts it.
+            let is_expired =
+                self.keys.get(&key).is_some_and(|entry| entry.last().sequence == queued_sequence);
+            if is_expired && let Some(expired) = self.keys.remove(&key) {
+                self.event_count -= expired.events.len();
             }
         }
-        // Correct the reservation if it is far off. That happens after a large batch, after a restart and on
-        // a standby, where ids are added without a matching call of `make_room`.
-        let held = self.held_bytes();
-        let reserved = self.reservation.bytes();
-        if held.abs_diff(reserved) > RESERVATION_STEP_BYTES {
-            self.reservation.resize(held);
+        self.correct_reservation();
+    }
+
+    /// Resizes the reservation to the memory in use, if the two differ by much. They drift apart when ids are
+    /// added without a matching call of `make_room`: in a large batch, during a restart, and on a standby.
+    #[inline]
+    fn correct_reservation(&mut self) {
+        let used_bytes = self.held_bytes();
+        if used_bytes.abs_diff(self.reservation.bytes()) > RESERVATION_STEP_BYTES {
+            self.reservation.resize(used_bytes);
         }
     }
 
@@ -509,9 +544,10 @@ impl Ids {
             entry.events.retain(|known| known.sequence < next);
             !entry.events.is_empty()
         });
-        self.events = self.keys.values().map(|entry| entry.events.len()).sum();
-        self.order = self.keys.iter().map(|(key, entry)| (entry.last().sequence, Arc::clone(key))).collect();
-        self.order.make_contiguous().sort_unstable();
+        self.event_count = self.keys.values().map(|entry| entry.events.len()).sum();
+        self.expiry_queue =
+            self.keys.iter().map(|(key, entry)| (entry.last().sequence, Arc::clone(key))).collect();
+        self.expiry_queue.make_contiguous().sort_unstable();
         self.key_bytes = self.keys.keys().map(|key| key.len()).sum();
     }
 }
@@ -588,7 +624,7 @@ mod tests {
         assert_eq!(ids.compare(KEY("a"), &[1, 7, 3]), reused(1));
         assert_eq!(ids.compare(KEY("a"), &[1, 2, 3]), prefix(2, Some(1)));
         ids.add("b", 11, 0);
-        assert_eq!((ids.find("a"), ids.events), (None, 1), "it still expires");
+        assert_eq!((ids.find("a"), ids.event_count), (None, 1), "it still expires");
     }
 
     #[test]

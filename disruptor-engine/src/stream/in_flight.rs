@@ -49,13 +49,15 @@ impl InFlight {
         lock(&self.records)
     }
 
-    /// Records the keys of newly published events, if tracking has begun. `first` is the sequence of the
-    /// first event. Also drops the records of committed events that no check needs. The queue must be locked.
+    /// Records the keys of newly published events, so that conditional appends can see them before they are
+    /// committed. Does nothing until tracking has started. `first` is the sequence of the first event. The
+    /// queue must be locked.
     #[inline]
-    pub(super) fn add(&self, events: Encoded<'_>, epoch: usize, first: Sequence, signal: &Signal) {
-        // Relaxed: the queue's lock orders this load and the store in `track`.
+    pub(super) fn record_keys(&self, events: Encoded<'_>, epoch: usize, first: Sequence, signal: &Signal) {
+        // Relaxed: the queue's lock orders this load and the store in `start_tracking`.
         if self.is_tracking.load(Ordering::Relaxed) {
             let mut records = self.records();
+            // Drop the records of committed events, unless a conditional append still needs them.
             records.forget_below(signal.committed());
             let end = first + events.ends.len() as Sequence;
             let mut last_key = None;
@@ -72,11 +74,11 @@ impl InFlight {
     /// Makes publishers record the keys of their events, unless they already do. Returns the sequence from
     /// which all keys are recorded. The closure `next_sequence` returns the queue's next sequence. It must
     /// take the queue's lock, so that every later publisher sees that tracking has begun.
-    pub(super) fn track(&self, next_sequence: impl FnOnce() -> Sequence) -> Sequence {
-        if let Some(known) = self.records().tracked_from {
-            return known;
+    pub(super) fn start_tracking(&self, next_sequence: impl FnOnce() -> Sequence) -> Sequence {
+        if let Some(tracked_from) = self.records().tracked_from {
+            return tracked_from;
         }
-        // Relaxed: as in `add`.
+        // Relaxed: the queue's lock in `next_sequence` orders this store and the load in `record_keys`.
         self.is_tracking.store(true, Ordering::Relaxed);
         let next = next_sequence();
         // Another thread may have begun the tracking meanwhile. Its sequence then stays.
@@ -100,8 +102,9 @@ impl Records {
         }
     }
 
-    /// Registers a check that has found the stream committed up to `committed`. The records from there on are
-    /// kept until [`end_check`](Self::end_check), even if their events are committed meanwhile.
+    /// Registers a conditional append that begins to check its condition. It needs the key records of all
+    /// events from the sequence `committed` on. They are kept until [`end_check`](Self::end_check), even if
+    /// those events are committed meanwhile.
     pub(super) fn begin_check(&mut self, committed: Sequence) {
         self.forget_below(committed);
         self.checks.push(committed);
@@ -115,13 +118,14 @@ impl Records {
         }
     }
 
-    /// Whether an event with this key may have a sequence of at least `from`. The answer can be a false yes,
-    /// because a record has only the key's hash, and the end of the events that were published together.
+    /// Whether an event with this key may have a sequence of at least `from`. False positives are possible: a
+    /// record has only the key's hash, and only the sequence at which the event's publish call ends.
     ///
-    /// An epoch ends when the journal fails. Events from before `epoch` don't count: they are either lost, or
-    /// below the first sequence of the current queue.
-    pub(super) fn has_key(&self, key: &str, epoch: usize, from: Sequence) -> bool {
+    /// `epoch` counts the journal's failures. Events of earlier epochs are ignored, because they are either
+    /// lost, or below the first sequence of the current queue.
+    pub(super) fn may_have_key(&self, key: &str, epoch: usize, from: Sequence) -> bool {
         let hash = hash(key.as_bytes());
-        self.published.iter().any(|it| it.hash == hash && it.epoch >= epoch && it.end > from)
+        let is_recent = |record: &Published| record.epoch >= epoch && record.end > from;
+        self.published.iter().any(|record| record.hash == hash && is_recent(record))
     }
 }

@@ -30,11 +30,11 @@ pub(super) struct Inlet {
 }
 
 /// Where the events of one publish call were appended.
-pub(super) struct Sent<T = Option<Sequence>> {
+pub(super) struct Sent {
     /// The epoch of the queue.
     pub(super) epoch: usize,
     /// The sequence of the first event, if there is one.
-    pub(super) first: T,
+    pub(super) first: Option<Sequence>,
 }
 
 /// The events of one publish call, ready for the queue. Preparing a large buffer copies data, so it is done
@@ -42,20 +42,20 @@ pub(super) struct Sent<T = Option<Sequence>> {
 pub(super) struct Prepared<'a> {
     stored: &'a mut Vec<u8>,
     ends: &'a [usize],
-    /// Set if `stored` is large enough to become a batch of its own.
-    offsets: Option<Offsets>,
+    /// A copy of `ends`, if `stored` is large enough to become a batch of its own.
+    ends_of_own_batch: Option<Offsets>,
 }
 
 impl<'a> Prepared<'a> {
     #[inline]
     pub(super) fn new(stored: &'a mut Vec<u8>, ends: &'a [usize]) -> Self {
         if stored.len() < FULL_BATCH_BYTES {
-            return Self { stored, ends, offsets: None };
+            return Self { stored, ends, ends_of_own_batch: None };
         }
-        // The buffer is large, so `fill` moves it into the queue as a batch of its own. Free its spare
+        // The buffer is large, so it will be moved into the queue as a batch of its own. Free its spare
         // capacity, and copy `ends` for that batch, while the queue isn't locked yet.
         stored.shrink_to_fit();
-        Self { stored, ends, offsets: Some(Offsets::new(ends)) }
+        Self { stored, ends, ends_of_own_batch: Some(Offsets::new(ends)) }
     }
 
     #[inline]
@@ -66,15 +66,17 @@ impl<'a> Prepared<'a> {
 
 impl Inlet {
     /// Forgets the cached queue, so that the next append asks the stream for its current one.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn forget_queue(&mut self) {
         self.queue = None;
     }
 
     /// Returns the queue that this publisher has used last, even if it has closed. If there is none, this
-    /// gets the stream's current queue, which wakes an idle stream. Until that stream is awake, this waits if
-    /// `waits` is true, and otherwise returns [`PublishError::Full`].
+    /// gets the stream's current queue.
+    ///
+    /// An idle stream must wake first. If `waits` is true, this waits for that. Otherwise it returns
+    /// [`PublishError::Full`] until the stream is awake.
     #[inline]
-    pub(super) fn queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
+    pub(super) fn cached_queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
         match &mut self.queue {
             Some(queue) => Ok(queue),
             vacant => Ok(vacant.insert(core.current_queue(waits)?)),
@@ -82,11 +84,11 @@ impl Inlet {
     }
 
     /// Returns the queue that this publisher has used last if it is still open, or else the stream's current
-    /// queue. Unlike [`queue`](Self::queue), this never waits for an idle stream to wake.
-    pub(super) fn open_queue(&mut self, core: &StreamCore) -> Result<&Arc<Queue>, PublishError> {
+    /// queue. This never waits for an idle stream to wake.
+    pub(super) fn try_get_open_queue(&mut self, core: &StreamCore) -> Result<&Arc<Queue>, PublishError> {
         let has_closed = self.queue.as_ref().is_some_and(|queue| !queue.is_open());
         if has_closed {
-            self.leave();
+            self.forget_queue();
         }
         let waits = false;
         match &mut self.queue {
@@ -95,8 +97,8 @@ impl Inlet {
         }
     }
 
-    /// Calls `append` with the current queue, and again with the next queue if that one has closed. Returns
-    /// the result of `append`, usually the sequence of its first event, with the epoch of the queue.
+    /// Calls `append` with the current queue. If that queue has closed, this retries with the stream's next
+    /// queue. Returns the queue's epoch, which counts the journal's failures, and the result of `append`.
     ///
     /// `previous` is the receipt of an earlier event. If a journal failure has lost that event, this fails
     /// without appending, so that the new events don't follow a gap. `waits` says whether to wait for an idle
@@ -108,9 +110,9 @@ impl Inlet {
         waits: bool,
         previous: Option<&Receipt>,
         mut append: impl FnMut(&Queue) -> Result<T, Refusal>,
-    ) -> Result<Sent<T>, PublishError> {
+    ) -> Result<(usize, T), PublishError> {
         loop {
-            let queue = self.queue(core, waits)?;
+            let queue = self.cached_queue(core, waits)?;
             // This check must come after getting the queue. The stream records a loss before it creates its
             // next queue, so by now every loss in an earlier queue is visible.
             if previous.is_some_and(Receipt::is_lost) {
@@ -118,15 +120,19 @@ impl Inlet {
                 return Err(PublishError::Unavailable { reason });
             }
             match append(queue) {
-                Ok(first) => return Ok(Sent { epoch: queue.epoch, first }),
+                Ok(appended) => return Ok((queue.epoch, appended)),
                 Err(Refusal::Full) => return Err(PublishError::Full),
-                Err(Refusal::Closed) => self.leave(),
+                Err(Refusal::Closed) => self.forget_queue(),
             }
         }
     }
 
-    /// Appends encoded events to the queue, unless a journal failure has lost the `previous` event. If
-    /// `waits` is true, this waits for room. The events' sync may be delayed by up to `self.linger`.
+    /// Appends encoded events to the queue. `stored` has their bytes, and `ends` has the offset at which each
+    /// one ends. If `waits` is true, this waits for room. The events' sync may be delayed by up to
+    /// `self.linger`.
+    ///
+    /// `previous` is the receipt of an earlier event. If a journal failure has lost that event, this fails
+    /// without appending.
     #[inline]
     pub(super) fn send(
         &mut self,
@@ -137,17 +143,20 @@ impl Inlet {
         previous: Option<&Receipt>,
     ) -> Result<Sent, PublishError> {
         let linger = self.linger;
-        self.with_queue(core, waits, previous, |queue| {
+        let (epoch, first) = self.with_queue(core, waits, previous, |queue| {
             if ends.is_empty() {
                 // There is nothing to append, so only check that the queue is still open.
-                return queue.try_append(0).map(|_| None);
+                let no_events = 0;
+                drop(queue.try_append(no_events)?);
+                return Ok(None);
             }
             let events = Prepared::new(stored, ends);
-            let mut appender = core.make_room_for(queue, events.encoded(), waits)?;
+            let mut appender = core.reserve_and_lock(queue, events.encoded(), waits)?;
             let is_atomic = false;
-            core.fill(&mut appender, queue.epoch, events, is_atomic);
-            Ok(Some(core.finish(appender, ends.len(), linger)))
-        })
+            core.add_to_queue(&mut appender, queue.epoch, events, is_atomic);
+            Ok(Some(core.publish_added(appender, ends.len(), linger)))
+        })?;
+        Ok(Sent { epoch, first })
     }
 }
 
@@ -169,14 +178,14 @@ fn wait_for_memory(reservation: &mut Reservation, bytes: usize, queue: &Queue) -
 
 impl StreamCore {
     /// Returns the current queue for a publisher, and fails on a standby. An idle stream has no queue until
-    /// it has woken. This wakes it, and then waits if `waits` is true, and otherwise returns `Full`.
+    /// it has woken. If `waits` is true, this waits for the queue, and otherwise returns `Full`.
     #[cold]
     fn current_queue(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
         if self.is_standby() {
             return Err(PublishError::Standby);
         }
         loop {
-            match self.join_any() {
+            match self.get_queue_or_wake() {
                 Err(PublishError::Full) if waits => self.wait_for_queue(),
                 result => return result,
             }
@@ -185,12 +194,10 @@ impl StreamCore {
 
     /// Returns the current queue, even if the stream is a standby. This wakes an idle stream, but returns
     /// [`PublishError::Full`] instead of waiting for its queue.
-    pub(crate) fn join_any(&self) -> Result<Arc<Queue>, PublishError> {
+    pub(crate) fn get_queue_or_wake(&self) -> Result<Arc<Queue>, PublishError> {
         let mut state = self.state();
-        // This starts the threads of an idle stream, and does nothing in any other state. A stream that wakes
-        // for a publisher waits longer for its first event before it goes idle again.
         let is_for_publisher = true;
-        self.wake(&mut state, is_for_publisher)?;
+        self.wake_if_idle(&mut state, is_for_publisher)?;
         match &*state {
             // There is no open queue yet. `Full` tells the caller to try again.
             State::Suspending(_) | State::Idle(_) | State::Waking => Err(PublishError::Full),
@@ -206,13 +213,13 @@ impl StreamCore {
     /// Reserves the memory of the events, and locks the queue for appending them. If there is no room, this
     /// waits if `waits` is true, and otherwise returns `Full`.
     #[inline]
-    pub(super) fn make_room_for<'q>(
+    pub(super) fn reserve_and_lock<'q>(
         &self,
         queue: &'q Queue,
         events: Encoded<'_>,
         waits: bool,
     ) -> Result<Appender<'q>, Refusal> {
-        let reservation = self.reserve(queue, events, waits)?;
+        let reservation = self.reserve_memory(queue, events, waits)?;
         let mut appender =
             if waits { self.lock_once_not_full(queue)? } else { queue.try_append(events.ends.len())? };
         // The appender passes the reservation on to the queue, together with the events.
@@ -223,10 +230,10 @@ impl StreamCore {
     /// Waits until the queue has room for at least one event, and locks it. Fails if the queue closes.
     #[inline]
     fn lock_once_not_full<'q>(&self, queue: &'q Queue) -> Result<Appender<'q>, Refusal> {
-        // Ask for one slot only, even though all the events are then appended and may exceed the capacity. If
-        // this publisher waited for room for all its events, smaller publishers could starve it.
-        let needed_slots = 1;
-        let lock_unless_full = || match queue.try_append(needed_slots) {
+        // Ask for room for only one event, although the caller may then append more than the queue's
+        // capacity. If it waited for room for all its events, publishers with fewer events could starve it.
+        let event_count = 1;
+        let lock_unless_full = || match queue.try_append(event_count) {
             Err(Refusal::Full) => None,
             result => Some(result),
         };
@@ -240,18 +247,21 @@ impl StreamCore {
     /// are small or the stream has no budget. If the budget has no room, this waits if `waits` is true, and
     /// otherwise returns `Full`.
     #[inline]
-    pub(super) fn reserve(
+    pub(super) fn reserve_memory(
         &self,
         queue: &Queue,
         events: Encoded<'_>,
         waits: bool,
     ) -> Result<Option<Reservation>, Refusal> {
-        // The memory that the stream reserves for its queue already covers small events.
-        if !self.options.memory.is_limited() || events.iter().all(|it| it.len() <= SMALL_EVENT_BYTES) {
+        if !self.options.memory.is_limited() {
             return Ok(None);
         }
-        // The total size of the events, from the offset of the first to the end of the last.
-        let bytes = events.ends[events.ends.len() - 1] - events.begin;
+        // The memory that the stream reserves for its queue already covers small events.
+        if events.iter().all(|event| event.len() <= SMALL_EVENT_BYTES) {
+            return Ok(None);
+        }
+        let last_end = events.ends[events.ends.len() - 1];
+        let bytes = last_end - events.begin;
         let mut reservation = self.options.memory.empty(Use::Rings);
         if waits {
             wait_for_memory(&mut reservation, bytes, queue)?;
@@ -261,24 +271,22 @@ impl StreamCore {
         Ok(Some(reservation))
     }
 
-    /// Copies events into the queue's open batch. A large buffer is instead moved into the queue as a new
-    /// batch, which leaves the caller's buffer empty. If `is_atomic`, the journal stores all of the events or
-    /// none.
+    /// Adds events to the locked queue. If `is_atomic`, the journal stores all of the events or none.
     #[inline]
-    pub(super) fn fill(
+    pub(super) fn add_to_queue(
         &self,
         appender: &mut Appender<'_>,
         epoch: usize,
         events: Prepared<'_>,
         is_atomic: bool,
     ) {
-        let Prepared { stored, ends, offsets } = events;
+        let Prepared { stored, ends, ends_of_own_batch } = events;
         let first = appender.next_sequence();
-        // Record the events' keys, so that conditional appends see them before they are committed.
-        self.in_flight.add(Encoded::new(stored, ends), epoch, first, &self.signal);
-        // Only a large buffer has `offsets`: see `Prepared::new`.
-        let batch = if let Some(offsets) = offsets {
-            appender.adopt(std::mem::take(stored), offsets)
+        // Conditional appends must see these keys before the events are committed.
+        self.in_flight.record_keys(Encoded::new(stored, ends), epoch, first, &self.signal);
+        let batch = if let Some(batch_ends) = ends_of_own_batch {
+            // The buffer is large, so take it from the caller, and make it a batch of its own.
+            appender.adopt(std::mem::take(stored), batch_ends)
         } else {
             let batch = appender.batch();
             batch.extend(Encoded::new(stored, ends));
@@ -293,14 +301,13 @@ impl StreamCore {
     /// sync may be delayed by `linger`, so that more events share it. There is no delay if the stream has a
     /// write-ahead log, or a live consumer, which is one that has caught up and waits for new events.
     #[inline]
-    pub(super) fn finish(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
-        let has_write_ahead_log = self.unwritten.is_some();
-        if linger.is_zero() || self.has_live_consumers() || has_write_ahead_log {
+    pub(super) fn publish_added(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
+        if linger.is_zero() || self.has_live_consumers() || self.has_write_ahead_log() {
             return appender.finish(events, Duration::ZERO);
         }
-        // A consumer that goes live during the delay ends it with `StreamCore::hurry`. That function takes
-        // the queue's lock only if `may_linger` is set, and otherwise does nothing.
-        self.may_linger.set();
+        // A consumer that goes live during the delay calls `hurry` to start the sync. `hurry` does nothing
+        // unless this flag is set.
+        self.has_lingered.set();
         appender.finish(events, linger)
     }
 
@@ -313,10 +320,10 @@ impl StreamCore {
         is_atomic: bool,
     ) -> Result<Sequence, Refusal> {
         let waits = true;
-        let mut appender = self.make_room_for(queue, events, waits)?;
+        let mut appender = self.reserve_and_lock(queue, events, waits)?;
         let first = appender.next_sequence();
-        // Record the events' keys, so that conditional appends see them before they are committed.
-        self.in_flight.add(events, queue.epoch, first, &self.signal);
+        // Conditional appends must see these keys before the events are committed.
+        self.in_flight.record_keys(events, queue.epoch, first, &self.signal);
         let batch = appender.batch();
         batch.extend(events);
         if is_atomic {

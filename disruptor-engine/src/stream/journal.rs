@@ -27,8 +27,8 @@ pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
         .keep_at_most(options.keep_at_most)
         // A nested stream, which holds dead letters, may use the space that the enclosing stream leaves free.
         .leave_free(if options.is_nested { 0 } else { options.leave_free })
-        // A replica may later need the space of `leave_free`. On a small disk, that is less than the journal
-        // usually allocates at a time (4 MiB), so a standby allocates in smaller steps.
+        // The journal usually allocates 4 MiB at a time. On a small disk, that is more than the space of
+        // `leave_free`, which a replica may need later. So a standby allocates in smaller steps.
         .fill_disk_closely(options.is_standby)
         .fallocate_in_bulk(options.fallocates)
         // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the

@@ -28,16 +28,18 @@ use crate::system::DiskSpace;
 const ROOM_FACTOR: usize = 4;
 
 impl StreamCore {
-    /// Loads the saved ids of removed events. Unless retention is shared, it then saves the ids of the
-    /// remaining events, which may have expired while the stream was closed. Call this before retention runs.
+    /// Loads the saved ids of the events that retention has removed (`Options::keep_ids`). Then saves the ids
+    /// of the remaining events, because those events may have expired while the stream was closed. Call this
+    /// before retention runs.
     pub(super) fn open_kept_ids(&self) {
         self.load_kept_ids();
         if self.options.shares_retention {
+            // The leader decides on retention, and saves the ids before it lets their events be removed.
             return;
         }
         let Some(prefix) = self.prefix_to_save() else { return };
         let committed = self.signal.committed();
-        let ids = lock(&self.ids).plain_with_prefix(prefix, self.window_start()..committed);
+        let ids = lock(&self.ids).plain_with_prefix(prefix, self.id_window_start()..committed);
         // A failed save is no error, because the stream must open on a full disk too. The writer tries again
         // later.
         if self.save_kept_ids(&ids) {
@@ -45,7 +47,9 @@ impl StreamCore {
         }
     }
 
-    /// Adds the saved ids whose events this stream no longer has, or has never had.
+    /// Reads the ids that `Options::keep_ids` has saved, and adds those whose events aren't in this journal
+    /// to the stream's known ids. The saved ids are spread over `NOTES` notes, which are small replicated
+    /// files.
     pub(super) fn load_kept_ids(&self) {
         let mut ids = Vec::new();
         for number in 0..NOTES {
@@ -58,63 +62,75 @@ impl StreamCore {
         if ids.is_empty() {
             return;
         }
-        // Take only the ids of events before the journal's first one. Later ids come from the journal's
-        // events. If the journal can't be read, the range ends at 0, so no id is taken.
-        let removed = self.window_start()..self.tail().first_sequence().unwrap_or(0);
+        let window_start = self.id_window_start();
+        // If the journal can't be read, assume that it has removed nothing.
+        let first_in_journal = self.tail().first_sequence().unwrap_or(0);
+        // Ids before `window_start` have expired, and the stream already knows the ids in its journal.
+        let removed = window_start..first_in_journal;
         ids.retain(|id| removed.contains(&id.sequence));
         lock(&self.ids).add_earlier(&ids);
     }
 
-    /// Saves the ids of the events that the journal has removed by itself. Returns false if some may still be
-    /// unsaved. Only the writer calls this.
+    /// Saves the ids (`Options::keep_ids`) of the events that the journal's retention has removed. Returns
+    /// false if some may still be unsaved. Only the writer calls this.
     pub(super) fn save_removed_ids(&self) -> bool {
-        // With shared retention, the leader saves the ids before their events are removed.
-        if self.options.shares_retention || self.prefix_to_save().is_none() {
+        if self.options.shares_retention {
+            // The leader decides on retention, and has saved the ids before it let their events be removed.
             return true;
         }
-        let Ok(first) = self.tail().first_sequence() else { return false };
-        // The result of this call doesn't show a failed save, so check `first_unsaved_id` instead.
-        self.save_ids_below(first);
-        first <= self.first_unsaved_id()
+        if self.prefix_to_save().is_none() {
+            return true;
+        }
+        let Ok(first_retained) = self.tail().first_sequence() else { return false };
+        self.save_ids_below(first_retained);
+        // `save_ids_below` doesn't report a failed save, so check how far the saved ids reach now.
+        first_retained <= self.first_unsaved_id()
     }
 
-    /// Saves the ids of all events when the stream closes. The ids of the removed events wouldn't be enough,
-    /// because the journal's own thread can remove more events until the journal has closed.
-    pub(super) fn close_kept_ids(&self) {
+    /// Saves the ids (`Options::keep_ids`) of all committed events when the stream closes. Even the ids of
+    /// retained events are saved, because the journal may remove more events until it has closed.
+    pub(super) fn save_kept_ids_at_close(&self) {
+        // If replicas share their retention, the leader saves the ids before it lets their events be removed.
         if !self.options.shares_retention {
             self.save_ids_below(self.signal.committed());
         }
     }
 
-    /// Saves the ids of the events below `first`, so that retention may remove these events. Returns the
-    /// first event that retention must keep for now. That is `first`, or an earlier event if a publisher has
-    /// locked the ids, so that they couldn't be saved.
-    pub(super) fn save_ids_below(&self, first: Sequence) -> Sequence {
-        let Some(prefix) = self.prefix_to_save() else { return first };
-        let first_unsaved = self.first_unsaved_id();
-        if first <= first_unsaved {
-            return first;
+    /// Saves the ids of the events below `keep_from`, which retention is about to remove. Only ids with the
+    /// prefix from `Options::keep_ids` are saved.
+    ///
+    /// Returns the first event that retention must keep for now. That is normally `keep_from`. But if a
+    /// publisher has locked `self.ids`, this saves nothing, and returns the first event whose id may be
+    /// unsaved.
+    pub(super) fn save_ids_below(&self, keep_from: Sequence) -> Sequence {
+        let Some(prefix) = self.prefix_to_save() else { return keep_from };
+        let saved_below = self.first_unsaved_id();
+        if keep_from <= saved_below {
+            return keep_from;
         }
         // Waiting for the lock could deadlock. The caller may be the writer, and a publisher may keep the
         // lock until the writer makes room in the queue.
-        let Some(locked_ids) = try_lock(&self.ids) else { return first_unsaved };
+        let Some(locked_ids) = try_lock(&self.ids) else { return saved_below };
         let committed = self.signal.committed();
-        let ids = locked_ids.plain_with_prefix(prefix, self.window_start()..committed);
+        let ids = locked_ids.plain_with_prefix(prefix, self.id_window_start()..committed);
         drop(locked_ids);
 
-        // `first_unsaved` is only a lower bound, because not every event has an id with the prefix. Find the
-        // first event that really has an unsaved id. If retention keeps that event, only raise the bound.
-        // Otherwise, save the ids of all committed events.
-        let oldest_unsaved = ids.iter().find(|id| id.sequence >= first_unsaved);
-        let first_to_save = oldest_unsaved.map_or(committed, |id| id.sequence);
-        if first <= first_to_save {
+        // Find the first unsaved id. The save can wait until retention is about to remove that id's event.
+        let first_to_save = match ids.iter().find(|id| id.sequence >= saved_below) {
+            Some(id) => id.sequence,
+            None => committed,
+        };
+        let would_lose_ids = first_to_save < keep_from;
+        if !would_lose_ids {
             self.set_first_unsaved_id(first_to_save);
-        } else if self.save_kept_ids(&ids) {
+            return keep_from;
+        }
+        if self.save_kept_ids(&ids) {
             self.set_first_unsaved_id(committed);
         }
         // Retention continues after a failed save, because it may be all that can free a full disk. The ids
         // are still in memory, so the next call tries again.
-        first
+        keep_from
     }
 
     /// Returns the prefix of the ids to save, or `None` if there is none, or if events never expire.
@@ -124,18 +140,19 @@ impl StreamCore {
     }
 
     /// Returns the oldest event whose id still counts.
-    pub(super) fn window_start(&self) -> Sequence {
+    pub(super) fn id_window_start(&self) -> Sequence {
         self.signal.committed() - self.options.id_window
     }
 
-    /// Returns the first event in the id window whose id may be unsaved.
+    /// Returns the first event whose id may still have to be saved. That is never an event before
+    /// `id_window_start`, because the stream forgets older ids anyway.
     fn first_unsaved_id(&self) -> Sequence {
         // Relaxed: the number guards no other data, and an outdated one only causes another save.
-        self.first_unsaved_id.load(Ordering::Relaxed).max(self.window_start())
+        self.first_unsaved_id.load(Ordering::Relaxed).max(self.id_window_start())
     }
 
     fn set_first_unsaved_id(&self, sequence: Sequence) {
-        // Relaxed: as above.
+        // Relaxed: the number guards no other data, and an outdated one only causes another save.
         self.first_unsaved_id.store(sequence, Ordering::Relaxed);
     }
 
@@ -144,35 +161,40 @@ impl StreamCore {
         Ok(note.load_snapshot()?.map(|(_, bytes)| bytes))
     }
 
-    /// Whether the disk can take `bytes` of ids without using its reserve, the space that the stream must
-    /// leave free. Replicas need that space to decide on retention. Also true if the free space is unknown.
+    /// Whether the disk can take `bytes` of ids without using the space that the stream must leave free.
+    /// Replicas need that space to agree on removing old events. Returns true if the free space is unknown.
     pub(crate) fn has_room_for_ids(&self, bytes: usize) -> bool {
         let space = DiskSpace::measure(&self.directory, self.options.leave_free);
         space.is_none_or(|space| space.has_room_for(bytes as u64))
     }
 
-    /// Saves these ids, and returns whether all of them are saved now. The ids are spread over `NOTES` notes
-    /// by their sequences, and only the notes that lack some of their ids are rewritten.
+    /// Saves these ids, and returns whether all of them are saved now. The ids are spread by their sequences
+    /// over `NOTES` notes, which are small replicated files. A note is rewritten only if it lacks some of its
+    /// ids.
     fn save_kept_ids(&self, ids: &[PlainId]) -> bool {
         let id_window = self.options.id_window;
         let needed_bytes = ROOM_FACTOR * ids.iter().map(|id| id.id.len()).sum::<usize>();
         let mut are_all_saved = true;
         for number in 0..NOTES {
-            // A damaged note may have held further ids. Overwriting it would hide their loss, and replace the
-            // intact copies of other replicas.
-            let Ok(saved) = self.read_id_note(number) else {
+            // Leave a damaged note alone. It may have held further ids, and overwriting it would hide their
+            // loss. The new note would also replace the intact copies on other replicas.
+            let Ok(old_note) = self.read_id_note(number) else {
                 are_all_saved = false;
                 continue;
             };
             let ids_of_note = ids.iter().filter(|id| id_notes::number_of(id.sequence, id_window) == number);
-            let bytes = id_notes::encode(ids_of_note);
-            // Skip a note that has these ids already. Compare only its end, because it may begin with older
-            // ids that have since left the window.
-            if saved.unwrap_or_default().ends_with(&bytes) {
+            let new_note = id_notes::encode(ids_of_note);
+            // Skip a note that has these ids already. Compare only the note's end, because the note may begin
+            // with old ids that are no longer needed.
+            if old_note.unwrap_or_default().ends_with(&new_note) {
                 continue;
             }
             // Measure again for each note, because other streams may be saving their ids too.
-            if !self.has_room_for_ids(needed_bytes) || self.write_id_note(number, &bytes).is_err() {
+            if !self.has_room_for_ids(needed_bytes) {
+                return false;
+            }
+            let written = self.write_id_note(number, &new_note);
+            if written.is_err() {
                 return false;
             }
         }
@@ -182,7 +204,7 @@ impl StreamCore {
     fn write_id_note(&self, number: usize, bytes: &[u8]) -> Result<(), Error> {
         let note = self.consumers.get_or_add(&id_notes::name(number))?;
         note.save_snapshot(self.signal.committed(), bytes)?;
-        self.notes.announce();
+        self.notes.announce_save();
         Ok(())
     }
 }

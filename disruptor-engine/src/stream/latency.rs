@@ -28,34 +28,33 @@ struct Measured {
 }
 
 impl Latencies {
-    /// Records the sync of a batch whose first event was published at `since`. `awaits_commit` means that the
-    /// stream is replicated, so the batch is committed later, and `commit` measures that wait. Does nothing
-    /// until someone has asked for the histograms.
-    pub(super) fn sync(&self, events: Range<Sequence>, since: Instant, awaits_commit: bool) {
+    /// Records how long a batch has waited for its sync. `awaits_commit` means that the stream is replicated,
+    /// so the batch is committed later. Does nothing until someone has asked for the histograms.
+    pub(super) fn record_sync(&self, events: Range<Sequence>, first_published: Instant, awaits_commit: bool) {
         let Some(measured) = self.0.get() else { return };
         let mut measured = lock(measured);
         let now = Instant::now();
-        measured.until_sync.record(now - since, events.end.abs_diff(events.start));
+        measured.until_sync.record(now - first_published, events.end.abs_diff(events.start));
         if awaits_commit && measured.uncommitted.len() < MAX_UNCOMMITTED_BATCHES {
             measured.uncommitted.push_back((events, now));
         }
     }
 
     /// Records the commit of the synced batches that end at or before `next`.
-    pub(super) fn commit(&self, next: Sequence) {
+    pub(super) fn record_commit(&self, next: Sequence) {
         let Some(measured) = self.0.get() else { return };
         let Measured { until_commit, uncommitted, .. } = &mut *lock(measured);
         let count = uncommitted.partition_point(|(events, _)| events.end <= next);
-        for (events, synced) in uncommitted.drain(..count) {
-            until_commit.record(synced.elapsed(), events.end.abs_diff(events.start));
+        for (events, synced_at) in uncommitted.drain(..count) {
+            until_commit.record(synced_at.elapsed(), events.end.abs_diff(events.start));
         }
     }
 }
 
 impl Stream {
-    /// Returns how long events have waited for their sync, and from then on for their commit. Each event
-    /// counts with the time of its batch's first event. The second histogram is empty without
-    /// [replication](crate::Options::commit_after). Measuring begins with the first call.
+    /// Returns two histograms: the time from publishing an event to its sync, and from its sync to its
+    /// commit. All events of a batch count as published when the first one was. The second histogram is empty
+    /// without [replication](crate::Options::commit_after). Measuring begins with the first call.
     #[must_use]
     pub fn latencies(&self) -> [LatencyHistogram; 2] {
         let measured = lock(self.core.latencies.0.get_or_init(Box::default));

@@ -6,7 +6,7 @@
 //! write-ahead log has.
 //!
 //! The index stores only hashes of keys, so a *hit* is an event that may have the key. `Tail` is the handle
-//! for reading the journal. A parameter `slot` is the locked `Indexer::index`, and not a slot of a ring.
+//! for reading the journal.
 
 use std::io;
 use std::ops::Range;
@@ -32,6 +32,10 @@ const UPDATE_INTERVAL_BYTES: u64 = 4 << 20;
 /// Indexing then takes little CPU time and disk bandwidth from the publishers.
 const PAUSE_FACTOR: u32 = 9;
 const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+/// The background thread stops once it lags by at most this many events. Otherwise a trickle of events would
+/// keep it running forever.
+const MAX_LAG_EVENTS: Sequence = 1 << 10;
 
 /// The maximum number of hits that one lookup returns.
 const MAX_HITS: usize = 1 << 10;
@@ -63,7 +67,7 @@ impl UpdateTrigger {
     }
 
     /// Starts the background thread if enough bytes have been written, and the stream has keys or an index.
-    pub(super) fn end_batch(&mut self, core: &Arc<StreamCore>) {
+    pub(super) fn start_indexing_if_due(&mut self, core: &Arc<StreamCore>) {
         if self.bytes >= UPDATE_INTERVAL_BYTES.min(core.options.segment_size) {
             self.bytes = 0;
             // A stream without keys has an index only if a lookup, such as one by time, has created it.
@@ -93,21 +97,19 @@ pub(super) struct LastOfKey {
 /// A search for the last events of a key, which goes from the newest event to the oldest.
 struct KeySearch<'a> {
     key: &'a str,
-    /// The search goes on below this sequence.
-    end: Sequence,
+    continues_below: Sequence,
     /// How many more events with the key are wanted.
-    wanted: u64,
-    /// The oldest event with the key so far.
-    oldest: Option<Sequence>,
+    still_wanted: u64,
+    oldest_found: Option<Sequence>,
 }
 
 impl KeySearch<'_> {
     /// Moves the search backwards past this stored event, and counts the event if it has the key.
-    fn visit(&mut self, sequence: Sequence, event: &[u8]) {
-        self.end = sequence;
+    fn move_past(&mut self, sequence: Sequence, event: &[u8]) {
+        self.continues_below = sequence;
         if Event::key_of(event) == Some(self.key.as_bytes()) {
-            self.oldest = Some(sequence);
-            self.wanted -= 1;
+            self.oldest_found = Some(sequence);
+            self.still_wanted -= 1;
         }
     }
 }
@@ -117,7 +119,7 @@ enum Progress {
     Behind,
     Complete,
     /// Retention has removed events that the index was about to read.
-    Overtaken,
+    OvertakenByRetention,
     /// The index can't be written.
     Failed,
 }
@@ -135,30 +137,27 @@ impl StreamCore {
     /// Starts the background thread, unless it is still running.
     fn start_indexing(self: &Arc<Self>) {
         let mut running = lock(&self.indexer.thread);
-        if running.as_ref().is_none_or(JoinHandle::is_finished) {
-            let core = Arc::clone(self);
-            let thread = thread::Builder::new().name("stream-index".to_owned());
-            // If the thread can't start, the next lookup does its work.
-            *running =
-                background::spawn(thread.stack_size(STACK_BYTES), move || core.index_in_background()).ok();
+        let is_running = running.as_ref().is_some_and(|thread| !thread.is_finished());
+        if is_running {
+            return;
         }
+        let core = Arc::clone(self);
+        let thread = thread::Builder::new().name("stream-index".to_owned()).stack_size(STACK_BYTES);
+        // If the thread can't start, the next lookup does its work.
+        *running = background::spawn(thread, move || core.index_in_background()).ok();
     }
 
     /// Extends the index until it has nearly caught up with the journal, or fails.
     fn index_in_background(&self) {
         // An event can be indexed once it is both committed and in the journal.
         let indexable_end = || self.signal.committed().min(self.written());
-        // No hits are involved here. `MAX_HITS` only serves as a small number of events.
-        let few_events = MAX_HITS as Sequence;
         let mut target = indexable_end();
         loop {
             match self.extend_index_and_pause(target) {
-                Ok(Progress::Behind | Progress::Overtaken) => {}
+                Ok(Progress::Behind | Progress::OvertakenByRetention) => {}
                 Ok(Progress::Complete) => {
-                    // Go on only if many events have arrived meanwhile. A few are left for the thread's next
-                    // start, so that a trickle of events doesn't keep it running forever.
                     let new_events = indexable_end() - target;
-                    if new_events <= few_events {
+                    if new_events <= MAX_LAG_EVENTS {
                         break;
                     }
                     target = indexable_end();
@@ -175,8 +174,8 @@ impl StreamCore {
         }
     }
 
-    /// Calls `extend_index`. If events were published meanwhile, this then pauses, to leave CPU time and disk
-    /// bandwidth to the publishers. `join_indexer` ends the pause early.
+    /// Indexes some more of the events below `target`. If events were published meanwhile, this then pauses,
+    /// to leave CPU time and disk bandwidth to the publishers. `join_indexer` ends the pause early.
     fn extend_index_and_pause(&self, target: Sequence) -> Result<Progress, Error> {
         let started = Instant::now();
         let next_at_start = self.next_sequence();
@@ -210,11 +209,11 @@ impl StreamCore {
     }
 
     /// Saves the index if it is loaded, and frees its memory.
-    fn unload_index(&self, slot: &mut Option<Box<Index>>) {
-        if let Some(mut index) = slot.take() {
+    fn unload_index(&self, loaded: &mut Option<Box<Index>>) {
+        if let Some(mut index) = loaded.take() {
             let tail = self.tail();
-            // The fence skips the save if the directory has been opened again by another stream. A skipped
-            // save loses nothing, because the index is only a cache.
+            // `fence.guard` skips the save if another stream may have opened the directory since this one
+            // closed. That loses nothing, because the index is only a cache.
             let _ = self.consumers.fence.guard(|| {
                 index.save(&tail);
                 Ok(())
@@ -222,8 +221,8 @@ impl StreamCore {
         }
     }
 
-    /// Removes the index files, called runs, of the events that retention has removed.
-    pub(super) fn remove_expired_runs(&self) {
+    /// Removes the index files of the events that retention has removed.
+    pub(super) fn remove_expired_index_files(&self) {
         let directory = self.directory.join(index::DIRECTORY);
         if directory.exists()
             && let Ok(first) = self.tail().first_sequence()
@@ -232,49 +231,55 @@ impl StreamCore {
         }
     }
 
-    /// Returns the index in `slot`. This loads it first if it is missing, or if retention has removed events
+    /// Returns the index in `loaded`. Loads it first if it is missing, or if retention has removed events
     /// since it was loaded.
-    fn load_index<'a>(&self, slot: &'a mut Option<Box<Index>>, tail: &Tail) -> Result<&'a mut Index, Error> {
-        if let Some(index) = slot
+    fn load_index<'a>(
+        &self,
+        loaded: &'a mut Option<Box<Index>>,
+        tail: &Tail,
+    ) -> Result<&'a mut Index, Error> {
+        if let Some(index) = loaded
             && index.is_outdated(tail)?
         {
             // Save the buffered part of the index first, so that the load below needn't index those events
             // again.
             index.save(tail);
-            *slot = None;
+            *loaded = None;
         }
-        let index = match slot.take() {
+        let index = match loaded.take() {
             Some(index) => index,
             None => Box::new(Index::load(self.directory.join(index::DIRECTORY), tail, &self.options.memory)?),
         };
-        Ok(slot.insert(index).as_mut())
+        Ok(loaded.insert(index).as_mut())
     }
 
-    /// Indexes some more of the events below `target`. If the result is `Overtaken` or `Failed`, this empties
-    /// `slot`, so that the next call loads the index again.
+    /// Indexes some more of the events below `target`.
+    ///
+    /// Empties `loaded` if the index can't be written, or if retention has removed the events that were to be
+    /// indexed next. The next call then loads the index again.
     fn extend_index(
         &self,
-        slot: &mut Option<Box<Index>>,
+        loaded: &mut Option<Box<Index>>,
         tail: &Tail,
         target: Sequence,
     ) -> Result<Progress, Error> {
         // Once this stream is closed, another stream may have opened its directory, so write nothing there.
         if self.is_closed() {
-            *slot = None;
+            *loaded = None;
             return Ok(Progress::Failed);
         }
-        // The fence runs the closure only while this stream owns the directory, and otherwise returns
+        // `fence.guard` runs the closure only while this stream owns the directory, and otherwise returns
         // `Fenced`.
-        let extended = self.consumers.fence.guard(|| self.load_and_extend_index(slot, tail, target));
+        let extended = self.consumers.fence.guard(|| self.load_and_extend_index(loaded, tail, target));
         let progress = match extended {
             Ok(progress) => progress,
-            Err(Error::Journal(Gone { .. })) => Progress::Overtaken,
+            Err(Error::Journal(Gone { .. })) => Progress::OvertakenByRetention,
             Err(Error::Fenced) => Progress::Failed,
             Err(error) => return Err(error),
         };
-        // The cause of a failure may be a damaged file of the index, which the next load replaces.
-        if matches!(progress, Progress::Overtaken | Progress::Failed) {
-            *slot = None;
+        // A damaged index file may have caused the failure. Loading the index again replaces that file.
+        if matches!(progress, Progress::OvertakenByRetention | Progress::Failed) {
+            *loaded = None;
         }
         Ok(progress)
     }
@@ -282,11 +287,11 @@ impl StreamCore {
     /// Loads the index if necessary, and indexes some of the events below `target`.
     fn load_and_extend_index(
         &self,
-        slot: &mut Option<Box<Index>>,
+        loaded: &mut Option<Box<Index>>,
         tail: &Tail,
         target: Sequence,
     ) -> Result<Progress, Error> {
-        let index = self.load_index(slot, tail)?;
+        let index = self.load_index(loaded, tail)?;
         if index.end() < target {
             // The outer error comes from the journal, and the inner one from writing the index.
             let is_written = index.extend(tail, target)?.is_ok();
@@ -306,12 +311,12 @@ impl StreamCore {
         find: &dyn Fn(&Index) -> io::Result<T>,
         is_final: Option<fn(&T) -> bool>,
     ) -> Result<Lookup<T>, Error> {
-        // The index reads the journal's files, but the newest events may be only in a write-ahead log. Wait
-        // until the journal has them. If it can't take them, this lowers `target`.
-        let target = self.write_through(target);
+        // Indexing reads the journal's files, but the newest events may be only in a write-ahead log. So
+        // flush those events to the journal first. If that fails, `flushed_end` is below `target`.
+        let flushed_end = self.flush_to_journal(target);
         let mut failures = 0;
         while failures < MAX_INDEX_FAILURES {
-            match self.attempt_lookup(target, find, is_final)? {
+            match self.attempt_lookup(flushed_end, find, is_final)? {
                 Attempt::Done(lookup) => return Ok(lookup),
                 Attempt::Unfinished => {}
                 Attempt::Failed => failures += 1,
@@ -322,7 +327,9 @@ impl StreamCore {
         Ok(Lookup { found: T::default(), indexed: first..first })
     }
 
-    /// Makes one attempt for `look_up`: extends the index once, and searches it if that can end the lookup.
+    /// Makes one attempt at a lookup: indexes some more of the events below `target`, and runs `find`.
+    ///
+    /// The result counts once the index has reached `target`, or earlier if `is_final` accepts it.
     fn attempt_lookup<T>(
         &self,
         target: Sequence,
@@ -330,18 +337,18 @@ impl StreamCore {
         is_final: Option<fn(&T) -> bool>,
     ) -> Result<Attempt<T>, Error> {
         let tail = self.tail();
-        let mut slot = lock(&self.indexer.index);
-        let is_complete = match self.extend_index(&mut slot, &tail, target)? {
+        let mut loaded = lock(&self.indexer.index);
+        let is_complete = match self.extend_index(&mut loaded, &tail, target)? {
             Progress::Complete => true,
             // The events that are indexed so far may already give a final result.
             Progress::Behind if is_final.is_some() => false,
-            Progress::Behind | Progress::Overtaken => return Ok(Attempt::Unfinished),
+            Progress::Behind | Progress::OvertakenByRetention => return Ok(Attempt::Unfinished),
             Progress::Failed => return Ok(Attempt::Failed),
         };
-        let Some(index) = slot.as_ref() else { return Ok(Attempt::Failed) };
+        let Some(index) = loaded.as_ref() else { return Ok(Attempt::Failed) };
         let Ok(found) = find(index) else {
             // The index can't be read, so the next attempt must load it again.
-            *slot = None;
+            *loaded = None;
             return Ok(Attempt::Failed);
         };
         let is_done = is_complete || is_final.is_some_and(|is_final| is_final(&found));
@@ -354,7 +361,7 @@ impl StreamCore {
         let end = index.end().min(target).max(first);
         // An idle stream keeps no index in memory.
         if self.is_idle() {
-            self.unload_index(&mut slot);
+            self.unload_index(&mut loaded);
         }
         Ok(Attempt::Done(Lookup { found, indexed: first..end }))
     }
@@ -373,9 +380,14 @@ impl StreamCore {
     }
 
     /// Finds the last `count` retained events with this key below `end`.
-    pub(super) fn find_last(&self, key: &str, end: Sequence, count: u64) -> Result<LastOfKey, ConsumeError> {
+    pub(super) fn find_last_of_key(
+        &self,
+        key: &str,
+        end: Sequence,
+        count: u64,
+    ) -> Result<LastOfKey, ConsumeError> {
         loop {
-            match self.try_find_last(key, end, count) {
+            match self.try_find_last_of_key(key, end, count) {
                 // Retention has removed an event during the search, so search again.
                 Err(ConsumeError::Gone { .. }) => {}
                 found => return found,
@@ -385,22 +397,24 @@ impl StreamCore {
 
     /// Searches backwards from `end`, until it has found `count` events with this key or there are no more.
     /// The result has the oldest of the events found.
-    fn try_find_last(&self, key: &str, end: Sequence, count: u64) -> Result<LastOfKey, ConsumeError> {
-        // While the journal can't be written, only a write-ahead log has the newest events, so search those
-        // first. Normally `unwritten` is empty.
-        let unwritten = self.missing_after_write_through(end);
+    fn try_find_last_of_key(&self, key: &str, end: Sequence, count: u64) -> Result<LastOfKey, ConsumeError> {
+        // Normally `unwritten` is empty. But while the journal can't be written, the newest events are only
+        // in a write-ahead log. `unwritten` then has those events, so search it first.
+        let unwritten = self.flush_and_get_missing(end);
         let tail = self.tail();
-        let mut search = KeySearch { key, end, wanted: count, oldest: None };
+        let mut search = KeySearch { key, continues_below: end, still_wanted: count, oldest_found: None };
         for sequence in unwritten.sequences.clone().rev() {
-            search.visit(sequence, unwritten.get(sequence));
-            if search.wanted == 0 {
-                return Ok(LastOfKey { sequence: search.oldest, first_retained: tail.first_sequence()? });
+            search.move_past(sequence, unwritten.get(sequence));
+            if search.still_wanted == 0 {
+                let first_retained = tail.first_sequence()?;
+                return Ok(LastOfKey { sequence: search.oldest_found, first_retained });
             }
         }
         self.find_last_in_journal(&tail, search)
     }
 
-    /// Finishes a search in the journal, which must have all events below `search.end`.
+    /// Finishes a backward search for the last events of a key. The journal must have all events that are
+    /// left to search. The result has the oldest event that the whole search has found.
     fn find_last_in_journal(
         &self,
         tail: &Tail,
@@ -408,24 +422,23 @@ impl StreamCore {
     ) -> Result<LastOfKey, ConsumeError> {
         let mut reader = HitReader::default();
         loop {
-            let KeySearch { key, end, wanted, oldest } = search;
-            let max_hits = wanted.min(MAX_HITS as u64) as usize;
+            let KeySearch { key, continues_below: end, still_wanted, oldest_found } = search;
+            let max_hits = still_wanted.min(MAX_HITS as u64) as usize;
             let find = |index: &Index| index.find_key(key, 0..end, Direction::NewestFirst, max_hits);
             let Lookup { found: hits, indexed } = self.look_up(end, &find, None)?;
             let first_retained = indexed.start;
             if indexed.end < end {
                 // The index lacks events, so do the rest of the search without it.
-                let scanned = scan_for_last(tail, key, first_retained..end, wanted)?;
-                return Ok(LastOfKey { sequence: scanned.or(oldest), first_retained });
+                let scanned = scan_for_last(tail, key, first_retained..end, still_wanted)?;
+                return Ok(LastOfKey { sequence: scanned.or(oldest_found), first_retained });
             }
-            // The index has only hashes, so read each hit to see whether it really has the key. `visit` also
-            // lowers `search.end`, so that the next turn of the loop continues below these hits.
+            // The index has only hashes, so read each hit to see whether it really has the key.
             for hit in &hits {
-                search.visit(hit.sequence, reader.read(tail, hit)?);
+                search.move_past(hit.sequence, reader.read(tail, hit)?);
             }
             let has_no_more_hits = hits.len() < max_hits;
-            if search.wanted == 0 || has_no_more_hits {
-                return Ok(LastOfKey { sequence: search.oldest, first_retained });
+            if search.still_wanted == 0 || has_no_more_hits {
+                return Ok(LastOfKey { sequence: search.oldest_found, first_retained });
             }
         }
     }
@@ -434,7 +447,7 @@ impl StreamCore {
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
         // While the journal can't be written, only a write-ahead log has the newest events. Otherwise
         // `unwritten` is empty, and `journal_end` is `end`.
-        let unwritten = self.missing_after_write_through(end);
+        let unwritten = self.flush_and_get_missing(end);
         let journal_end = unwritten.sequences.start;
         let in_journal = self.find_time_in_journal(time, journal_end)?;
         if in_journal < journal_end {
@@ -444,19 +457,23 @@ impl StreamCore {
         Ok(in_unwritten.unwrap_or(end))
     }
 
-    /// Like [`find_time`](Self::find_time), if the journal has all events below `end`.
+    /// Returns the first event below `end` whose time is at or after `time`, or else `end`. The journal must
+    /// have all events below `end`.
     fn find_time_in_journal(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
         // The index only finds the first block of events that reaches `time`. The loop below finds the event.
         let find_block = |index: &Index| index.find_time(time);
-        // With `is_some`, the lookup stops indexing as soon as it has found a block.
-        let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(Option::is_some))?;
+        // The lookup may stop indexing at the first such block.
+        let has_found_block = Option::is_some;
+        let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(has_found_block))?;
         let mut events = match block {
             Some(block) => self.tail().follow_near(block.first, block.segment, block.frame)?,
-            // No indexed event is late enough, so only the events after them remain, if there are any.
+            // No indexed event is late enough, so scan the events that the index doesn't cover, if any.
             None if indexed.end < end => self.tail().follow(indexed.end)?,
             None => return Ok(end),
         };
-        while let Some(event) = events.next_event()?.filter(|event| event.sequence < end) {
+        while let Some(event) = events.next_event()?
+            && event.sequence < end
+        {
             if is_at_or_after(event.bytes, time) {
                 return Ok(event.sequence);
             }
@@ -504,7 +521,8 @@ fn count_key(
     let mut events = tail.follow(range.start)?;
     let mut counted = Counted { events: 0, last: None };
     while counted.events < max_events
-        && let Some(event) = events.next_event()?.filter(|event| event.sequence < range.end)
+        && let Some(event) = events.next_event()?
+        && event.sequence < range.end
     {
         if Event::key_of(event.bytes) == Some(key.as_bytes()) {
             counted.events += 1;
@@ -526,8 +544,7 @@ impl Stream {
             match self.core.find_time(nanos(time), self.committed()) {
                 // Retention has removed the event during the search, so search again.
                 Err(Error::Journal(Gone { .. })) => {}
-                // `noticed` records damage for `Stream::damage`, and returns the same error.
-                Err(error) => return Err(self.core.noticed(error)),
+                Err(error) => return Err(self.core.record_if_damage(error)),
                 // A replica's journal may still have events that the leader's retention has expired. Readers
                 // must not see those.
                 Ok(found) => return Ok(found.max(self.core.first_visible())),
@@ -542,7 +559,10 @@ impl Stream {
     /// # Errors
     /// Returns a [`ConsumeError`] if the journal can't be read.
     pub fn last_of_key(&self, key: &str, count: u64) -> Result<Option<Sequence>, ConsumeError> {
-        if count == 0 { Ok(None) } else { Ok(self.core.find_last(key, self.committed(), count)?.sequence) }
+        if count == 0 {
+            return Ok(None);
+        }
+        Ok(self.core.find_last_of_key(key, self.committed(), count)?.sequence)
     }
 
     /// Indexes all committed events now. Lookups do this themselves, so call it only to move that work to

@@ -135,7 +135,7 @@ pub(crate) struct StreamCore {
     /// Every event below this sequence is on the disk.
     synced: AtomicI64,
     /// Whether the journal's thread has exited, so that no more events will be written to disk.
-    has_written: AtomicBool,
+    has_stopped_writing: AtomicBool,
     /// Whether this stream is a standby, to which only a `Replica` writes.
     is_standby: AtomicBool,
     state: Mutex<State>,
@@ -145,7 +145,7 @@ pub(crate) struct StreamCore {
     idleness: idle::Idleness,
     indexer: lookup::Indexer,
     in_flight: in_flight::InFlight,
-    may_linger: waits::MayLinger,
+    has_lingered: waits::HasLingered,
     latencies: latency::Latencies,
     /// A weak reference to `self`, so that any method can spawn threads that share ownership of the stream's
     /// state.
@@ -171,8 +171,8 @@ impl StreamCore {
     pub(crate) fn next_sequence(&self) -> Sequence {
         match &*self.state() {
             State::Open(queue) | State::Suspending(queue) => queue.next_sequence(),
-            // These states have no queue to ask, so use the committed sequence. In a closed or failed stream,
-            // later events may still await their commit.
+            // These states have no queue to ask, so use the committed sequence. For a closed or failed
+            // stream, that can be too low, because some events may still await their commit.
             State::Idle(_) | State::Waking | State::Unavailable(_) | State::Closed => self.signal.committed(),
         }
     }
@@ -186,11 +186,11 @@ impl StreamCore {
         matches!(*self.state(), State::Closed)
     }
 
-    /// Makes the journal's writer wait while a consumer lags behind `next`, the next event to write, by more
-    /// than the limit that it has set with [`hold`](crate::Consumer::hold). Closing the stream ends the wait.
+    /// Blocks the journal's writer while a consumer is too far behind `next`, the next event to write. A
+    /// consumer sets its allowed lag with [`hold`](crate::Consumer::hold). Closing the stream ends the wait.
     /// Returns false if the deadline passes first.
-    fn wait_for_consumers(&self, next: Sequence, deadline: Option<Instant>) -> bool {
-        self.signal.wait_until(deadline, || !self.consumers.must_wait(next) || self.is_closed())
+    fn wait_for_lagging_consumers(&self, next: Sequence, deadline: Option<Instant>) -> bool {
+        self.signal.wait_until(deadline, || !self.consumers.any_exceeds_max_lag(next) || self.is_closed())
     }
 
     /// Whether any consumer reads new batches from memory.
@@ -215,7 +215,7 @@ impl Drop for Owner {
         // Drop the stream of dead letters too. A consumer can keep `core` alive, and would otherwise keep
         // that stream's files locked.
         drop(lock(&self.core.dead).take());
-        // Wait for the stream's threads. If this drop runs on one of them, skip it: it can't join itself.
+        // Wait for the stream's threads. This drop may run on one of them, and a thread can't join itself.
         let own = thread::current().id();
         let threads = std::mem::take(&mut *lock(&self.core.threads));
         for thread in threads {
@@ -298,18 +298,18 @@ impl Stream {
     /// publishers and fires timers.
     pub fn lead(&self) {
         if self.core.is_standby() {
-            // A failover can lose events, and new events then reuse their sequences. So roll back the
-            // consumers that are ahead of this stream's events, which would skip the new ones. If the
-            // rollback can't be stored, it still holds in memory, and the consumers' next save stores it.
-            let _ = self.core.adopt_history(self.next_sequence());
-            // Load the ids that must outlive their events (`Options::keep_ids`), to recognize duplicates. A
-            // replica that never had those events finds their ids only in the former leader's notes.
+            // A failover can lose events, and new events then reuse their sequences. A consumer that is ahead
+            // would skip those new events, so roll it back. If storing the rollback fails, it still applies
+            // in memory, and the next save stores it.
+            let _ = self.core.roll_back_consumers(self.next_sequence());
+            // Load the saved ids of removed events (`Options::keep_ids`), to recognize duplicates. This
+            // replica may never have had those events, but the former leader has replicated their ids.
             self.core.load_kept_ids();
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);
         // If the replicas share their retention, this one decides from now on which events they all keep.
-        self.core.lead_retention(true);
+        self.core.set_retention_leader(true);
         self.core.update_retention();
         self.core.timers.wake();
     }

@@ -20,7 +20,7 @@ pub(crate) struct Notes {
     saved: AtomicU64,
     replicated: AtomicU64,
     /// Whether the replication code has created a `NoteWatch`. Without one, `wait_for_notes` doesn't wait.
-    has_source: AtomicBool,
+    has_replicas: AtomicBool,
     saves_whole_groups: AtomicBool,
     changed: Event,
 }
@@ -34,7 +34,7 @@ impl NoteWatch {
     /// Creates the watch. From now on, `wait_for_notes` waits until the notes are confirmed as replicated.
     pub(crate) fn new(core: Arc<StreamCore>) -> Self {
         // Relaxed: the flag guards no other data.
-        core.notes.has_source.store(true, Ordering::Relaxed);
+        core.notes.has_replicas.store(true, Ordering::Relaxed);
         Self(core)
     }
 
@@ -69,9 +69,9 @@ impl NoteWatch {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
         let confirmed_before = self.0.notes.replicated.fetch_max(count, Ordering::Relaxed);
         if confirmed_before < count {
-            // Retention waits for a note too, in which the leader names the first event to keep. If that note
-            // is among these saves, retention may now remove the earlier events.
-            self.0.confirm_retention(count);
+            // The leader saves its proposal to remove old events as a note. The proposal takes effect once
+            // that note is replicated.
+            self.0.decide_retention_if_replicated(count);
             self.0.notes.changed.notify(usize::MAX);
         }
     }
@@ -84,22 +84,23 @@ impl Notes {
     }
 
     /// Tells the replication code that a note or a group has been saved. Returns the number of saves.
-    pub(crate) fn announce(&self) -> u64 {
+    pub(crate) fn announce_save(&self) -> u64 {
         // Release: pairs with the Acquire in `saved`.
         let before = self.saved.fetch_add(1, Ordering::Release);
         self.wake();
         before + 1
     }
 
+    /// Returns how often a note or a consumer group has been saved since the stream was opened.
     pub(crate) fn saved(&self) -> u64 {
-        // Acquire: pairs with the Release in `announce`, so this thread finds that note.
+        // Acquire: pairs with the Release in `announce_save`, so this thread sees what those saves stored.
         self.saved.load(Ordering::Acquire)
     }
 
     /// Whether the first `count` saves are replicated. That is always so for a stream without replicas.
     fn are_replicated(&self, count: u64) -> bool {
         // Relaxed: neither value guards other data.
-        let has_replicas = self.has_source.load(Ordering::Relaxed);
+        let has_replicas = self.has_replicas.load(Ordering::Relaxed);
         !has_replicas || self.replicated.load(Ordering::Relaxed) >= count
     }
 
@@ -119,7 +120,7 @@ impl Stream {
         let core = self.core();
         core.consumers.get_or_add(&format!("{NOTE_PREFIX}{name}"))?.save_snapshot(self.committed(), value)?;
         // Wake the replication code, which sends the note to the standbys.
-        core.notes.announce();
+        core.notes.announce_save();
         Ok(())
     }
 
@@ -133,10 +134,11 @@ impl Stream {
         if let Some((_, value)) = note.load_snapshot()? {
             return Ok(Some(value));
         }
-        // The note has no file: either it was never written, or its file was lost. A replica fails if the
-        // file was lost. It can get the note back from the others, and must not act as if there had been
-        // none. `options.is_standby` says how the stream was opened, so it stays true while a replica leads.
-        if self.core().options.is_standby {
+        // A replica is opened as a standby, and this option stays set even while the replica leads.
+        let is_replica = self.core().options.is_standby;
+        if is_replica {
+            // The note has no file. If the file was lost, fail instead of acting as if the note had never
+            // been saved. The other replicas can supply the note again.
             files::check_not_lost(&note.snapshot_path())?;
         }
         Ok(None)

@@ -76,7 +76,7 @@ fn start_with_writer(
         // This stream never goes idle, so it has no activity to track. The writer owns the journal, so there
         // is no suspended one.
         let (activity, suspended_journal) = (None, None);
-        core.supervise(Ok(writer), FIRST_EPOCH, activity, suspended_journal);
+        core.supervise_writer(Ok(writer), FIRST_EPOCH, activity, suspended_journal);
     };
     core.spawn_threads(write).inspect_err(|_| core.close())?;
     Ok(core)
@@ -92,9 +92,13 @@ fn start_unavailable(
     let core = load(options, directory, journal.tail())?;
     let reason = error.to_string();
     core.set_unavailable(&reason);
-    // With an error in place of its first writer, `supervise` recovers as it does after a failed write.
-    // `None`: this stream never goes idle, so it has no activity to track.
-    let recover = |core: &Arc<StreamCore>| core.supervise(Err(reason), FIRST_EPOCH, None, Some(journal));
+    let recover = |core: &Arc<StreamCore>| {
+        // Given an error in place of a writer, `supervise_writer` recovers as it does after a failed write.
+        let writer = Err(reason);
+        // This stream never goes idle, so it has no activity to track.
+        let activity = None;
+        core.supervise_writer(writer, FIRST_EPOCH, activity, Some(journal));
+    };
     core.spawn_threads(recover).inspect_err(|_| core.close())?;
     Ok(core)
 }
@@ -105,32 +109,29 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     let parts = read_parts(&options, &directory, &tail)?;
     let Parts { next, committed, .. } = parts;
     let core = new_core(options, directory, tail, parts);
-    // Roll back the timers and the consumers that are ahead of the journal's last event. A standby rolls back
-    // only its timers.
-    core.open_history()?;
+    // Timers and consumers may be ahead of the journal's last event.
+    core.roll_back_after_opening()?;
     if !may_be_truncated(&core, committed, next) {
-        // Tell the timers now which events are committed, because on a full disk there may be no next commit.
-        // While there are timers, retention removes only events that the timer file covers. That file covers
-        // only events that the timers know to be committed.
+        // While there are timers, retention removes only events that `core.timers` knows to be committed.
+        // Report the committed events now, because on a full disk the next commit may never come.
         core.timers.commit(committed);
     }
     // Load and save the ids that must outlive their events, before retention can remove those events.
     core.open_kept_ids();
-    // With shared retention, the leader proposes in a note which events to keep. A proposal is *decided*, and
-    // lets events be removed, only once it is replicated. The note on this disk may never have got that far.
-    let is_decided = false;
-    core.load_retention(is_decided);
+    // Load the leader's last proposal to remove old events. It may never have reached the other replicas, so
+    // retention must not act on it yet.
+    let is_replicated = false;
+    core.load_retention_proposal(is_replicated);
     core.update_retention();
     Ok(core)
 }
 
-/// Whether a stream that was just opened may still lose some of its last events. Its events end before
-/// `next`, and its committed events before `committed`.
+/// Whether a stream that was just opened may still lose some of its last events. The stream has the events
+/// below `next`, and those below `committed` are committed.
 fn may_be_truncated(core: &StreamCore, committed: Sequence, next: Sequence) -> bool {
-    let has_write_ahead = core.unwritten.is_some();
-    // A confirmer is the consumer that commits wait for. A standby with neither that nor a write-ahead log
-    // may lose any of its last events.
-    let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && !has_write_ahead;
+    // A confirmer is a consumer that must handle an event before the event is committed. A standby that has
+    // neither a confirmer nor a write-ahead log may lose even the events below `committed`.
+    let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && !core.has_write_ahead_log();
     let has_uncommitted_events = committed != next;
     is_unconfirmed_standby || has_uncommitted_events
 }
@@ -163,9 +164,12 @@ fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts,
     };
     let confirmer = consumers.get_or_add(confirmer_name)?;
     if options.has_write_ahead {
-        // A write-ahead log passes only committed events on to the journal.
+        // A write-ahead log passes only committed events on to the journal, so every event below `next` is
+        // committed.
         confirmer.move_to(next);
     }
+    // The events below the confirmer's position are committed. That position may lie beyond the journal's
+    // last event, hence the `min`.
     let committed = confirmer.position().unwrap_or(0).min(next);
     Ok(Parts { next, committed, confirmer: Some(confirmer), consumers, timers, ids })
 }
@@ -191,7 +195,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         confirmer,
         unwritten: if options.has_write_ahead { Some(Unwritten::new(next)) } else { None },
         synced: next.into(),
-        has_written: AtomicBool::new(false),
+        has_stopped_writing: AtomicBool::new(false),
         is_standby: AtomicBool::new(options.is_standby),
         state: Mutex::new(State::Waking),
         tail: Mutex::new(tail),
@@ -199,7 +203,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         idleness: Idleness::default(),
         indexer: Default::default(),
         in_flight: Default::default(),
-        may_linger: Default::default(),
+        has_lingered: Default::default(),
         latencies: Default::default(),
         this: this.clone(),
         directory,
@@ -213,14 +217,14 @@ fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
     let next = tail.durable();
     // The stream remembers the ids of its last `window` events. In a shorter stream, `ids_from` is negative.
     let ids_from = next - ids.window();
-    // Start early enough for the timers too, but not before the oldest retained event. The timer file covers
-    // only the events before `timers.saved()`.
-    let from = ids_from.min(timers.saved()).max(tail.first_sequence()?);
-    let mut events = tail.follow(from)?;
+    // The timers of the events before `covered_end` were saved in a file. Later events must be replayed.
+    let first_wanted = ids_from.min(timers.covered_end());
+    let first_retained = tail.first_sequence()?;
+    let mut events = tail.follow(first_wanted.max(first_retained))?;
     while let Some(stored) = events.next_event()? {
         let sequence = stored.sequence;
         let Some(event) = Event::decode(sequence, stored.bytes) else { continue };
-        if sequence >= timers.saved() {
+        if sequence >= timers.covered_end() {
             timers.replay(&event, stored.bytes);
         }
         // An id is an optional field, so an event without such fields needn't be parsed.
@@ -244,12 +248,15 @@ impl StreamCore {
         let timer_thread = background::spawn(thread("stream-timers"), move || timer::run(&core, generation));
         let timer_thread = timer_thread.map_err(Error::Thread)?;
         let core = Arc::clone(self);
-        let own_thread = background::spawn(thread("stream"), move || work(&core));
-        if own_thread.is_err() {
-            // Don't leave the timer thread running alone.
-            self.timers.retire_thread();
-        }
-        *lock(&self.threads) = vec![own_thread.map_err(Error::Thread)?, timer_thread];
+        let own_thread = match background::spawn(thread("stream"), move || work(&core)) {
+            Ok(own_thread) => own_thread,
+            Err(error) => {
+                // Don't leave the timer thread running alone.
+                self.timers.retire_thread();
+                return Err(Error::Thread(error));
+            }
+        };
+        *lock(&self.threads) = vec![own_thread, timer_thread];
         Ok(())
     }
 

@@ -30,28 +30,33 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    /// Returns the receipt of a call that published `events` events, starting at the sequence `first`.
-    /// If no event is new, `first` is `None`. `existing` may then name an event to wait for instead, such as
-    /// the original of a duplicate.
+    /// Returns a receipt that waits for the event `last`, and counts `new_events` events as published.
     #[inline]
-    pub(super) fn new(
-        core: &Arc<StreamCore>,
-        epoch: usize,
-        first: Option<Sequence>,
-        events: usize,
-        existing: Option<Sequence>,
-    ) -> Self {
-        let (last, events) = match (first, existing) {
-            (Some(first), _) => (first + events as Sequence - 1, events),
-            (None, Some(existing)) => (existing, 0),
-            // There is nothing to wait for, so the receipt stands for the last committed event.
-            (None, None) => (core.signal.committed() - 1, 0),
-        };
-        Self { core: Some(Arc::clone(core)), epoch, sequence: last, events }
+    pub(super) fn new(core: &Arc<StreamCore>, epoch: usize, last: Sequence, new_events: usize) -> Self {
+        Self { core: Some(Arc::clone(core)), epoch, sequence: last, events: new_events }
     }
 
-    /// Like [`new`](Self::new), but stores the receipt in `old`. A receipt of the same stream is updated in
-    /// place, which avoids changing the stream's reference count, because other threads share that count.
+    /// Returns the receipt of a call that published `events` events from `first_new` on. If no event is new,
+    /// the receipt waits for `last_duplicate`, the last existing event that the call's messages repeat.
+    #[inline]
+    pub(super) fn of_call(
+        core: &Arc<StreamCore>,
+        epoch: usize,
+        first_new: Option<Sequence>,
+        events: usize,
+        last_duplicate: Option<Sequence>,
+    ) -> Self {
+        let (last, new_events) = match (first_new, last_duplicate) {
+            (Some(first_new), _) => (first_new + events as Sequence - 1, events),
+            (None, Some(last_duplicate)) => (last_duplicate, 0),
+            // The call had no messages. Use the last committed event, so that the receipt needn't wait.
+            (None, None) => (core.signal.committed() - 1, 0),
+        };
+        Self::new(core, epoch, last, new_events)
+    }
+
+    /// Sets `old` to the receipt of `events` new events from `first` on. A receipt of the same stream is
+    /// updated in place, to avoid changing the stream's reference count, which other threads share.
     #[inline]
     pub(super) fn replace(
         old: &mut Option<Self>,
@@ -60,14 +65,17 @@ impl Receipt {
         first: Sequence,
         events: usize,
     ) {
-        match old {
-            Some(old) if old.core.as_ref().is_some_and(|known| Arc::ptr_eq(known, core)) => {
-                old.epoch = epoch;
-                old.sequence = first + events as Sequence - 1;
-                old.events = events;
-            }
-            _ => *old = Some(Self::new(core, epoch, Some(first), events, None)),
+        let last = first + events as Sequence - 1;
+        if let Some(receipt) = old
+            && let Some(old_core) = &receipt.core
+            && Arc::ptr_eq(old_core, core)
+        {
+            receipt.epoch = epoch;
+            receipt.sequence = last;
+            receipt.events = events;
+            return;
         }
+        *old = Some(Self::new(core, epoch, last, events));
     }
 
     /// Returns the receipt of a message in an in-memory engine. Such a message counts as committed at once.
@@ -93,18 +101,17 @@ impl Receipt {
     #[must_use]
     pub fn committed_events(&self) -> usize {
         let Some(core) = &self.core else { return self.events };
-        let call_end = self.sequence + 1;
-        // The difference is negative if later events are committed too. The conversion then fails, which
-        // gives 0.
-        let uncommitted = usize::try_from(call_end - self.committed_end(core)).unwrap_or(0);
+        let events_end = self.sequence + 1;
+        // The difference is negative if even later events are committed. Then `uncommitted` is 0.
+        let uncommitted = usize::try_from(events_end - self.committed_end(core)).unwrap_or(0);
         self.events.saturating_sub(uncommitted)
     }
 
-    /// Returns the sequence below which the call's events are committed, and not lost.
+    /// Returns the sequence below which this receipt's events are committed, and not lost.
     fn committed_end(&self, core: &StreamCore) -> Sequence {
         let committed = core.signal.committed();
-        // Read the loss after the commits. New events may have been committed under the sequences of lost
-        // ones, but the loss is always recorded before that.
+        // If the journal has lost events, new events reuse their sequences, and `committed` may count those.
+        // A loss is recorded before any such reuse, so reading `lost_from` after `committed` can't miss it.
         match core.signal.lost_from(self.epoch) {
             Some(first_lost) => first_lost.min(committed),
             None => committed,
@@ -186,7 +193,7 @@ impl Receipt {
     /// Fails like [`wait`](Self::wait).
     pub async fn committed(&self) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
-        core.signal.committed_async(self.sequence, || self.result(core)).await
+        core.signal.wait_for_commit_async(self.sequence, || self.result(core)).await
     }
 
     /// Like [`committed`](Self::committed), but doesn't wait for a broken disk to be repaired.
@@ -196,7 +203,7 @@ impl Receipt {
     /// whether the event is stored.
     pub async fn committed_unless_broken(&self) -> Result<Sequence, CommitError> {
         let Some(core) = &self.core else { return Ok(self.sequence) };
-        core.signal.committed_async(self.sequence, || self.result_unless_broken(core)).await
+        core.signal.wait_for_commit_async(self.sequence, || self.result_unless_broken(core)).await
     }
 
     /// Waits in an async task until a named consumer has handled the event, and returns the outcome. Apply
@@ -232,8 +239,8 @@ impl Receipt {
         // commit between the two reads would be missed, and its event reported as `Closed`.
         let ended = core.signal.has_ended();
         let is_committed = core.signal.committed() > self.sequence;
-        // Read the loss after the commits. A new event may have been committed under the sequence of a lost
-        // one, but the loss is always recorded before that.
+        // If the event was lost, `is_committed` may be about a new event that has reused its sequence. A loss
+        // is recorded before any such reuse, so calling `is_lost` after `committed` can't miss it.
         if core.signal.is_lost(self.epoch, self.sequence) {
             return Some(Err(CommitError::Lost));
         }

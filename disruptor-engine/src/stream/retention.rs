@@ -56,19 +56,31 @@ struct Hold {
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
     leads: bool,
-    /// The value of the note.
+    /// The first event to keep, as the retention note has it.
     proposed: Sequence,
-    /// How many saves of notes must be replicated for the proposal to count.
-    saves_needed: u64,
+    /// Saves of notes are numbered. The proposal is decided once replication has reached this one.
+    proposal_save_number: u64,
     /// The last value that is known to be replicated.
     decided: Sequence,
     /// Readers get no earlier event.
-    first: Sequence,
+    hidden_below: Sequence,
     /// The number of [`RetentionPause`]s that exist.
     pauses: u32,
     /// Rises when a pause ends, or the role changes. A proposal counts only in the round in which it was
     /// begun.
     round: u64,
+}
+
+impl State {
+    /// Whether the last proposal isn't yet known to be replicated.
+    fn has_undecided_proposal(&self) -> bool {
+        self.proposed > self.decided
+    }
+
+    /// Begins a new round. A proposal that was begun earlier, and hasn't hidden its events yet, is dropped.
+    fn invalidate_unfinished_proposals(&mut self) {
+        self.round += 1;
+    }
 }
 
 /// Holds retention back while a group moves to an earlier event. Retention sees the group's new position only
@@ -80,12 +92,14 @@ pub(crate) struct RetentionPause<'a> {
 }
 
 impl Drop for RetentionPause<'_> {
+    /// Ends the pause.
     fn drop(&mut self) {
         let mut state = lock(&self.core.retention.state);
         assert!(state.pauses > 0, "each pause is counted until it ends");
         state.pauses -= 1;
-        // The group may need earlier events now. The new round drops any proposal that was begun before.
-        state.round += 1;
+        // A consumer group may have moved back to older events during the pause. Another thread may be
+        // preparing a proposal to remove those very events.
+        state.invalidate_unfinished_proposals();
     }
 }
 
@@ -107,22 +121,22 @@ impl StreamCore {
         let tail = self.tail();
         loop {
             let first = tail.first_sequence().ok()?;
-            let follow = tail.follow(first).ok();
-            if tail.first_sequence().ok()? == first {
-                return follow;
+            let reader = tail.follow(first).ok();
+            let is_still_oldest = tail.first_sequence().ok()? == first;
+            if is_still_oldest {
+                return reader;
             }
         }
     }
 
-    /// Keeps retention from removing any event that is committed from now on, for at least this long. A
-    /// publisher asks for this so that the stream still knows these events' ids after a restart. An event
-    /// that leaves the id window isn't held any longer.
-    pub(super) fn hold_retention(&self, time: Duration) {
+    /// Keeps retention from removing the events that are committed from now on, for at least `duration`, so
+    /// that their ids are still known after a restart. Only the last `Options::id_window` events are held.
+    pub(super) fn hold_retention(&self, duration: Duration) {
         let events_can_expire = self.retention_period().is_some();
         if !events_can_expire {
             return;
         }
-        let until = Instant::now() + time;
+        let until = Instant::now() + duration;
         let mut holds = lock(&self.retention.holds);
         let is_held_already = holds.back().is_some_and(|last| last.until >= until);
         if is_held_already {
@@ -130,20 +144,22 @@ impl StreamCore {
         }
         let first = self.signal.committed();
         assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
+        // `HOLD_SLACK` makes the hold last a little longer, so that the next requests need no new hold.
         holds.push_back(Hold { first, until: until + HOLD_SLACK });
         drop(holds);
         self.update_retention();
     }
 
-    /// Drops the holds that have ended, and returns the first event that is still held for its id, if any.
-    /// Events before the id window aren't held, because their ids are forgotten anyway.
+    /// Drops the holds that have ended, and returns the first event that the remaining holds keep, if any.
+    /// A hold is a publisher's request to keep events, so that their ids are still known after a restart.
     pub(super) fn first_held(&self) -> Option<Sequence> {
         let mut holds = lock(&self.retention.holds);
         while holds.front().is_some_and(|oldest| oldest.until <= Instant::now()) {
             holds.pop_front();
         }
         let oldest = holds.front()?;
-        Some(oldest.first.max(self.window_start()))
+        // The stream forgets the ids below `id_window_start` anyway, so those events needn't be kept.
+        Some(oldest.first.max(self.id_window_start()))
     }
 
     /// Returns a counter that rises whenever a pause of retention ends or this replica's role changes. Call
@@ -162,15 +178,15 @@ impl StreamCore {
     /// that its leader has let expire.
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.retention_state();
-        // The events below `released` have expired on the leader, so this replica may remove them too.
-        let released = decided.max(self.released_to_standby());
-        // A standby's copies of the consumers' positions can lag, and must not keep those events. So on a
-        // standby, a position below `released` is overridden if its consumer can skip events. On the leader,
-        // every position counts.
-        let overridden_below = if leads { 0 } else { released };
+        // The leader proposes a sequence below which events expire. `proposed` is its latest proposal, and
+        // `decided` is the latest one known to be replicated. Every replica may remove expired events.
+        let expired_below = decided.max(self.removed_on_leader_below());
+        // On a standby, the consumers' positions are copies, which can lag. So don't keep expired events
+        // there for a consumer that is able to skip them.
+        let skippable_below = if leads { 0 } else { expired_below };
         let tail = self.tail();
-        tail.keep_from(self.first_to_keep(overridden_below));
-        tail.release_before(released);
+        tail.keep_from(self.first_to_keep(skippable_below));
+        tail.release_before(expired_below);
         if self.options.shares_retention && !leads {
             self.hide_on_standby(proposed);
         }
@@ -178,104 +194,116 @@ impl StreamCore {
         self.update_alarm();
     }
 
-    /// Returns the sequence below which the leader has removed all events, as far as the replication code has
-    /// said so by calling `release_before`. That is how a standby with a full disk learns of the removal.
-    /// Returns 0 if this stream isn't a standby.
-    fn released_to_standby(&self) -> Sequence {
-        let told_at_opening = self.options.released;
-        // `unwritten` exists only if the stream has a write-ahead log, as it has with Raft.
-        let told_while_open = self.unwritten.as_ref().map_or(0, Unwritten::released);
-        if self.is_standby() { told_at_opening.max(told_while_open) } else { 0 }
+    /// On a standby, returns the sequence below which the leader has removed all events. Otherwise returns 0.
+    /// The replication code reports that sequence through `release_before`, which needs no write, so that
+    /// even a standby with a full disk learns it.
+    fn removed_on_leader_below(&self) -> Sequence {
+        let reported_at_opening = self.options.released;
+        let reported_by_write_ahead_log = self.unwritten.as_ref().map_or(0, Unwritten::released);
+        if self.is_standby() { reported_at_opening.max(reported_by_write_ahead_log) } else { 0 }
     }
 
-    /// Returns the first event that a hold, a consumer or a timer still needs. A consumer that can skip
-    /// events, such as a group, counts as if it had reached at least `overridden_below`.
-    fn first_to_keep(&self, overridden_below: Sequence) -> Sequence {
+    /// Returns the first event that is still needed by a publisher's `hold_retention`, by a consumer or by a
+    /// timer. A consumer that can skip events, such as a group, needs no event below `skippable_below`.
+    fn first_to_keep(&self, skippable_below: Sequence) -> Sequence {
         let for_holds = self.first_held().unwrap_or(Sequence::MAX);
-        let for_consumers = self.consumers.needed(overridden_below).unwrap_or(Sequence::MAX);
-        let for_timers = self.timers.needed();
+        let for_consumers = self.consumers.first_needed(skippable_below).unwrap_or(Sequence::MAX);
+        let for_timers = self.timers.first_needed();
         for_holds.min(for_consumers).min(for_timers)
     }
 
     /// Hides the events below `proposed` from a standby's readers. `proposed` is the first event that the
     /// leader wants to keep.
     fn hide_on_standby(&self, proposed: Sequence) {
-        // `needed` is the first event that a consumer needs. It is below `proposed` only for a consumer that
-        // can't skip events, such as a service. That consumer's events must stay visible.
-        let needed = self.consumers.needed(proposed).unwrap_or(Sequence::MAX);
+        // Some consumers can skip the events below `proposed`. Others, such as a service, can't, so the
+        // events that they still need stay visible.
+        let skippable_below = proposed;
+        let first_needed = self.consumers.first_needed(skippable_below).unwrap_or(Sequence::MAX);
         let mut state = lock(&self.retention.state);
         // The caller read the role and `proposed` before this lock was taken, so they may have changed.
         let is_still_current = !state.leads && state.proposed == proposed;
         if is_still_current {
-            state.first = proposed.min(needed);
+            state.hidden_below = proposed.min(first_needed);
         }
     }
 
     /// Returns the oldest event that readers get.
     pub(crate) fn first_sequence(&self) -> Result<Sequence, Error> {
-        let stored = self.tail().first_sequence().map_err(|error| self.noticed(error.into()))?;
+        let stored = self.tail().first_sequence().map_err(|error| self.record_if_damage(error.into()))?;
         Ok(stored.max(self.first_visible()))
     }
 
     /// Returns the first event that shared retention still lets readers see. The journal may have earlier
     /// events, but the leader has let them expire. Returns 0 if retention isn't shared.
     pub(crate) fn first_visible(&self) -> Sequence {
-        // A standby that lags may not have committed the leader's first event yet.
-        self.retention_state().first.min(self.signal.committed())
+        // On a standby that lags, `hidden_below` can lie beyond the committed events, hence the `min`.
+        self.retention_state().hidden_below.min(self.signal.committed())
     }
 
-    /// Loads the proposal from the retention note. `is_decided` is true if the note has just come from the
-    /// leader. A note that was found on the disk may hold a proposal that was never replicated.
-    pub(crate) fn load_retention(&self, is_decided: bool) {
+    /// Loads the leader's stored proposal, which is the sequence of the first event to keep.
+    ///
+    /// Earlier events may be removed only if the proposal `is_replicated`, which makes it `decided`. A
+    /// proposal that has just come from the leader is replicated. One that was found on the disk may not be.
+    pub(crate) fn load_retention_proposal(&self, is_replicated: bool) {
         if !self.options.shares_retention {
             return;
         }
-        // A note is stored as the snapshot of a consumer with the note's name. A missing or unreadable note
-        // counts as 0, so more events are kept until the next decision.
-        let note = self.consumers.get(RETENTION_NOTE).and_then(|note| note.load_snapshot().ok()?);
-        let proposed = note.and_then(|(_, bytes)| bytes.try_into().ok()).map_or(0, Sequence::from_le_bytes);
+        // If the proposal is missing or unreadable, 0 keeps the events until the next one is decided.
+        let proposed = self.read_retention_note().unwrap_or(0);
         let mut state = lock(&self.retention.state);
         state.proposed = proposed;
-        state.decided = if is_decided { proposed } else { 0 };
+        state.decided = if is_replicated { proposed } else { 0 };
         drop(state);
         self.update_retention();
     }
 
+    /// Reads the retention note, a small stored value with the first event that the leader has proposed to
+    /// keep. Returns `None` if the note is missing or unreadable.
+    fn read_retention_note(&self) -> Option<Sequence> {
+        // A note is stored as the snapshot of a consumer with the note's name.
+        let note = self.consumers.get(RETENTION_NOTE)?;
+        let Ok(Some((_, bytes))) = note.load_snapshot() else { return None };
+        let encoded: [u8; 8] = bytes.try_into().ok()?;
+        Some(Sequence::from_le_bytes(encoded))
+    }
+
     /// Sets whether this replica is the leader, which decides which events all replicas keep. Does nothing
     /// without shared retention.
-    pub(crate) fn lead_retention(&self, leads: bool) {
+    pub(crate) fn set_retention_leader(&self, leads: bool) {
         if !self.options.shares_retention || self.retention_state().leads == leads {
             return;
         }
         self.change_retention_role(leads);
-        // A new leader makes all replicas begin at its own oldest event. On a standby, this proposes nothing.
+        // A new leader proposes that all replicas remove the events that are older than its own oldest one.
+        // On a standby, this call does nothing.
         self.propose_oldest_event();
         self.update_retention();
     }
 
-    /// Stores the new role, and begins a new round. A new leader also takes the last proposal over.
+    /// Stores the new role. A new leader takes over the last proposal to remove the events below `proposed`.
     fn change_retention_role(&self, leads: bool) {
         let mut state = lock(&self.retention.state);
         state.leads = leads;
-        // The new round drops a proposal that was begun in the old role. A consumer might have arrived since,
-        // and need the events that the proposal would remove.
-        state.round += 1;
+        // Another thread may still be preparing a proposal that it began under the old role. A new consumer
+        // may need the events that this proposal would remove.
+        state.invalidate_unfinished_proposals();
         if leads {
-            // Hide all events below the proposal. As a standby, this replica may have shown some of them.
-            state.first = state.proposed;
-            // An open proposal is decided only once its note is replicated. The note needn't be saved again,
-            // because a new leader replicates all its notes. `announce` counts one more save all the same,
-            // and returns the total. `confirm_retention` decides the proposal once that many are replicated.
-            let has_open_proposal = state.proposed > state.decided;
-            state.saves_needed = if has_open_proposal { self.notes.announce() } else { 0 };
+            // As a standby, this replica may still have shown some events below `proposed`.
+            state.hidden_below = state.proposed;
+            // The proposal is stored in a note, a small replicated value. It takes effect once replication
+            // confirms the save with the number `proposal_save_number`. A new leader replicates all its notes
+            // anyway, so `announce_save` can assign a new number without saving the note again.
+            state.proposal_save_number =
+                if state.has_undecided_proposal() { self.notes.announce_save() } else { 0 };
         }
     }
 
-    /// On the leader, proposes its oldest event as the first to keep, so that all replicas begin there. An
-    /// earlier release of this program may have removed more events here than on the other replicas.
+    /// On the leader, proposes that all replicas remove the events before the leader's oldest one, so that
+    /// all replicas begin at the same event. An earlier version of this program may have removed more events
+    /// here than on the other replicas.
     fn propose_oldest_event(&self) {
-        // If the stream keeps all events, missing old events are a loss, which must not spread to the other
-        // replicas.
+        // With `Retention::All`, any old events that are missing here were lost, not expired. The other
+        // replicas must keep their copies.
         if self.options.retention == Retention::All {
             return;
         }
@@ -283,57 +311,63 @@ impl StreamCore {
     }
 
     /// Whether this replica is the leader, and `first` would let more events expire than its last proposal.
-    pub(super) fn may_propose(&self, first: Sequence) -> bool {
+    pub(super) fn may_propose_removal_below(&self, first: Sequence) -> bool {
         let state = self.retention_state();
         state.leads && first > state.proposed
     }
 
-    /// Proposes that all replicas remove the events below `first`, if this replica may do so now. It hides
-    /// these events from readers, and then saves `first` in the retention note. `round` is what
-    /// `retention_round` returned before the caller chose `first`.
-    pub(super) fn propose_retention(&self, first: Sequence, round: u64) {
+    /// On the leader, proposes that all replicas remove the events below `wanted_first`: hides these events
+    /// from readers, and then saves the proposal in the retention note, a small replicated value.
+    ///
+    /// The caller must get `round_at_start` from `retention_round` before it chooses `wanted_first`. If that
+    /// counter has risen since, the choice may be outdated, and nothing is proposed.
+    pub(super) fn propose_retention(&self, wanted_first: Sequence, round_at_start: u64) {
         let _one_at_a_time = lock(&self.retention.proposing);
-        if !self.may_propose(first) {
+        if !self.may_propose_removal_below(wanted_first) {
             return;
         }
-        // Some message ids must outlive their events (`Options::keep_ids`), so save those ids first. If a
-        // publisher has locked the ids, this returns an earlier sequence, which needs the check again.
-        let first = self.save_ids_below(first);
-        if !self.may_propose(first) {
+        // Some message ids must outlive their events (`Options::keep_ids`), so save those ids first. A
+        // publisher that has locked the ids prevents the save, and their events must then stay for now. In
+        // that case `first` is below `wanted_first`, so check again.
+        let first = self.save_ids_below(wanted_first);
+        if !self.may_propose_removal_below(first) {
             return;
         }
-        let Some(previous_first) = self.hide_on_leader(first, round) else { return };
+        let Some(was_hidden_below) = self.try_hide_on_leader(first, round_at_start) else { return };
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         let mut state = lock(&self.retention.state);
         match saved {
             Ok(()) => {
                 state.proposed = first;
-                // `announce` wakes the replication code, and returns the number of saves of notes so far.
-                // Once that many are replicated, `confirm_retention` decides the proposal.
-                state.saves_needed = self.notes.announce();
+                state.proposal_save_number = self.notes.announce_save();
             }
             // Show the events again. Retention's next turn makes another attempt.
-            Err(_) => state.first = previous_first,
+            Err(_) => state.hidden_below = was_hidden_below,
         }
     }
 
-    /// Hides the events below `first`, so that no consumer begins among them. Returns the first event that
-    /// was visible until now. Does nothing and returns `None` if retention is paused, or `round` is over.
-    fn hide_on_leader(&self, first: Sequence, round: u64) -> Option<Sequence> {
+    /// Hides the events below `first`, so that no consumer begins among them. Returns the old `hidden_below`.
+    /// Does nothing and returns `None` if retention is paused, or if the choice of `first` is outdated.
+    fn try_hide_on_leader(&self, first: Sequence, chosen_in_round: u64) -> Option<Sequence> {
         let mut state = lock(&self.retention.state);
-        if state.pauses > 0 || state.round != round {
+        // `round` rises when a pause ends or the role changes. Either can change which events are needed.
+        let is_outdated = state.round != chosen_in_round;
+        if state.pauses > 0 || is_outdated {
             return None;
         }
-        Some(std::mem::replace(&mut state.first, first))
+        let was_hidden_below = state.hidden_below;
+        state.hidden_below = first;
+        Some(was_hidden_below)
     }
 
-    /// Decides the leader's last proposal once its note is replicated, so that the journal may remove the
-    /// earlier events. `replicated_saves` counts the saves of all notes that are replicated so far.
-    pub(crate) fn confirm_retention(&self, replicated_saves: u64) {
+    /// Lets the journal remove the events below `proposed`, if the leader's proposal to do so is replicated.
+    /// The proposal is saved as a note, a small replicated value. Each save of a note gets a number, and the
+    /// saves up to the number `replicated_saves` are replicated.
+    pub(crate) fn decide_retention_if_replicated(&self, replicated_saves: u64) {
         let mut state = lock(&self.retention.state);
-        let has_open_proposal = state.leads && state.proposed > state.decided;
-        if has_open_proposal && replicated_saves >= state.saves_needed {
+        let is_replicated = replicated_saves >= state.proposal_save_number;
+        if state.leads && state.has_undecided_proposal() && is_replicated {
             state.decided = state.proposed;
             drop(state);
             self.update_retention();

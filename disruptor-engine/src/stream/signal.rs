@@ -13,8 +13,8 @@
 //! reopened. An *epoch* is the time between two such failures, and its number is the count of earlier
 //! failures.
 //!
-//! There are two kinds of waiters. Async tasks that wait for the commit of one event are in `commits`. All
-//! other threads and tasks listen on `moved`.
+//! There are two kinds of waiters. Async tasks that wait for the commit of one event are in
+//! `commit_waiters`. All other threads and tasks listen on `changed`.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -40,37 +40,40 @@ pub(crate) struct Signal {
     has_losses: AtomicBool,
     /// Whether the journal has failed, and can't be read to find out which events it has lost.
     is_in_doubt: AtomicBool,
-    moved: Event,
-    commits: Mutex<Commits>,
+    changed: Event,
+    commit_waiters: Mutex<CommitWaiters>,
 }
 
 /// Tasks that wait until their own event is committed. There may be thousands, so a commit wakes only the
 /// tasks whose events it includes.
 #[derive(Debug, Default)]
-struct Commits {
-    waiting: Vec<(Sequence, Waker)>,
+struct CommitWaiters {
+    tasks: Vec<(Sequence, Waker)>,
     /// The number of times that all tasks were woken. When it changes, tasks that are still waiting must
     /// register again.
-    round: u64,
+    times_emptied: u64,
 }
 
-/// What a task remembers of its entry in `Commits::waiting`.
+/// What a task remembers of its entry in `CommitWaiters::tasks`.
 struct Registration {
-    round: u64,
+    times_emptied: u64,
     waker: Waker,
 }
 
-impl Commits {
-    /// Adds a task to `waiting`, so that the commit of `sequence` wakes it. `last` remembers the task's
-    /// entry, so that a repeated poll doesn't add it twice.
+impl CommitWaiters {
+    /// Adds a task, so that the commit of `sequence` wakes it. `registration` remembers the task's entry, so
+    /// that a repeated poll doesn't add it twice.
     #[inline]
-    fn register(&mut self, sequence: Sequence, waker: &Waker, last: &mut Option<Registration>) {
-        // An entry from an earlier round is gone, because `Signal::wake` has emptied `waiting` since.
-        let is_waiting = last.as_ref().is_some_and(|it| it.round == self.round && it.waker.will_wake(waker));
-        if !is_waiting {
-            self.waiting.push((sequence, waker.clone()));
-            *last = Some(Registration { round: self.round, waker: waker.clone() });
+    fn register(&mut self, sequence: Sequence, waker: &Waker, registration: &mut Option<Registration>) {
+        // The earlier entry is gone if `tasks` has been emptied since.
+        if let Some(entry) = registration
+            && entry.times_emptied == self.times_emptied
+            && entry.waker.will_wake(waker)
+        {
+            return;
         }
+        self.tasks.push((sequence, waker.clone()));
+        *registration = Some(Registration { times_emptied: self.times_emptied, waker: waker.clone() });
     }
 }
 
@@ -82,15 +85,16 @@ impl Signal {
             losses: Mutex::default(),
             has_losses: AtomicBool::new(false),
             is_in_doubt: AtomicBool::new(false),
-            moved: Event::new(),
-            commits: Mutex::default(),
+            changed: Event::new(),
+            commit_waiters: Mutex::default(),
         }
     }
 
     /// Returns the sequence below which every event is committed.
     #[inline]
     pub(crate) fn committed(&self) -> Sequence {
-        // Acquire: pairs with the Release in `commit`, so this thread finds the batch in the window.
+        // Acquire: pairs with the Release in `commit`, so this thread sees what was stored before the commit,
+        // such as the events' batch in the readers' cache.
         self.committed.load(Ordering::Acquire)
     }
 
@@ -100,26 +104,26 @@ impl Signal {
         // Release: pairs with the Acquire in `committed`.
         self.committed.fetch_max(next, Ordering::Release);
         let woken: Vec<_> =
-            lock(&self.commits).waiting.extract_if(.., |(sequence, _)| *sequence < next).collect();
+            lock(&self.commit_waiters).tasks.extract_if(.., |(sequence, _)| *sequence < next).collect();
         for (_, waker) in woken {
             waker.wake();
         }
-        self.moved.notify(usize::MAX);
+        self.changed.notify(usize::MAX);
     }
 
-    /// Records that the journal has failed and lost the events from `next` on, and wakes their publishers.
-    /// Each failure ends an epoch, so `epoch` is the number of earlier failures.
-    pub(crate) fn record_loss(&self, epoch: usize, next: Sequence) {
+    /// Records that the journal has failed and lost the events from `first_lost` on, and wakes their
+    /// publishers. `epoch` is the number of failures before this one.
+    pub(crate) fn record_loss(&self, epoch: usize, first_lost: Sequence) {
         let mut losses = lock(&self.losses);
-        // `losses` has one entry for each epoch. This epoch has one already if the journal has failed again
-        // while it was being reopened. The new entry then replaces it.
+        // `losses` is indexed by epoch. If the journal has failed again while it was being reopened, there is
+        // already an entry for `epoch`. Replace that entry.
         losses.truncate(epoch);
         assert_eq!(losses.len(), epoch, "an epoch begins only once the loss of the one before is recorded");
-        losses.push(next);
+        losses.push(first_lost);
         // Relaxed: whatever must follow the loss, such as the next queue or a commit, is ordered after this.
         self.has_losses.store(true, Ordering::Relaxed);
         drop(losses);
-        // It is now known which events are lost, which ends the state that `doubt` has set.
+        // It is now known which events are lost, so none is in doubt any more.
         //
         // Relaxed: the flag guards no other data, and `wake` orders it before a waiter's next check.
         self.is_in_doubt.store(false, Ordering::Relaxed);
@@ -128,21 +132,24 @@ impl Signal {
 
     /// Records that the failed journal can't be read, so nobody knows which uncommitted events it has stored.
     /// `record_loss` ends that state.
-    pub(crate) fn doubt(&self) {
-        // Relaxed: as in `record_loss`.
+    pub(crate) fn mark_in_doubt(&self) {
+        // Relaxed: the flag guards no other data, and `wake` orders it before a waiter's next check.
         self.is_in_doubt.store(true, Ordering::Relaxed);
         self.wake();
     }
 
+    /// Whether the journal has failed, and can't be read to find out which events it has lost.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        // Relaxed: as in `record_loss`.
+        // Relaxed: the flag guards no other data.
         self.is_in_doubt.load(Ordering::Relaxed)
     }
 
-    /// Returns the first sequence that the journal of this epoch has lost, if it has failed.
+    /// Returns the first sequence that was lost in the journal's failure number `epoch`, counted from 0.
+    /// Returns `None` if no such failure is recorded.
     #[inline]
     pub(crate) fn lost_from(&self, epoch: usize) -> Option<Sequence> {
-        // Relaxed: as in `record_loss`.
+        // The flag lets a stream that has never failed skip the lock.
+        // Relaxed: whatever must follow a loss, such as a later commit, is ordered after the flag is set.
         if !self.has_losses.load(Ordering::Relaxed) {
             return None;
         }
@@ -171,14 +178,14 @@ impl Signal {
 
     /// Wakes all waiting threads and tasks, so that they check again.
     pub(crate) fn wake(&self) {
-        self.moved.notify(usize::MAX);
-        let mut commits = lock(&self.commits);
-        if !commits.waiting.is_empty() {
-            // This removes all entries, even of tasks that will go on waiting. The new round tells those
-            // tasks to register again.
-            commits.round += 1;
-            let woken = std::mem::take(&mut commits.waiting);
-            drop(commits);
+        self.changed.notify(usize::MAX);
+        // Tasks that wait for the commit of one event don't listen on `changed`.
+        let mut waiters = lock(&self.commit_waiters);
+        if !waiters.tasks.is_empty() {
+            // The new count tells each task that it must register again to go on waiting.
+            waiters.times_emptied += 1;
+            let woken = std::mem::take(&mut waiters.tasks);
+            drop(waiters);
             for (_, waker) in woken {
                 waker.wake();
             }
@@ -187,13 +194,13 @@ impl Signal {
 
     /// Wakes all waiting threads and tasks, except those that are waiting for the commit of a specific event.
     pub(crate) fn wake_readers(&self) {
-        self.moved.notify(usize::MAX);
+        self.changed.notify(usize::MAX);
     }
 
     /// Waits in a task until `check` returns a value. The task is woken only when the event with this
     /// sequence is committed, or when [`wake`](Self::wake) is called. So `check` must not wait for any other
     /// kind of change.
-    pub(crate) async fn committed_async<T>(
+    pub(crate) async fn wait_for_commit_async<T>(
         &self,
         sequence: Sequence,
         mut check: impl FnMut() -> Option<T>,
@@ -203,7 +210,7 @@ impl Signal {
             if let Some(found) = check() {
                 return Poll::Ready(found);
             }
-            lock(&self.commits).register(sequence, context.waker(), &mut registration);
+            lock(&self.commit_waiters).register(sequence, context.waker(), &mut registration);
             // Check again after registering, so that a commit that happened just before the registration
             // isn't missed.
             check().map_or(Poll::Pending, Poll::Ready)
@@ -213,7 +220,7 @@ impl Signal {
 
     /// Waits until `check` returns a value, or until the deadline.
     pub(crate) fn wait<T>(&self, deadline: Option<Instant>, check: impl FnMut() -> Option<T>) -> Option<T> {
-        wait(&self.moved, deadline, check)
+        wait(&self.changed, deadline, check)
     }
 
     /// Waits until `check` returns a value.
@@ -223,12 +230,12 @@ impl Signal {
 
     /// Waits until a condition holds. Returns false if the deadline passes first.
     pub(crate) fn wait_until(&self, deadline: Option<Instant>, holds: impl FnMut() -> bool) -> bool {
-        wait_until(&self.moved, deadline, holds)
+        wait_until(&self.changed, deadline, holds)
     }
 
     /// Returns a future that completes at the next change.
     pub(crate) fn listen(&self) -> EventListener {
-        self.moved.listen()
+        self.changed.listen()
     }
 
     /// Waits in a task until a condition holds.
@@ -242,7 +249,7 @@ impl Signal {
             if let Some(found) = check() {
                 return found;
             }
-            let listener = self.moved.listen();
+            let listener = self.changed.listen();
             if let Some(found) = check() {
                 return found;
             }

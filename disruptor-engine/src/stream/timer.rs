@@ -35,7 +35,7 @@ const SAVE_INTERVAL_EVENTS: Sequence = 100_000;
 const MIN_SAVE_DELAY: Duration = Duration::from_secs(1);
 
 /// The timer file is rewritten once at least one timer has fired for every this many pending timers.
-const TIMERS_PER_FIRING: usize = 4;
+const PENDING_PER_FIRED_TIMER: usize = 4;
 
 /// The delay before a retry when the stream was unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -60,11 +60,11 @@ pub(crate) struct Timers {
 #[derive(Debug, Default)]
 struct Pending {
     /// The timers that haven't fired.
-    set: Schedule,
+    schedule: Schedule,
     /// The number of timers that have fired since the file was written.
-    fired: usize,
+    fired_since_save: usize,
     /// Timers whose own event isn't committed yet.
-    new: Vec<NewTimer>,
+    uncommitted: Vec<NewTimer>,
     /// The file includes all timers below this sequence that hadn't fired when it was written.
     covered_end: Sequence,
     /// Whether the file contains timers. They may have fired since it was written.
@@ -84,31 +84,33 @@ struct NewTimer {
 
 impl Pending {
     /// Returns the time at which the next timer is due.
-    fn next(&self) -> Option<SystemTime> {
-        self.set.next_due()
+    fn next_due(&self) -> Option<SystemTime> {
+        self.schedule.next_due()
     }
 
     /// Whether enough events were committed since the last save to justify rewriting the file. A save writes
     /// every pending timer, so the threshold rises with the number of timers.
     fn has_many_unsaved(&self) -> bool {
-        self.committed - self.covered_end >= SAVE_INTERVAL_EVENTS.max(self.set.len() as Sequence)
+        let events_since_save = self.committed - self.covered_end;
+        let pending_timers = self.schedule.len() as Sequence;
+        events_since_save >= SAVE_INTERVAL_EVENTS.max(pending_timers)
     }
 
-    /// Notes that all events below this sequence are committed. Returns true only for the call that makes
-    /// `has_many_unsaved` true, so that the timer thread is woken once, and not on every later commit.
+    /// Records that all events below this sequence are committed. Returns true if the timer file needs saving
+    /// now, but didn't before. The caller thus wakes the timer thread once, and not on every later commit.
     fn advance_committed(&mut self, committed: Sequence) -> bool {
         let needed_saving = self.has_many_unsaved();
         self.committed = self.committed.max(committed);
         !needed_saving && self.has_many_unsaved()
     }
 
-    /// Moves the timers whose events are below `committed` from `new` to `set`, where they can fire. Returns
-    /// whether there were any.
+    /// Moves the timers whose events are below `committed` from `uncommitted` to `schedule`, where they can
+    /// fire. Returns whether there were any.
     fn activate_below(&mut self, committed: Sequence) -> bool {
-        let activated: Vec<_> = self.new.extract_if(.., |timer| timer.sequence < committed).collect();
+        let activated: Vec<_> = self.uncommitted.extract_if(.., |timer| timer.sequence < committed).collect();
         let has_any = !activated.is_empty();
         for timer in activated {
-            self.set.insert(timer.sequence, timer.due, timer.stored);
+            self.schedule.insert(timer.sequence, timer.due, timer.stored);
         }
         has_any
     }
@@ -119,19 +121,20 @@ impl Timers {
     pub(crate) fn open(stream: &Path) -> Result<Self, Error> {
         let path = stream.join(FILE);
         let mut pending = Pending::default();
-        if let Some(bytes) = files::read(&path)? {
+        if let Some(bytes) = files::read_checksummed(&path)? {
             let damaged =
                 || Error::Damaged { path: path.clone(), reason: "the file contains an incomplete timer" };
             let mut fields = Fields(&bytes);
+            // The file begins with `covered_end`, and then lists the pending timers.
             pending.covered_end = fields.i64().ok_or_else(damaged)?;
             while !fields.0.is_empty() {
                 let sequence = fields.i64().ok_or_else(damaged)?;
                 let stored = fields.bytes().ok_or_else(damaged)?;
                 let due =
                     Event::decode(sequence, stored).and_then(|event| event.due()).ok_or_else(damaged)?;
-                pending.set.insert(sequence, due, stored.into());
+                pending.schedule.insert(sequence, due, stored.into());
             }
-            pending.file_has_timers = !pending.set.is_empty();
+            pending.file_has_timers = !pending.schedule.is_empty();
             pending.committed = pending.covered_end;
         }
         Ok(Self {
@@ -170,7 +173,7 @@ impl Timers {
     /// Verifies the timer file, and returns its size in bytes. A damaged file is rewritten from memory, and
     /// the result is then 0.
     pub(crate) fn scrub(&self, findings: &Findings) -> Result<u64, Error> {
-        match files::verify(&self.path) {
+        match files::verify_checksummed(&self.path) {
             Err(error) if error.damage().is_some() => {
                 self.save()?;
                 findings.add_repair(format!("{} was damaged, and is rewritten", self.path.display()));
@@ -180,17 +183,17 @@ impl Timers {
         }
     }
 
-    /// Returns the first sequence that the file doesn't cover. Pass all events starting at that sequence to
-    /// [`replay`](Self::replay).
-    pub(crate) fn saved(&self) -> Sequence {
+    /// Returns the sequence below which the timer file has the timers of all events. To find the other
+    /// timers, pass all events from that sequence on to [`replay`](Self::replay).
+    pub(crate) fn covered_end(&self) -> Sequence {
         lock(&self.pending).covered_end
     }
 
     /// Returns the first sequence that retention must keep because of timers, or `Sequence::MAX` if there are
     /// no timers, neither in memory nor in the file.
-    pub(crate) fn needed(&self) -> Sequence {
+    pub(crate) fn first_needed(&self) -> Sequence {
         let pending = lock(&self.pending);
-        if pending.set.is_empty() && !pending.file_has_timers {
+        if pending.schedule.is_empty() && !pending.file_has_timers {
             return Sequence::MAX;
         }
         // Keep the events that the file doesn't cover, because they may set a timer or show that one has
@@ -205,27 +208,27 @@ impl Timers {
     pub(crate) fn replay(&self, event: &Event<'_>, stored: &[u8]) {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
-            pending.set.insert(event.sequence, due, stored.into());
+            pending.schedule.insert(event.sequence, due, stored.into());
         } else if let Some(fired) = fired_timer(event) {
-            pending.set.remove(fired);
+            pending.schedule.remove(fired);
         }
     }
 
     /// Remembers the timer that the event `stored` sets, if any. The event isn't committed yet, so the timer
     /// can't fire until `commit` activates it.
-    pub(crate) fn add(&self, sequence: Sequence, stored: &[u8]) {
+    pub(crate) fn add_uncommitted(&self, sequence: Sequence, stored: &[u8]) {
         if let Some(due) = Event::decode(sequence, stored).and_then(|event| event.due()) {
-            lock(&self.pending).new.push(NewTimer { sequence, due, stored: stored.into() });
+            lock(&self.pending).uncommitted.push(NewTimer { sequence, due, stored: stored.into() });
         }
     }
 
     /// Forgets the timers that were set by events from `to` on, and rewrites the file. The journal has lost
     /// those events, or is about to be truncated at `to`.
-    pub(crate) fn cut(&self, to: Sequence) -> Result<(), Error> {
+    pub(crate) fn roll_back_and_save(&self, to: Sequence) -> Result<(), Error> {
         let mut pending = lock(&self.pending);
-        pending.set.remove_from(to);
-        // `save` makes the file cover the events below `committed`. The new file must cover no more than the
-        // old one, because the later events may not have been searched for timers yet.
+        pending.schedule.remove_from(to);
+        // `save` writes a file that claims to have all timers below `committed`. The old file claims that
+        // only below `covered_end`. Don't claim more, because later events may not have been searched yet.
         pending.committed = pending.covered_end.min(to);
         drop(pending);
         self.save()
@@ -233,7 +236,7 @@ impl Timers {
 
     /// Passes an event from the leader or from a backup to `replay`, so that this stream has the same pending
     /// timers. Only the leader fires timers.
-    pub(crate) fn copy(&self, sequence: Sequence, stored: &[u8]) {
+    pub(crate) fn update_from_event(&self, sequence: Sequence, stored: &[u8]) {
         // Due times and ids are optional fields, so an event without such fields concerns no timer.
         if let Some(event) = Event::decode(sequence, stored)
             && event.has_fields()
@@ -244,20 +247,19 @@ impl Timers {
 
     /// Returns the pending timers that were set by events below `first`. A backup or a replica whose events
     /// begin at `first` needs these timers, because it can't find them in its events.
-    pub(crate) fn before(&self, first: Sequence) -> Vec<(Sequence, Vec<u8>)> {
+    pub(crate) fn pending_below(&self, first: Sequence) -> Vec<(Sequence, Vec<u8>)> {
         let pending = lock(&self.pending);
-        let earlier = pending.set.iter().take_while(|(sequence, _)| *sequence < first);
+        let earlier = pending.schedule.iter().take_while(|(sequence, _)| *sequence < first);
         earlier.map(|(sequence, stored)| (sequence, stored.to_vec())).collect()
     }
 
-    /// Drops the new timers starting at this sequence, because their events were lost before reaching the
-    /// disk.
-    pub(crate) fn forget_from(&self, next: Sequence) {
-        lock(&self.pending).new.retain(|timer| timer.sequence < next);
+    /// Drops the uncommitted timers of the events from `first_lost` on, which never reached the disk.
+    pub(crate) fn forget_from(&self, first_lost: Sequence) {
+        lock(&self.pending).uncommitted.retain(|timer| timer.sequence < first_lost);
     }
 
-    /// Activates the new timers below this sequence, because their events are now committed. Wakes the timer
-    /// thread if there are such timers, or if the file now needs saving.
+    /// Records that the events below `committed` are committed, so that their timers can fire. Wakes the
+    /// timer thread if these events have set new timers, or if the timer file now needs saving.
     pub(crate) fn commit(&self, committed: Sequence) {
         let mut pending = lock(&self.pending);
         let now_needs_saving = pending.advance_committed(committed);
@@ -275,7 +277,7 @@ impl Timers {
 
     /// Returns the time at which the next timer is due.
     pub(crate) fn next_due(&self) -> Option<SystemTime> {
-        lock(&self.pending).next()
+        lock(&self.pending).next_due()
     }
 
     /// Returns the number that identifies the current timer thread. A thread that was started with another
@@ -299,10 +301,10 @@ impl Timers {
     /// Rewrites the timer file if doing so lets retention remove events, or makes the stream much faster to
     /// open next time.
     pub(crate) fn save_if_useful(&self) {
-        let first_needed = self.needed();
+        let first_needed = self.first_needed();
         let pending = lock(&self.pending);
-        // While there are timers, retention must keep the events from `first_needed` on, which the file
-        // doesn't cover. A save makes the file cover all committed events, and so releases them.
+        // Retention keeps the events from `first_needed` on for the timers. A save raises that sequence to at
+        // least `committed`.
         let helps_retention = first_needed < pending.committed;
         let helps_opening = pending.has_many_unsaved();
         drop(pending);
@@ -312,14 +314,15 @@ impl Timers {
         }
     }
 
-    /// Rewrites the timer file.
+    /// Rewrites the timer file. The file begins with the sequence `committed`, and then lists the pending
+    /// timers. It is complete for the events below that sequence.
     pub(crate) fn save(&self) -> Result<(), Error> {
         let _one_at_a_time = lock(&self.saving);
         let pending = lock(&self.pending);
         let committed = pending.committed;
-        let has_timers = !pending.set.is_empty();
+        let has_timers = !pending.schedule.is_empty();
         let mut bytes = committed.to_le_bytes().to_vec();
-        for (sequence, stored) in pending.set.iter() {
+        for (sequence, stored) in pending.schedule.iter() {
             bytes.extend(sequence.to_le_bytes());
             put_bytes(&mut bytes, stored);
         }
@@ -333,7 +336,7 @@ impl Timers {
         let mut pending = lock(&self.pending);
         pending.covered_end = committed;
         pending.file_has_timers = has_timers;
-        pending.fired = 0;
+        pending.fired_since_save = 0;
         Ok(())
     }
 
@@ -341,7 +344,9 @@ impl Timers {
     /// the cost. Skipping the write is safe, because the journal also records which timers have fired.
     fn save_if_outdated(&self) -> Result<(), Error> {
         let pending = lock(&self.pending);
-        let has_many_fired = pending.fired * TIMERS_PER_FIRING >= pending.set.len();
+        // A save writes every pending timer. So it is worth its cost only once a timer has fired for every
+        // `PENDING_PER_FIRED_TIMER` pending ones.
+        let has_many_fired = pending.fired_since_save * PENDING_PER_FIRED_TIMER >= pending.schedule.len();
         let is_outdated = has_many_fired || pending.has_many_unsaved();
         drop(pending);
         if is_outdated { self.save() } else { Ok(()) }
@@ -351,7 +356,8 @@ impl Timers {
 /// Returns the sequence of the timer that published this event, if a timer did.
 fn fired_timer(event: &Event<'_>) -> Option<Sequence> {
     let id = event.id()?;
-    // A client's idempotency key is stored as the event's id too, and may look like `timer/7`.
+    // A timer gives its event an id like `timer/7`. A client's idempotency key is stored as an id too, and
+    // may look the same.
     if event.idempotency_key().is_some() {
         return None;
     }
@@ -369,7 +375,7 @@ impl Work {
     fn of(core: &StreamCore) -> Self {
         let pending = lock(&core.timers.pending);
         // A standby ignores due times, because only the leader fires timers.
-        let next_due = if core.is_standby() { None } else { pending.next() };
+        let next_due = if core.is_standby() { None } else { pending.next_due() };
         Self { next_due, must_save: pending.has_many_unsaved() }
     }
 
@@ -382,7 +388,10 @@ impl Work {
             return until_timer;
         }
         let until_save = MIN_SAVE_DELAY.saturating_sub(worked_at.elapsed());
-        Some(until_timer.map_or(until_save, |until_timer| until_timer.min(until_save)))
+        match until_timer {
+            Some(until_timer) => Some(until_timer.min(until_save)),
+            None => Some(until_save),
+        }
     }
 }
 
@@ -451,16 +460,16 @@ struct Firing {
 /// Publishes all timers that are due, and removes them once their events are committed. Returns false if any
 /// of them must be tried again.
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
-    let due = lock(&core.timers.pending).set.due(SystemTime::now());
+    let due = lock(&core.timers.pending).schedule.due(SystemTime::now());
     let mut firings = publish_timers(publisher, &due);
-    // A timer has fired only once its event is committed. Wait for every receipt, because a commit of the
-    // last event doesn't prove a commit of the others. The journal may have been reopened between two events.
-    // Also, an event that was dropped as a duplicate has the receipt of the older, original event.
+    // A timer has fired only once its event is committed. Waiting for the last receipt alone isn't enough:
+    // - The journal may have failed between two events, and lost the earlier one.
+    // - The last event may have been dropped as a duplicate. Its receipt is then that of the older original.
     firings.retain(|firing| firing.receipt.wait().is_ok());
     let mut pending = lock(&core.timers.pending);
-    pending.fired += firings.len();
+    pending.fired_since_save += firings.len();
     for firing in &firings {
-        pending.set.remove(firing.timer);
+        pending.schedule.remove(firing.timer);
     }
     firings.len() == due.len()
 }

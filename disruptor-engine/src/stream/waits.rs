@@ -20,9 +20,9 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Set once any event of a stream has lingered. Until then, waiters needn't take a lock to end a linger.
 #[derive(Debug, Default)]
-pub(super) struct MayLinger(AtomicBool);
+pub(super) struct HasLingered(AtomicBool);
 
-impl MayLinger {
+impl HasLingered {
     /// Records that an event has lingered, which means that its sync was allowed to wait. The flag is never
     /// cleared.
     #[inline]
@@ -34,9 +34,10 @@ impl MayLinger {
         }
     }
 
+    /// Whether the sync of any event has ever been allowed to wait.
     #[inline]
     fn get(&self) -> bool {
-        // Relaxed: as in `set`.
+        // Relaxed: a thread that still sees `false` doesn't hurry the sync, so it merely waits longer.
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -62,11 +63,11 @@ impl Future for Room {
         if Pin::new(&mut self.changed).poll(context).is_ready() {
             return Poll::Ready(());
         }
-        // Events that linger keep their room in the queue until they are synced, so sync them now.
+        // Events take up room in the queue until they are synced, so start any sync that is being delayed.
         self.core.hurry();
-        // If the queue has unsynced events, the end of their sync wakes `changed`, so no timer is needed.
-        let is_syncing = matches!(&*self.core.state(), State::Open(queue) if queue.is_busy());
+        let is_syncing = matches!(&*self.core.state(), State::Open(queue) if queue.has_unsynced_events());
         if is_syncing {
+            // The end of the sync wakes `changed`, so no timer is needed.
             return Poll::Pending;
         }
         // Otherwise no signal may come, so let the publisher try again after a short delay.
@@ -78,7 +79,7 @@ impl StreamCore {
     /// Syncs the events that [linger](crate::Publisher::linger), because someone waits for them.
     #[inline]
     pub(crate) fn hurry(&self) {
-        if self.may_linger.get()
+        if self.has_lingered.get()
             && let State::Open(queue) = &*self.state()
         {
             queue.hurry();
@@ -97,16 +98,15 @@ impl Stream {
     /// wait. The future completes once they are on the disk, or the journal has failed.
     pub fn flush(&self) -> impl Future<Output = ()> + Send + use<> {
         self.core.hurry();
-        // Take the next sequence now, so that the future doesn't wait for events that are published later. If
-        // no event has ever lingered, there is nothing to wait for.
-        let synced = if self.core.may_linger.get() {
+        // Take the next sequence now, so that the future doesn't wait for events that are published later.
+        let sync_future = if self.core.has_lingered.get() {
             Some(wait_until_synced(Arc::clone(&self.core), self.next_sequence()))
         } else {
             None
         };
         async move {
-            if let Some(synced) = synced {
-                synced.await;
+            if let Some(sync_future) = sync_future {
+                sync_future.await;
             }
         }
     }

@@ -39,8 +39,7 @@ pub(crate) struct Window {
 struct Batches {
     /// Batches without gaps between them, the oldest first.
     list: VecDeque<Arc<Batch>>,
-    /// The size of all events.
-    bytes: usize,
+    event_bytes: usize,
     /// The size of all allocations.
     held_bytes: usize,
     reservation: Reservation,
@@ -49,14 +48,14 @@ struct Batches {
 impl Batches {
     fn evict_oldest(&mut self) -> Option<Arc<Batch>> {
         let oldest = self.list.pop_front()?;
-        self.bytes -= oldest.size();
+        self.event_bytes -= oldest.size();
         self.held_bytes -= oldest.held_bytes();
         Some(oldest)
     }
 
     fn clear(&mut self) {
         self.list = VecDeque::new();
-        self.bytes = 0;
+        self.event_bytes = 0;
         self.held_bytes = 0;
     }
 
@@ -67,7 +66,7 @@ impl Batches {
         if self.list.back().is_some_and(|last| last.end() != batch.first()) {
             self.clear();
         }
-        self.bytes += batch.size();
+        self.event_bytes += batch.size();
         self.held_bytes += batch.held_bytes();
         self.list.push_back(batch);
     }
@@ -76,29 +75,34 @@ impl Batches {
     /// the last batch that it has evicted, so that its buffers can be reused.
     fn evict_beyond(&mut self, max_bytes: usize) -> Option<Arc<Batch>> {
         let mut evicted = None;
-        while self.bytes > max_bytes && self.list.len() > 1 {
+        while self.event_bytes > max_bytes && self.list.len() > 1 {
             evicted = self.evict_oldest();
         }
         evicted
     }
 
     /// Reserves the memory of the batches, and evicts the oldest ones until the rest fit into the budget.
-    fn reserve(&mut self) {
-        while self.list.len() > 1 || self.bytes > MIN_KEPT_BYTES {
+    fn fit_into_budget(&mut self) {
+        while self.may_evict_for_budget() {
             let wanted = self.bytes_to_reserve();
             if self.reservation.try_resize(wanted) {
                 return;
             }
-            // The budget has no room for a larger reservation. Besides evicting a batch, give some of the
-            // reservation back. Otherwise the window would keep its current size while others wait for
-            // memory.
-            self.reservation.resize(self.reservation.bytes().saturating_sub(RESERVATION_STEP_BYTES));
+            // The budget is exhausted. Evict a batch, and also shrink the reservation. Otherwise this cache
+            // would keep its current size while others wait for memory.
+            let one_step_less = self.reservation.bytes().saturating_sub(RESERVATION_STEP_BYTES);
+            self.reservation.resize(one_step_less);
             self.evict_oldest();
         }
         // At most one small batch is left. It stays even if the budget has no room, so that live consumers
         // needn't read each new event from disk. `resize` may exceed the budget.
         let wanted = self.bytes_to_reserve();
         self.reservation.resize(wanted);
+    }
+
+    /// Whether the oldest batch may be evicted to fit the memory budget. A single small batch always stays.
+    fn may_evict_for_budget(&self) -> bool {
+        self.list.len() > 1 || self.event_bytes > MIN_KEPT_BYTES
     }
 
     fn bytes_to_reserve(&self) -> usize {
@@ -111,8 +115,9 @@ impl Window {
     /// both `MIN_KEPT_BYTES` and a quarter of the budget for all windows.
     pub(crate) fn new(max_bytes: usize, account: &Account) -> Self {
         let reservation = account.empty(Use::Windows);
-        let batches = Batches { list: VecDeque::new(), bytes: 0, held_bytes: 0, reservation };
-        let max_batch_bytes = (account.share(Use::Windows) / 4).max(MIN_KEPT_BYTES);
+        let batches = Batches { list: VecDeque::new(), event_bytes: 0, held_bytes: 0, reservation };
+        let budget_for_all_windows = account.share(Use::Windows);
+        let max_batch_bytes = (budget_for_all_windows / 4).max(MIN_KEPT_BYTES);
         Self { batches: RwLock::new(batches), max_bytes, max_batch_bytes }
     }
 
@@ -130,7 +135,7 @@ impl Window {
         let mut batches = self.batches.write().unwrap_or_else(PoisonError::into_inner);
         batches.append(batch);
         let evicted = batches.evict_beyond(self.max_bytes);
-        batches.reserve();
+        batches.fit_into_budget();
         evicted.and_then(Arc::into_inner)
     }
 

@@ -58,7 +58,7 @@ struct Inner {
     /// The journal has synced the events below this sequence.
     written: Sequence,
     /// Someone waits for `written` to reach this sequence.
-    wanted: Sequence,
+    requested_end: Sequence,
     /// See [`WriteAhead::release_before`].
     released: Sequence,
     unsynced: VecDeque<Unsynced>,
@@ -117,13 +117,15 @@ impl Inner {
         }
     }
 
-    /// Whether the journal should write the committed events now: someone waits for that, or they may fill a
-    /// large batch.
-    fn is_due(&self) -> bool {
-        self.wanted > self.written || self.bytes >= FULL_BATCH_BYTES
+    /// Whether the journal should write the committed events now.
+    fn is_write_due(&self) -> bool {
+        let is_write_requested = self.requested_end > self.written;
+        // `bytes` also counts uncommitted events, so the write may turn out smaller than a full batch.
+        is_write_requested || self.bytes >= FULL_BATCH_BYTES
     }
 
-    /// Whether the log may still commit more events. Those below `committed` are committed already.
+    /// Whether the write-ahead log may still commit events from `committed` on. The log can commit only while
+    /// it is attached to the stream.
     fn may_commit_more(&self, committed: Sequence) -> bool {
         let Some(queue) = &self.queue else { return false };
         // An open queue may get new events, and a closed one may have accepted some that await their commit.
@@ -138,7 +140,7 @@ impl Unwritten {
             bytes: 0,
             end: next,
             written: next,
-            wanted: next,
+            requested_end: next,
             released: 0,
             unsynced: VecDeque::new(),
             checked: 0..0,
@@ -173,8 +175,8 @@ impl Unwritten {
         self.changed.notify(usize::MAX);
     }
 
-    /// Returns the batch with this event, unless the journal has the event already, or the log hasn't taken
-    /// it.
+    /// Returns the batch that contains this event. Returns `None` if the journal has the event already, or if
+    /// the write-ahead log hasn't taken the event from the queue yet.
     pub(crate) fn find(&self, sequence: Sequence) -> Option<Arc<Batch>> {
         let batches = &self.lock().batches;
         let index = batches.partition_point(|batch| batch.end() <= sequence);
@@ -216,8 +218,9 @@ impl Unwritten {
         let committed = core.signal.committed();
         let is_journal_behind = committed > inner.written;
         // Once the stream is closed, every committed event is due at once.
-        if is_journal_behind && (is_closed || inner.is_due()) {
-            batches.extend(inner.batches.iter().take_while(|it| it.end() <= committed).cloned());
+        if is_journal_behind && (is_closed || inner.is_write_due()) {
+            let committed_batches = inner.batches.iter().take_while(|batch| batch.end() <= committed);
+            batches.extend(committed_batches.cloned());
             return Some(Taken::Events);
         }
         let may_commit_more = inner.may_commit_more(committed);
@@ -227,14 +230,15 @@ impl Unwritten {
     /// Asks the journal's thread to write the committed events below `end` now.
     fn request_write(&self, end: Sequence) {
         let mut inner = self.lock();
-        inner.wanted = inner.wanted.max(end);
+        inner.requested_end = inner.requested_end.max(end);
         drop(inner);
         self.changed.notify(usize::MAX);
     }
 
     /// Returns the events below `end` that the journal lacks.
     fn missing_before(&self, end: Sequence) -> MissingEvents {
-        // One lock covers both fields, because the journal may recover and take the batches at any time.
+        // Read `batches` and `written` under one lock. The journal may recover at any time, which removes
+        // batches and raises `written`.
         let inner = self.lock();
         let batches = inner.batches.iter().cloned().collect();
         MissingEvents { sequences: inner.written.min(end)..end, batches }
@@ -254,6 +258,11 @@ impl Unwritten {
 }
 
 impl StreamCore {
+    #[inline]
+    pub(crate) fn has_write_ahead_log(&self) -> bool {
+        self.unwritten.is_some()
+    }
+
     /// Returns the sequence below which the journal has every event. With a write-ahead log, this can be
     /// lower than `synced`, which then counts the log's syncs.
     pub(super) fn written(&self) -> Sequence {
@@ -262,7 +271,7 @@ impl StreamCore {
 
     /// Waits until the journal has the committed events below `end`, for code that reads its files. Returns
     /// `end`, or a lower sequence if the journal can't take them.
-    pub(super) fn write_through(&self, end: Sequence) -> Sequence {
+    pub(super) fn flush_to_journal(&self, end: Sequence) -> Sequence {
         let Some(unwritten) = &self.unwritten else { return end };
         let end = end.min(self.signal.committed());
         let is_written = || unwritten.lock().written >= end;
@@ -280,52 +289,53 @@ impl StreamCore {
 
     /// Wakes the stream if it is idle. Fails if its journal can't be written.
     fn wake_journal(&self) -> Result<(), PublishError> {
-        // Asking for the queue wakes the stream. The queue itself isn't needed.
-        match self.join_any() {
+        match self.get_queue_or_wake() {
             // `Full` only means that the stream isn't awake yet.
             Ok(_) | Err(PublishError::Full) => Ok(()),
-            // The stream is closing, but the journal's thread is still writing its last events. `has_written`
-            // turns true only once the stream has stopped writing for good.
-            Err(PublishError::Closed) if !self.has_written() => Ok(()),
+            Err(PublishError::Closed) => {
+                // After the stream is closed, the journal's thread still writes its last events.
+                if self.has_stopped_writing() { Err(PublishError::Closed) } else { Ok(()) }
+            }
             Err(error) => Err(error),
         }
     }
 
-    /// Calls [`write_through`](Self::write_through), and returns the events below `end` that the journal
-    /// still lacks afterwards, which normally are none. All events below `end` must be committed.
-    pub(super) fn missing_after_write_through(&self, end: Sequence) -> MissingEvents {
-        let written = self.write_through(end);
+    /// Waits for the journal to write the events below `end`, which must all be committed. Returns the events
+    /// that the journal couldn't write. Normally, there are none.
+    pub(super) fn flush_and_get_missing(&self, end: Sequence) -> MissingEvents {
+        let is_journal_behind = self.flush_to_journal(end) < end;
         match &self.unwritten {
-            Some(unwritten) if written < end => unwritten.missing_before(end),
+            Some(unwritten) if is_journal_behind => unwritten.missing_before(end),
             _ => MissingEvents { sequences: end..end, batches: Vec::new() },
         }
     }
 
     /// Marks a batch as committed, so that readers get its events. Does nothing if it is committed already.
-    pub(crate) fn append_committed(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
+    pub(crate) fn commit_batch(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
         let _committing = unwritten.lock_commits();
-        // After a restart, the journal may already have the first part of the batch. Then commit only the
-        // rest. Copying the rest may be slow, so it happens here, before `commit_batch` locks
-        // `unwritten.inner`. The log's thread needs that lock too.
-        let first_unknown = unwritten.end();
-        if batch.first() < first_unknown && first_unknown < batch.end() {
-            return self.commit_batch(unwritten, &Arc::new(batch.rest(first_unknown)));
+        // After a restart, the stream may already have the first part of the batch.
+        let stream_end = unwritten.end();
+        let has_only_first_part = batch.first() < stream_end && stream_end < batch.end();
+        if has_only_first_part {
+            // Commit only the rest. Copying it may be slow, so copy it here, before `commit_whole_batch`
+            // takes the lock of the unwritten batches, which the write-ahead log needs too.
+            return self.commit_whole_batch(unwritten, &Arc::new(batch.rest(stream_end)));
         }
-        self.commit_batch(unwritten, batch)
+        self.commit_whole_batch(unwritten, batch)
     }
 
-    /// Commits a batch of which the stream has either all events or none. The caller has locked the commits.
-    fn commit_batch(&self, unwritten: &Unwritten, batch: &Arc<Batch>) -> Result<(), PublishError> {
+    /// Commits a batch, and wakes the journal's thread if a write is due. The stream must already have either
+    /// all of the batch's events or none of them. The caller must hold the guard from `lock_commits`.
+    fn commit_whole_batch(&self, unwritten: &Unwritten, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let mut inner = unwritten.lock();
-        let has_stopped_writing = self.has_written();
-        if has_stopped_writing {
+        if self.has_stopped_writing() {
             return Err(PublishError::Closed);
         }
         let end = batch.end();
-        let has_unknown_events = end > inner.end;
-        if has_unknown_events {
-            // This happens only on a standby. The leader has taken all events from its own queue.
+        let is_new_batch = end > inner.end;
+        if is_new_batch {
+            // This happens only on a standby. On the leader, `inner` got the batch when it left the queue.
             self.add_leaders_events(&mut inner, batch)?;
         }
         // The batch may be committed already, as when the log commits it again after a restart.
@@ -337,18 +347,18 @@ impl StreamCore {
         if let Some(queue) = &inner.queue {
             queue.release(end);
         }
-        let is_write_due = inner.is_due();
+        let is_write_due = inner.is_write_due();
         drop(inner);
 
-        if has_unknown_events {
-            // Only a standby needs this step. It looks at every event, so it runs after `inner` is unlocked.
+        if is_new_batch {
+            // This looks at every event, so it runs after `inner` is unlocked.
             self.remember_ids_and_timers(batch);
         }
         self.announce_commit(end);
         if is_write_due {
             self.start_due_write(unwritten);
         } else if self.is_closed() {
-            // The journal's thread waits for the last commits of a closed stream.
+            // Wake the journal's thread anyway, because in a closed stream it waits for the last commits.
             unwritten.changed.notify(usize::MAX);
         }
         Ok(())
@@ -356,12 +366,12 @@ impl StreamCore {
 
     /// Lets the readers and the publishers know that the events below `end` are committed.
     fn announce_commit(&self, end: Sequence) {
-        // The confirmer is the named consumer whose position marks the committed events of a replicated
-        // stream. Here the log decides on commits, so that position only has to follow.
+        // Without a write-ahead log, a replicated stream commits what its consumer `confirmer` has handled.
+        // Here the write-ahead log has committed the events, so move that consumer to match.
         if let Some(confirmer) = &self.confirmer {
             confirmer.move_to(end);
         }
-        self.latencies.commit(end);
+        self.latencies.record_commit(end);
         self.commit(end);
     }
 
@@ -369,9 +379,8 @@ impl StreamCore {
     /// first.
     fn start_due_write(&self, unwritten: &Unwritten) {
         if self.is_idle() {
-            // Asking for the queue wakes the stream. If it may not wake now, the next commit or flush tries
-            // again.
-            let _ = self.join_any();
+            // If the stream may not wake now, the next commit or flush tries again.
+            let _ = self.get_queue_or_wake();
         }
         unwritten.changed.notify(usize::MAX);
     }
@@ -411,8 +420,9 @@ impl StreamCore {
         assert!(end <= inner.end, "readers can find every synced event");
         let count = inner.unsynced.partition_point(|unsynced| unsynced.events.end <= end);
         for Unsynced { events, since } in inner.unsynced.drain(..count) {
+            // With a write-ahead log, the commit is a separate step, and the wait for it is measured too.
             let awaits_commit = true;
-            self.latencies.sync(events, since, awaits_commit);
+            self.latencies.record_sync(events, since, awaits_commit);
         }
         // Release: pairs with the Acquire in `synced`.
         self.synced.fetch_max(end, Ordering::Release);
@@ -422,17 +432,19 @@ impl StreamCore {
 /// Connects a stream to its [write-ahead log](crate::Options::write_ahead). Taking and committing
 /// events never waits for the disk.
 #[derive(Debug)]
-pub struct WriteAhead(Arc<StreamCore>);
+pub struct WriteAhead {
+    core: Arc<StreamCore>,
+}
 
 impl WriteAhead {
-    /// Creates the stream's only such handle. From now on, closing the stream waits until its events are
-    /// committed, or until [`detach`](Self::detach) is called.
+    /// Connects a write-ahead log to the stream. Create only one `WriteAhead` per stream. From now on,
+    /// closing the stream waits until its events are committed, or until [`detach`](Self::detach) is called.
     ///
     /// # Panics
     /// Panics if the stream was opened without a write-ahead log.
     #[must_use]
     pub fn new(stream: &Stream) -> Self {
-        let log = Self(Arc::clone(stream.core()));
+        let log = Self { core: Arc::clone(stream.core()) };
         log.unwritten().lock().is_attached = true;
         log
     }
@@ -440,21 +452,21 @@ impl WriteAhead {
     /// See [`Stream::retention_age`].
     #[must_use]
     pub fn retention_age(&self) -> Option<std::time::Duration> {
-        self.0.options.retention_age()
+        self.core.options.retention_age()
     }
 
     fn unwritten(&self) -> &Unwritten {
-        self.0.unwritten.as_ref().expect("open the stream with `Options::write_ahead`")
+        self.core.unwritten.as_ref().expect("open the stream with `Options::write_ahead`")
     }
 
     /// Waits for published events, which the log must store next. Returns `None` once the stream is closed
     /// and has no more. Cancelling the future loses nothing.
     pub async fn take(&self) -> Option<Vec<Arc<Batch>>> {
-        let core = &self.0;
+        let core = &self.core;
         // Backpressure: take no events while a consumer lags by more than the limit that it has set with
-        // `hold`. A closed stream must hand out its last events regardless.
-        let may_take = || !core.consumers.must_wait(self.unwritten().end()) || core.is_closed();
-        core.signal.wait_until_async(may_take).await;
+        // `Consumer::hold`. A closed stream must hand out its last events regardless.
+        let consumers_keep_up = || !core.consumers.any_exceeds_max_lag(self.unwritten().end());
+        core.signal.wait_until_async(|| consumers_keep_up() || core.is_closed()).await;
         std::future::poll_fn(|context| self.poll_take(context)).await
     }
 
@@ -462,8 +474,8 @@ impl WriteAhead {
     /// more events.
     fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
         let mut inner = self.unwritten().lock();
-        // The waker is stored twice. This copy is woken when the stream gets a new queue or closes.
-        // `try_take` gives the queue another copy, which is woken for new events.
+        // `inner.taker` wakes this task when the stream opens a new queue, or is closed. For new events, the
+        // queue itself wakes the task, through the waker that `try_take` gets.
         inner.taker = Some(context.waker().clone());
         let mut waiting = Waiting::default();
         let taken = match &inner.queue {
@@ -471,30 +483,28 @@ impl WriteAhead {
             None => Taken::End,
         };
         match taken {
-            Taken::Events => Poll::Ready(Some(self.add_taken(&mut inner, &mut waiting))),
-            Taken::End if self.0.is_closed() => Poll::Ready(None),
-            // `End` here means that only the queue has closed, as when the stream is idle or has failed. The
-            // stream's next queue wakes the task. `Nothing` means that the open queue has no events ready.
+            Taken::Events => Poll::Ready(Some(self.move_to_unwritten(&mut inner, &mut waiting))),
+            Taken::End if self.core.is_closed() => Poll::Ready(None),
+            // With `End`, only the queue has closed. The stream is idle or has failed, and may open another.
             Taken::End | Taken::Nothing => Poll::Pending,
         }
     }
 
-    /// Moves the batches that were taken from the queue to the unwritten ones, and returns them.
-    fn add_taken(&self, inner: &mut Inner, taken: &mut Waiting) -> Vec<Arc<Batch>> {
-        // Events that were published without a time get it now.
-        taken.stamp();
-        let first = inner.end;
+    /// Moves the batches that were just `taken` from the queue to `unwritten`, where they stay until the
+    /// journal has written them. Also returns these batches.
+    fn move_to_unwritten(&self, unwritten: &mut Inner, taken: &mut Waiting) -> Vec<Arc<Batch>> {
+        taken.set_missing_times();
+        let first = unwritten.end;
         // The queue may hold an empty batch, such as one that it had only prepared for further events.
-        let batches: Vec<_> =
-            taken.batches.drain(..).filter(|it| !it.ends().is_empty()).map(Arc::new).collect();
+        let batches: Vec<_> = taken.batches.drain(..).filter(|it| !it.is_empty()).map(Arc::new).collect();
         for batch in &batches {
             self.register_timers(batch);
-            inner.push(Arc::clone(batch));
+            unwritten.push(Arc::clone(batch));
         }
-        let events = first..inner.end;
-        // `set_synced` measures from this how long the events have waited for their sync.
+        let events = first..unwritten.end;
+        // Remember when the first event was published, so that `set_synced` can measure the sync's latency.
         if let Some(since) = taken.since {
-            inner.unsynced.push_back(Unsynced { events, since });
+            unwritten.unsynced.push_back(Unsynced { events, since });
         }
         batches
     }
@@ -504,14 +514,14 @@ impl WriteAhead {
     fn register_timers(&self, batch: &Batch) {
         for (sequence, event) in (batch.first()..).zip(batch.iter()) {
             if Event::is_timer(event) {
-                self.0.timers.add(sequence, event);
+                self.core.timers.add_uncommitted(sequence, event);
             }
         }
     }
 
     /// Announces that this machine's log has synced the [taken](Self::take) events below this sequence.
     pub fn synced(&self, end: Sequence) {
-        let core = &self.0;
+        let core = &self.core;
         let mut inner = self.unwritten().lock();
         // On a standby, events count as synced only once they are committed.
         if core.is_standby() {
@@ -533,17 +543,18 @@ impl WriteAhead {
     /// # Errors
     /// Returns a [`PublishError`] if the stream is closed, or if the batch would leave a gap.
     pub fn commit(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
-        self.0.append_committed(batch)
+        self.core.commit_batch(batch)
     }
 
     /// See [`Stream::committed`].
     #[must_use]
     pub fn committed(&self) -> Sequence {
-        self.0.signal.committed()
+        self.core.signal.committed()
     }
 
-    /// Returns the sequences of the committed calls whose outputs the service has checked on the leader. The
-    /// write-ahead log passes this range on to the standbys, which then needn't check those calls again.
+    /// For a stream whose events are calls to a service, returns the range of committed calls whose outputs
+    /// the service has checked on the leader. The write-ahead log passes this range on to the standbys, which
+    /// then needn't check those calls again.
     #[doc(hidden)]
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
@@ -566,7 +577,7 @@ impl WriteAhead {
     /// the journal can't write them now, as after a disk failure.
     #[must_use]
     pub fn flush(&self, end: Sequence) -> bool {
-        self.0.write_through(end) >= end
+        self.core.flush_to_journal(end) >= end
     }
 
     /// Stores the positions of all consumers.
@@ -574,18 +585,18 @@ impl WriteAhead {
     /// # Errors
     /// Returns [`Error::Io`] if they can't be stored.
     pub fn store_positions(&self) -> Result<(), Error> {
-        self.0.consumers.store_moved()?;
+        self.core.consumers.store_moved()?;
         // Storing opens the consumers' files, and an idle stream shouldn't keep them open.
         self.close_files_if_idle();
         // Retention keeps the events that the stored positions need, so it may now remove more.
-        self.0.update_retention();
+        self.core.update_retention();
         Ok(())
     }
 
     /// Closes the consumers' files if the stream is idle, so that thousands of streams fit into a process.
     pub fn close_files_if_idle(&self) {
-        if self.0.is_idle() {
-            self.0.consumers.close_files();
+        if self.core.is_idle() {
+            self.core.consumers.close_files();
         }
     }
 
@@ -594,7 +605,7 @@ impl WriteAhead {
     pub fn consumers_version(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         // Leave out the confirmer, the consumer whose position only follows the commits.
-        for named in self.0.consumers.all().iter().filter(|it| !self.0.is_confirmer(it)) {
+        for named in self.core.consumers.all().iter().filter(|it| !self.core.is_confirmer(it)) {
             // The address stands for the consumer's identity, because a name can be used again.
             (Arc::as_ptr(named), named.position(), named.saves()).hash(&mut hasher);
         }
@@ -605,19 +616,19 @@ impl WriteAhead {
     /// crash, until the write-ahead log has committed those events again.
     #[must_use]
     pub fn has_state_ahead(&self) -> bool {
-        let committed = self.0.signal.committed();
-        self.0.consumers.all().iter().any(|named| named.snapshot().is_some_and(|end| end > committed))
+        let committed = self.core.signal.committed();
+        self.core.consumers.all().iter().any(|named| named.state_end().is_some_and(|end| end > committed))
     }
 
     /// Like [`Options::release_before`](crate::Options::release_before), for the open stream.
     pub fn release_before(&self, sequence: Sequence) {
         self.unwritten().lock().released = sequence;
-        self.0.update_retention();
+        self.core.update_retention();
     }
 
     /// Waits until a stream that is closing has written its last events, and has released its journal.
     pub fn wait_until_closed(&self) {
-        self.0.signal.wait_until(None, || self.0.signal.has_ended());
+        self.core.signal.wait_until(None, || self.core.signal.has_ended());
     }
 
     /// Lets the stream close without its uncommitted events. Dropping the handle does the same.

@@ -44,7 +44,8 @@ pub(super) struct Writer {
     /// The events that are being written. Between two writes, it has the buffers for the next events.
     waiting: Waiting,
     index_trigger: UpdateTrigger,
-    _memory: Reservation,
+    /// The part of the memory budget that the queue and the journal use.
+    running_memory: Reservation,
 }
 
 /// Decides when the writer applies retention.
@@ -56,27 +57,29 @@ struct RetentionSchedule {
     /// remove, and `propose_retention` passes that on.
     shared_tail: Option<Tail>,
     /// The end of those events when retention was last applied, or 0.
-    reported_end: Sequence,
+    expirable_end_at_last_run: Sequence,
 }
 
 impl RetentionSchedule {
     fn new(core: &StreamCore, journal: &Journal) -> Self {
         let period = core.retention_period();
-        // Retention runs at once, because that may be why the stream was woken, or the disk may be full.
+        // Retention is due at once: an idle stream may have woken just to apply it, or the disk may be full.
         let due_at = period.map(|_| Instant::now());
+        // If replicas share their retention, the journal reports through its `Tail` what it would remove.
         let shared_tail = if core.options.shares_retention { Some(journal.tail()) } else { None };
-        Self { period, due_at, shared_tail, reported_end: 0 }
+        Self { period, due_at, shared_tail, expirable_end_at_last_run: 0 }
     }
 
+    /// Whether to apply retention now.
     fn is_due(&self, now: Instant) -> bool {
-        // With shared retention, don't wait for `due_at` if the journal would remove more events than it last
-        // reported. That can happen because the journal also checks its size whenever a segment is full.
-        let has_found_more = self.expirable_end() > self.reported_end;
-        has_found_more || self.due_at.is_some_and(|due_at| due_at <= now)
+        // The journal also looks for events to remove whenever it fills a segment. If replicas share their
+        // retention, it only reports those events. Don't wait for `due_at` then to propose their removal.
+        let has_more_to_remove = self.expirable_end() > self.expirable_end_at_last_run;
+        has_more_to_remove || self.due_at.is_some_and(|due_at| due_at <= now)
     }
 
-    /// Returns the end of the events that the journal would remove, or 0 unless replicas share their
-    /// retention.
+    /// If replicas share their retention, returns the sequence below which the journal would remove the
+    /// events. Otherwise returns 0.
     fn expirable_end(&self) -> Sequence {
         self.shared_tail.as_ref().map_or(0, Tail::expirable)
     }
@@ -94,9 +97,9 @@ impl<'a> IdleCheck<'a> {
         Self { activity, due_at }
     }
 
-    /// If the check is due, tests whether the stream can go idle. If it can, this closes the queue, and
-    /// returns a guard that pauses the stream's timer thread. If it can't, this schedules the next check.
-    fn run_if_due<'core>(
+    /// Once `due_at` is reached, tries to let the stream go idle. On success, the queue is closed, and the
+    /// result is a guard that pauses the stream's timer thread. A failed attempt schedules the next one.
+    fn begin_suspension_if_due<'core>(
         &mut self,
         now: Instant,
         core: &'core StreamCore,
@@ -116,8 +119,8 @@ impl<'a> IdleCheck<'a> {
 /// What the writer keeps of the written batches, to prepare the next one.
 struct Leftovers {
     /// The size of the last batch. The next one is likely as large.
-    bytes: usize,
-    events: usize,
+    last_batch_bytes: usize,
+    last_batch_events: usize,
     /// A batch that no reader holds, so that its buffers can be reused.
     reusable: Option<Batch>,
 }
@@ -126,9 +129,9 @@ impl StreamCore {
     /// Creates a queue for publishers in front of this journal, and returns the writer of that queue. No
     /// event is written until the writer [runs](Writer::run). `epoch` counts the failures of earlier writers.
     pub(super) fn open_queue(self: &Arc<Self>, journal: Journal, epoch: usize) -> Writer {
-        // The `Tail` is the handle through which the stream reads the journal, and tells it which events to
-        // keep. This journal was just opened, so it must be told.
+        // `tail` is the stream's handle for reading the journal and for controlling its retention.
         *lock(&self.tail) = journal.tail();
+        // The journal was just opened, so tell it which events to keep.
         self.update_retention();
         let create = |first_sequence| Queue::new(epoch, first_sequence, self.options.ring);
         let queue = match &self.unwritten {
@@ -136,7 +139,8 @@ impl StreamCore {
             Some(unwritten) => unwritten.open_queue(create),
             None => create(journal.next_sequence()),
         };
-        let _memory = self.options.memory.charge(Use::Pipelines, self.options.running_bytes());
+        // The memory of the queue and the journal counts against the budget as long as the writer exists.
+        let running_memory = self.options.memory.charge(Use::Pipelines, self.options.running_bytes());
         // Hand the queue to the publishers. If the stream was closed meanwhile, close the queue instead, so
         // that the writer ends at once.
         match &mut *self.state() {
@@ -150,7 +154,7 @@ impl StreamCore {
             journal: Box::new(journal),
             waiting: Waiting::default(),
             index_trigger: UpdateTrigger::default(),
-            _memory,
+            running_memory,
         }
     }
 
@@ -186,14 +190,13 @@ impl Writer {
         let mut idle_check = activity.map(IdleCheck::new);
         loop {
             let idle_check_at = idle_check.as_ref().map(|check| check.due_at);
+            // Wait for events only until retention or the idle check is due, whichever comes first.
             let deadline = [retention.due_at, idle_check_at].into_iter().flatten().min();
             // After a failed write, close the queue at once, so that it accepts no further events.
             let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
             if matches!(taken, Taken::End) {
-                // The queue is closed and empty. Some message ids must outlive their events
-                // (`Options::keep_ids`). Save those ids for all events now, and not only for the removed
-                // ones, because the journal's own thread can remove more events until the journal has closed.
-                core.close_kept_ids();
+                // The stream is closed, and nothing is left to write.
+                core.save_kept_ids_at_close();
                 return Ok(Stopped::Closed);
             }
             if deadline.is_none() {
@@ -205,7 +208,7 @@ impl Writer {
                 self.apply_retention(&mut retention);
             }
             if let Some(check) = &mut idle_check
-                && let Some(paused_timers) = check.run_if_due(now, &core, &self.journal)
+                && let Some(paused_timers) = check.begin_suspension_if_due(now, &core, &self.journal)
             {
                 return self.go_idle(paused_timers, retention);
             }
@@ -214,8 +217,8 @@ impl Writer {
 
     /// Applies retention once, and schedules the next time.
     fn apply_retention(&mut self, schedule: &mut RetentionSchedule) {
-        // The round is a counter that rises when the replica's role changes, or a pause of retention ends.
-        // `propose_retention` drops the proposal below as outdated if the round has risen since this point.
+        // `retention_round` rises when the replica's role changes or a pause of retention ends. Either makes
+        // `first_to_keep` outdated, so `propose_retention` does nothing if the counter has risen.
         let round_at_start = self.core.retention_round();
         // Tell the journal which events it must keep.
         self.core.update_retention();
@@ -223,12 +226,13 @@ impl Writer {
         let _ = self.journal.apply_retention();
         // If replicas share their retention, the journal has only reported which events it would remove.
         // Propose that all replicas remove them.
-        schedule.reported_end = schedule.expirable_end();
-        self.core.propose_retention(schedule.reported_end, round_at_start);
+        let first_to_keep = schedule.expirable_end();
+        schedule.expirable_end_at_last_run = first_to_keep;
+        self.core.propose_retention(first_to_keep, round_at_start);
         // For the events that are removed, save the message ids that must outlive them (`Options::keep_ids`),
-        // and delete their index files ("runs").
+        // and delete their index files.
         self.core.save_removed_ids();
-        self.core.remove_expired_runs();
+        self.core.remove_expired_index_files();
         schedule.due_at = schedule.period.map(|period| Instant::now() + period);
     }
 
@@ -239,50 +243,47 @@ impl Writer {
         paused_timers: MutexGuard<'_, ()>,
         retention: RetentionSchedule,
     ) -> Result<Stopped, String> {
-        let Self { core, journal, queue, waiting, _memory, .. } = self;
+        let Self { core, journal, queue, waiting, running_memory, .. } = self;
         drop(waiting);
-        drop(_memory);
+        drop(running_memory);
         drop(retention);
         core.suspend(paused_timers, *journal, queue.epoch)
     }
 
-    /// Waits until the deadline for events, and writes them.
+    /// Waits for events, at most until `deadline`, and writes them.
     fn write_next(&mut self, core: &StreamCore, deadline: Option<Instant>) -> Result<Taken, String> {
         if let Some(unwritten) = &core.unwritten {
             // The stream has a write-ahead log, so the journal gets only what that log has committed.
             return self.write_committed(unwritten, deadline);
         }
-        // A consumer can limit its lag with `Consumer::hold`. Write nothing while one is beyond its limit.
-        let consumers_keep_up = core.wait_for_consumers(self.journal.next_sequence(), deadline);
+        // Backpressure: write nothing while a consumer exceeds the lag that it has set as its limit.
+        let consumers_keep_up = core.wait_for_lagging_consumers(self.journal.next_sequence(), deadline);
         if !consumers_keep_up {
             return Ok(Taken::Nothing);
         }
         let taken = self.queue.take(&mut self.waiting, core.options.wait, deadline);
         if matches!(taken, Taken::Events) {
-            self.write()?;
+            self.write_waiting()?;
         }
         Ok(taken)
     }
 
     /// Writes the waiting events with one sync, and hands their batches to the readers.
-    fn write(&mut self) -> Result<(), String> {
-        // Events that were published without a time get the current time.
-        self.waiting.stamp();
+    fn write_waiting(&mut self) -> Result<(), String> {
+        self.waiting.set_missing_times();
         let first = self.journal.next_sequence();
         let end = self.waiting.batches.last().map_or(first, Batch::end);
         self.append_waiting(end)?;
         // The events are on disk, so give their memory back to the budget.
         self.waiting.reservations.clear();
-        let Leftovers { bytes: last_bytes, events: last_events, reusable } = self.hand_to_readers();
+        let Leftovers { last_batch_bytes, last_batch_events, reusable } = self.hand_to_readers();
         self.announce_sync(first..end);
-        // Prepare an empty batch as large as the last one, unless that one was full. The next `Queue::take`
-        // swaps `waiting` into the queue, where publishers fill this batch. They then needn't grow a buffer
-        // under the queue's lock.
-        if last_bytes < FULL_BATCH_BYTES {
-            self.waiting.batches.push(Batch::recycle(reusable, last_bytes, last_events));
+        if last_batch_bytes < FULL_BATCH_BYTES {
+            // Prepare an empty batch as large as the last one, so that publishers needn't grow a buffer under
+            // the queue's lock. They get this batch when the next `Queue::take` swaps `waiting` in.
+            self.waiting.batches.push(Batch::recycle(reusable, last_batch_bytes, last_batch_events));
         }
-        // Start updating the key index in the background, if enough has been written since the last update.
-        self.index_trigger.end_batch(&self.core);
+        self.index_trigger.start_indexing_if_due(&self.core);
         Ok(())
     }
 
@@ -290,34 +291,37 @@ impl Writer {
     /// Returns the size of the last batch, and a batch whose buffers can be reused, if there is one.
     fn hand_to_readers(&mut self) -> Leftovers {
         let batches = &mut self.waiting.batches;
-        let bytes = batches.last().map_or(0, Batch::size);
-        let events = batches.last().map_or(0, |batch| batch.ends().len());
+        let last_batch_bytes = batches.last().map_or(0, Batch::size);
+        let last_batch_events = batches.last().map_or(0, |batch| batch.ends().len());
         let mut reusable = None;
         for batch in batches.drain(..) {
             // The window is the cache of recent batches that live consumers read. It may give a batch back,
             // such as one that it has evicted.
             let freed =
                 if self.core.has_live_consumers() { self.core.window.push(batch) } else { Some(batch) };
-            reusable = freed.or(reusable);
+            if freed.is_some() {
+                reusable = freed;
+            }
         }
-        Leftovers { bytes, events, reusable }
+        Leftovers { last_batch_bytes, last_batch_events, reusable }
     }
 
     /// Records how long these events have waited, and tells the queue and the stream that they are on disk.
     fn announce_sync(&mut self, events: Range<Sequence>) {
         let end = events.end;
         let since = self.waiting.since.take().expect("events are waiting");
-        // A "confirmer" is a consumer that replicates the events. With one, they are committed only later,
-        // and that wait is measured too.
-        self.core.latencies.sync(events, since, self.core.has_confirmer());
+        // If a consumer must first confirm that the events are replicated, they are committed only later.
+        // The wait for that commit is then measured too.
+        let awaits_commit = self.core.has_confirmer();
+        self.core.latencies.record_sync(events, since, awaits_commit);
         // Free the events' room in the queue first, so that a publisher that learns of the sync finds room
         // for its next events.
         self.queue.release(end);
-        self.core.sync_to(end);
+        self.core.announce_synced(end);
     }
 
-    /// Appends the waiting events, which end at `end`, to the journal, and registers their timers. The last
-    /// event syncs the journal.
+    /// Appends the waiting events, which end at `end`, to the journal, and registers their timers. Appending
+    /// the last event also syncs the journal.
     fn append_waiting(&mut self, end: Sequence) -> Result<(), String> {
         let Self { core, journal, waiting, index_trigger, .. } = self;
         let is_standby = core.is_standby();
@@ -327,14 +331,15 @@ impl Writer {
                 // A timer is an event that is due at a later time. A leader registers it before the write,
                 // because a failed write may still store the event.
                 if !is_standby && Event::is_timer(event) {
-                    core.timers.add(sequence, event);
+                    core.timers.add_uncommitted(sequence, event);
                 }
+                let is_last = sequence + 1 == end;
                 // An event that is "joined" to the next one is stored together with it, or not at all.
-                append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
+                append_event(journal, event, batch.is_joined(sequence), is_last)
                     .map_err(|error| error.to_string())?;
                 // A standby fires no timers, and only tracks which of the leader's are pending.
                 if is_standby {
-                    core.timers.copy(sequence, event);
+                    core.timers.update_from_event(sequence, event);
                 }
                 index_trigger.add(event);
             }
@@ -344,11 +349,13 @@ impl Writer {
     }
 
     /// Waits until events that the write-ahead log has committed are due for the journal, and writes them.
-    /// Writes nothing if the deadline passes first, or if the stream has ended.
+    /// Returns `Taken::Events` after a write, `Taken::Nothing` if the deadline passes first, and `Taken::End`
+    /// if the stream has ended.
     fn write_committed(&mut self, unwritten: &Unwritten, deadline: Option<Instant>) -> Result<Taken, String> {
         let mut batches = Vec::new();
         let taken = unwritten.take_committed(&self.core, &mut batches, deadline);
-        let Some(end) = batches.last().map(|batch| batch.end()) else { return Ok(taken) };
+        let Some(last_batch) = batches.last() else { return Ok(taken) };
+        let end = last_batch.end();
         self.append_committed(&batches, end)?;
         // Keep the batches in the window, the cache that live consumers read.
         if self.core.has_live_consumers() {
@@ -358,12 +365,12 @@ impl Writer {
         }
         // Readers can get these events from the journal, so `unwritten` may forget them.
         unwritten.set_written(end);
-        self.index_trigger.end_batch(&self.core);
+        self.index_trigger.start_indexing_if_due(&self.core);
         Ok(taken)
     }
 
     /// Appends the events of these batches that the journal doesn't have yet. The batches end at `end`, and
-    /// their last event syncs the journal.
+    /// appending their last event also syncs the journal.
     fn append_committed(&mut self, batches: &[Arc<Batch>], end: Sequence) -> Result<(), String> {
         let Self { journal, index_trigger, .. } = self;
         for batch in batches {
@@ -372,7 +379,8 @@ impl Writer {
             let stored_count =
                 usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
             for (sequence, event) in (batch.first()..).zip(batch.iter()).skip(stored_count) {
-                append_event(journal, event, batch.is_joined(sequence), sequence + 1 == end)
+                let is_last = sequence + 1 == end;
+                append_event(journal, event, batch.is_joined(sequence), is_last)
                     .map_err(|error| error.to_string())?;
                 index_trigger.add(event);
             }

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use disruptor_runtime::Sequence;
 
-use super::retry::wait;
+use super::retry::retried_without_limit;
 use super::state::{Mark, Suspect};
 use super::{Failure, Supervisor, Taken, Task};
 use crate::consumer::Found;
@@ -50,6 +50,15 @@ enum StopCause {
     Removed { first: Sequence },
 }
 
+/// What has become of an event that a batch has read.
+#[derive(PartialEq, Eq)]
+enum Offer {
+    /// The batch can go on to the next event.
+    Done,
+    /// The task can't take the event yet.
+    Deferred,
+}
+
 impl<T: Task> Supervisor<T> {
     /// Offers the task a batch of up to `max_events`, and finishes it. Returns false if there are no events.
     pub(super) fn handle_batch(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
@@ -58,10 +67,10 @@ impl<T: Task> Supervisor<T> {
         // the one that fails.
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
         let mut tally = Tally { counts: self.handled.counts, withheld: 0, last_taken: begin };
-        let cause = self.fill_batch(max_events, now, &mut tally)?;
+        let stop_cause = self.fill_batch(max_events, now, &mut tally)?;
         let is_empty = self.consumer.next == begin;
-        match cause {
-            StopCause::Removed { first } => self.expire(first)?,
+        match stop_cause {
+            StopCause::Removed { first } => self.skip_removed_events(first)?,
             StopCause::End if is_empty => return Ok(false),
             // The task has deferred the very first event, so there is nothing to finish.
             StopCause::Deferred if is_empty => self.progress.end_batch(),
@@ -88,19 +97,18 @@ impl<T: Task> Supervisor<T> {
             let found = match self.consumer.read_next(&self.named) {
                 Ok(Some(found)) => found,
                 Ok(None) => break,
-                // Finish the events that were already read. The next batch starts at this event, and handles
-                // the error.
+                // This batch already has events, so ignore the error and finish them. The next batch tries
+                // to read this event again.
                 Err(_) if sequence > begin => break,
                 Err(ConsumeError::Gone { first, .. }) => return Ok(StopCause::Removed { first }),
-                // `wait` doesn't block. It makes a failure that is retried without limit.
-                Err(error) => return Err(wait(error)),
+                Err(error) => return Err(retried_without_limit(error)),
             };
             // The status shows a running batch only once there is an event to handle.
             if sequence == begin {
                 self.progress.begin_batch(now);
             }
-            let is_deferred = self.offer_or_count(found, sequence, tally)?;
-            if is_deferred {
+            let offer = self.offer_or_count(found, sequence, tally)?;
+            if offer == Offer::Deferred {
                 // The next batch reads this event again.
                 self.consumer.next = sequence;
                 return Ok(StopCause::Deferred);
@@ -112,69 +120,63 @@ impl<T: Task> Supervisor<T> {
         Ok(StopCause::End)
     }
 
-    /// Offers an event to the task, or only counts it if the task must not see it. Returns true if the task
-    /// defers the event.
+    /// Offers an event to the task, or only counts it if the task must not see it.
     #[inline]
     fn offer_or_count(
         &mut self,
         found: Found,
         sequence: Sequence,
         tally: &mut Tally,
-    ) -> Result<bool, Failure> {
+    ) -> Result<Offer, Failure> {
         match found {
             Found::Event => return self.offer(sequence, tally),
-            Found::Rejected => return self.offer_rejected(sequence, tally),
-            // The event is a timer, or an upstream consumer has withheld it.
-            Found::Withheld => tally.counts.filtered += 1,
-            // This consumer has made the event a dead letter earlier.
-            Found::Dead => tally.counts.dead += 1,
+            Found::AlreadyRejected => return self.offer_already_rejected(sequence, tally),
+            Found::NotForConsumer => tally.counts.filtered += 1,
+            Found::AlreadyDead => tally.counts.dead += 1,
         }
-        Ok(false)
+        Ok(Offer::Done)
     }
 
     /// Whether the batch must end after the event that was just `found`.
     #[inline]
     fn batch_ends_after(&self, found: Found, max_events: usize) -> bool {
-        if found == Found::Dead && self.batch.taken == 0 {
-            // The event is a dead letter, and the task has taken nothing yet. End the batch, so that the
-            // position moves past the dead letter. Otherwise, when many consecutive events fail, each batch
-            // would reread all earlier dead letters.
+        if found == Found::AlreadyDead && self.batch.taken == 0 {
+            // Let the position move past the dead letter. Otherwise, when many consecutive events fail, each
+            // batch would reread all earlier dead letters.
             return true;
         }
         self.batch.taken >= max_events || self.task.is_full()
     }
 
-    /// Returns the exclusive end of the sequences that the batch may read. A batch never crosses the end of a
-    /// replay, or the start of the events that are retried one at a time.
+    /// Returns the exclusive end of the sequences that the batch may read. A batch never mixes replayed
+    /// events with new ones. It also stops before the `isolated` events, which are retried one at a time.
     #[inline]
     fn end_of_batch(&self) -> Sequence {
         let begin = self.batch.begin;
         let mut end = begin + MAX_READ_EVENTS;
-        let end_of_replay = self.handled.position;
-        let start_of_single_retries = self.isolated.start;
-        // A border matters only if it lies ahead. For example, without a replay, the batch begins at the
-        // position.
-        for border in [end_of_replay, start_of_single_retries] {
-            if border > begin {
-                end = end.min(border);
-            }
+        let is_replay = begin < self.handled.position;
+        if is_replay {
+            end = end.min(self.handled.position);
+        }
+        if begin < self.isolated.start {
+            end = end.min(self.isolated.start);
         }
         end
     }
 
-    /// Offers an event to the task, and counts the outcome. Returns true if the task defers the event.
+    /// Offers an event to the task, and counts the outcome.
     #[inline]
-    fn offer(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<bool, Failure> {
+    fn offer(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<Offer, Failure> {
         let is_replay = sequence < self.handled.position;
-        let taken = self.take(sequence, is_replay)?;
-        if !matches!(taken, Taken::Skipped | Taken::Deferred) {
+        let decision = self.give_to_task(sequence, is_replay)?;
+        if !matches!(decision, Taken::Skipped | Taken::Deferred) {
             self.batch.taken += 1;
             tally.last_taken = sequence;
         }
-        match taken {
+        match decision {
             Taken::Passed => tally.counts.passed += 1,
-            // The stored counts include a skipped event among the filtered ones. `withheld`, which the status
-            // shows, counts only the events that were meant for this task.
+            // A skipped event wasn't meant for this task. It counts as `filtered`, but not as `withheld`,
+            // which is only for the events that the task itself has filtered out or rejected.
             Taken::Skipped => tally.counts.filtered += 1,
             Taken::Filtered => {
                 tally.counts.filtered += 1;
@@ -185,53 +187,53 @@ impl<T: Task> Supervisor<T> {
             Taken::Rejected(_) if is_replay => {}
             Taken::Rejected(reason) => {
                 // Store the rejection, so that downstream consumers don't get the event.
-                self.consumer.reject(reason).map_err(wait)?;
+                self.consumer.reject(reason).map_err(retried_without_limit)?;
                 tally.count_rejected();
             }
-            Taken::Deferred => return Ok(true),
+            Taken::Deferred => return Ok(Offer::Deferred),
         }
-        Ok(false)
+        Ok(Offer::Done)
     }
 
     /// Counts an event that the task has rejected earlier, and that is read again in a retry or a replay. The
-    /// event stays rejected. A stateful task still gets it as a replayed event, because handling it the first
-    /// time may have changed the state. Returns true if the task defers the event.
+    /// event stays rejected. A stateful task still gets the event, marked as a replay, because the task may
+    /// have changed its state when it first handled the event.
     #[inline]
-    fn offer_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<bool, Failure> {
-        if self.has_state == Some(true) {
+    fn offer_already_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<Offer, Failure> {
+        if self.is_stateful() {
             let is_replay = true;
-            match self.take(sequence, is_replay)? {
+            match self.give_to_task(sequence, is_replay)? {
+                Taken::Passed | Taken::Filtered | Taken::Rejected(_) => self.batch.taken += 1,
                 Taken::Skipped => {}
-                Taken::Deferred => return Ok(true),
-                _ => self.batch.taken += 1,
+                Taken::Deferred => return Ok(Offer::Deferred),
             }
         }
         tally.count_rejected();
-        Ok(false)
+        Ok(Offer::Done)
     }
 
-    /// Lets the task complete the batch, and then moves the position past it, unless the batch is a replay.
+    /// Lets the task complete the batch, and then moves the position past the batch. The position stays if
+    /// the batch is a replay, which repeats events that were handled before.
     #[inline]
     fn finish_batch(&mut self, mut tally: Tally) -> Result<(), Failure> {
         let position = self.handled.position;
         let next = self.consumer.next;
-        // The task's `finish` may still reject or dead-letter events that the task has passed in this batch.
+        // The task's `finish` may still reject or dead-letter events that the task has accepted at first.
         for (sequence, outcome) in self.call_finish(tally.last_taken)? {
             // An event below the position is only replayed, and keeps its first outcome.
             if sequence >= position {
                 self.refuse_passed(sequence, outcome, &mut tally)?;
             }
         }
-        // The taken events count towards the next snapshot.
-        self.snapshots.count(self.batch.taken);
+        self.snapshots.count_taken(self.batch.taken);
         let is_replay = self.batch.begin < position;
         if is_replay {
             // These events were counted when they were first handled, so the tally is dropped. Only report
             // how many events are left to replay.
             assert!(next <= position, "a batch of a replay has no new events");
-            self.progress.set_replaying(position - next);
+            self.progress.set_replay_lag(position - next);
         } else {
-            self.pass_to(Mark { position: next, counts: tally.counts }, tally.withheld);
+            self.advance_to(Mark { position: next, counts: tally.counts }, tally.withheld);
         }
         Ok(())
     }
@@ -250,7 +252,8 @@ impl<T: Task> Supervisor<T> {
         Ok(refused)
     }
 
-    /// Records and counts that the task has rejected or dead-lettered an event that it had passed at first.
+    /// Stores the new `outcome` of an event that the task passed at first, but then rejected or
+    /// dead-lettered. Corrects `tally` to match.
     #[inline]
     fn refuse_passed(
         &mut self,
@@ -266,52 +269,51 @@ impl<T: Task> Supervisor<T> {
             Outcome::Rejected(_) => tally.count_rejected(),
             Outcome::Handled | Outcome::Withheld { .. } => return Ok(()),
         }
-        // The event was counted as passed when the task took it.
+        // Undo the count from when the task passed the event.
         tally.counts.passed -= 1;
-        self.refuse(sequence, outcome)
+        self.store_refusal(sequence, outcome)
     }
 
-    /// Moves the position past events that are finished, and resets the backoff, because the task has made
-    /// progress. `withheld` is how many of these events the task itself has filtered out or rejected.
+    /// Moves the position forward to `mark`, and resets the backoff, because the task has made progress.
+    /// `withheld` is how many of the newly finished events the task itself has filtered out or rejected.
     #[inline]
-    pub(super) fn pass_to(&mut self, mark: Mark, withheld: u64) {
-        // Add the newly passed and withheld events to the status first, so that a thread that sees the new
-        // position also sees these counters.
-        self.progress.add(mark.counts.passed - self.handled.counts.passed, withheld);
-        self.advance(mark);
+    pub(super) fn advance_to(&mut self, mark: Mark, withheld: u64) {
+        let newly_passed = mark.counts.passed - self.handled.counts.passed;
+        // Update the status counters first, so that a thread that sees the new position sees them too.
+        self.progress.count_events(newly_passed, withheld);
+        self.set_position(mark);
         self.retry.reset();
     }
 
     /// Gives the most recently read event to the task, and returns what the task decides about it.
     #[inline]
-    pub(super) fn take(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
+    pub(super) fn give_to_task(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
         let event = self.consumer.current().map_err(|error| Failure::Halt(error.to_string()))?;
         self.progress.begin_message(sequence);
         // Record which event to blame, in case the task fails now.
         self.batch.suspect = match self.batch.taken {
             0 => Suspect::Event(sequence),
-            // The task has already taken other events in this batch, and one of those might be the cause. So
-            // use `Among`, even for this single event. A failure then costs the event no attempt, and the
-            // event is retried in a batch of its own.
+            // An earlier event of this batch might be the real cause. So use `Among`, which retries this
+            // event in a batch of its own. Unlike `Event`, `Among` uses up none of the event's attempts.
             _ => Suspect::Among(sequence..sequence + 1),
         };
-        let taken = self.task.take(event, is_replay)?;
+        let decision = self.task.take(event, is_replay)?;
         self.batch.suspect = Suspect::None;
-        Ok(taken)
+        Ok(decision)
     }
 
     /// Stores that an event is rejected or dead-lettered. This doesn't add the event to `handled.counts`,
     /// which happens only when the position moves past the event.
-    pub(super) fn refuse(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Failure> {
+    pub(super) fn store_refusal(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Failure> {
         // The consumer can refuse only its current event, so move it back to that event for a moment.
         let next = self.consumer.next;
-        self.consumer.revisit(sequence).map_err(wait)?;
+        self.consumer.revisit(sequence).map_err(retried_without_limit)?;
         match outcome {
             Outcome::Dead(reason) => {
-                self.consumer.give_up(reason).map_err(wait)?;
+                self.consumer.give_up(reason).map_err(retried_without_limit)?;
                 self.progress.count_dead();
             }
-            Outcome::Rejected(reason) => self.consumer.reject(reason).map_err(wait)?,
+            Outcome::Rejected(reason) => self.consumer.reject(reason).map_err(retried_without_limit)?,
             Outcome::Handled | Outcome::Withheld { .. } => {}
         }
         self.consumer.next = next;
@@ -320,9 +322,9 @@ impl<T: Task> Supervisor<T> {
 
     /// Skips the events that retention has removed, counts them as expired, and resumes at `first`, the
     /// oldest event that is left. Fails for a stateful task, whose state would lack the removed events.
-    pub(super) fn expire(&mut self, first: Sequence) -> Result<(), Failure> {
+    pub(super) fn skip_removed_events(&mut self, first: Sequence) -> Result<(), Failure> {
         let wanted = self.consumer.next;
-        if self.has_state == Some(true) {
+        if self.is_stateful() {
             return Err(self.gap_error(wanted, first));
         }
         let mut counts = self.handled.counts;
@@ -331,7 +333,7 @@ impl<T: Task> Supervisor<T> {
         self.progress
             .set_error(format!("retention removed events {wanted} to {last} before they were handled"));
         self.consumer.next = first;
-        self.advance(Mark { position: first, counts });
+        self.set_position(Mark { position: first, counts });
         Ok(())
     }
 }

@@ -17,8 +17,7 @@
 //!
 //! In `Supervisor`, `handled` is the position in memory, and `stored` is the position on the disk. Each has
 //! *counts*: how many of the earlier events were passed, filtered, expired and so on. `consumer.next` is the
-//! next event to read, which is below the position during a replay. The function `wait` doesn't block: it
-//! turns an error into a `Failure` that is retried without limit.
+//! next event to read, which is below the position during a replay.
 
 use std::io;
 use std::time::Instant;
@@ -26,7 +25,7 @@ use std::time::Instant;
 use disruptor_journal::BoxError;
 use disruptor_runtime::Sequence;
 
-use super::retry::wait;
+use super::retry::retried_without_limit;
 use super::state::Mark;
 use super::{Failure, Supervisor, Task, catch};
 use crate::error::Error;
@@ -55,66 +54,66 @@ impl<T: Task> Supervisor<T> {
     /// Starts the task. A task with state loads its snapshot, and the consumer rewinds to the snapshot's
     /// sequence.
     pub(super) fn start(&mut self) -> Result<(), Failure> {
-        // Forget the events that an earlier handler had in progress. They are read again.
+        // Forget the events that the task had in progress before a restart. They are read again.
         self.window = Default::default();
-        let reports_state = self.task.start(self.handled.position)?;
+        let starts_stateful = self.task.start(self.handled.position)?;
         // This is `None` for a stateless task, which has nothing to replay.
-        let replay_from = self.restore(reports_state)?;
+        let replay_from = self.restore(starts_stateful)?;
         self.consumer.next = replay_from.unwrap_or(self.handled.position);
         // Count the events until the next snapshot from here.
         self.snapshots.restart_at(self.consumer.next);
-        // A task that has loaded a snapshot has state, even if it has reported none.
+        // A task that has loaded a snapshot has state, even if it has started stateless.
         self.has_state = Some(replay_from.is_some());
         self.progress.set_starting(false);
         Ok(())
     }
 
     /// Loads the task's snapshot, if there is one. Returns the event at which the replay must begin, or
-    /// `None` if the task is stateless. `reports_state` is the result of `Task::start`.
-    fn restore(&mut self, reports_state: bool) -> Result<Option<Sequence>, Failure> {
+    /// `None` if the task is stateless.
+    fn restore(&mut self, starts_stateful: bool) -> Result<Option<Sequence>, Failure> {
         match self.named.load_snapshot() {
-            // Load the snapshot even if the task reports no state. The task has just started, so it might
-            // have a state that is still empty.
-            Ok(Some((replay_from, state))) => self.restore_from_snapshot(replay_from, &state, reports_state),
-            Ok(None) => self.restore_without_snapshot(reports_state),
-            Err(Error::Damaged { reason, .. }) => Err(self.snapshot_error(reason, reports_state)),
-            Err(other) => Err(wait(other)),
+            // Load it even if `starts_stateful` is false: a task with an empty state can seem stateless.
+            Ok(Some((replay_from, state))) => {
+                self.restore_from_snapshot(replay_from, &state, starts_stateful)
+            }
+            Ok(None) => self.restore_without_snapshot(starts_stateful),
+            Err(Error::Damaged { reason, .. }) => Err(self.snapshot_error(reason, starts_stateful)),
+            Err(other) => Err(retried_without_limit(other)),
         }
     }
 
-    /// Like `restore`, for a snapshot whose `state` includes the events below `replay_from`.
+    /// Loads a snapshot's `state`, which includes the events below `replay_from`, into the task. Returns
+    /// `replay_from`, or `None` if the task is stateless and ignores the snapshot.
     fn restore_from_snapshot(
         &mut self,
         replay_from: Sequence,
         state: &[u8],
-        reports_state: bool,
+        starts_stateful: bool,
     ) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
-        // The status shows the events to replay as lag. A negative number counts as 0.
-        self.progress.set_replaying(position - replay_from);
-        if self.load_state(state, reports_state)? == Load::Ignored {
-            self.progress.set_replaying(0);
+        self.progress.set_replay_lag(position - replay_from);
+        if self.load_state(state, starts_stateful)? == Load::Ignored {
+            self.progress.set_replay_lag(0);
             return Ok(None);
         }
         if replay_from > position {
-            // Move the position up to the snapshot. A task's first snapshot, for example, is saved before the
-            // position, and the previous run may have stopped in between. The counts must add up to the
-            // position, so `fit` adds the events in between as `uncounted`.
-            self.advance(Mark { position: replay_from, counts: counts.fit(replay_from) });
+            // The snapshot is ahead of the position, as after a crash between saving the first snapshot and
+            // storing the position. Move the position up, and make `counts` add up to the new position.
+            self.set_position(Mark { position: replay_from, counts: counts.fit(replay_from) });
         }
         Ok(Some(replay_from))
     }
 
-    /// Like `restore`, if there is no snapshot. A task with state then replays every event that it has ever
-    /// received.
-    fn restore_without_snapshot(&mut self, reports_state: bool) -> Result<Option<Sequence>, Failure> {
-        if !reports_state {
-            self.progress.set_replaying(0);
+    /// Prepares the replay for a task that has no snapshot, and returns the first event to replay. A stateful
+    /// task replays every event that it has ever received. A stateless one replays nothing, and gets `None`.
+    fn restore_without_snapshot(&mut self, starts_stateful: bool) -> Result<Option<Sequence>, Failure> {
+        if !starts_stateful {
+            self.progress.set_replay_lag(0);
             return Ok(None);
         }
-        let first_received = self.origin();
-        self.progress.set_replaying(self.handled.position - first_received);
-        let first_retained = self.first_event()?;
+        let first_received = self.first_received();
+        self.progress.set_replay_lag(self.handled.position - first_received);
+        let first_retained = self.first_retained()?;
         if first_retained > first_received {
             return Err(self.gap_error(first_received, first_retained));
         }
@@ -124,44 +123,47 @@ impl<T: Task> Supervisor<T> {
         Ok(Some(first_received))
     }
 
-    /// Passes a snapshot's state to the task. `reports_state` is the result of `Task::start`.
-    fn load_state(&mut self, state: &[u8], reports_state: bool) -> Result<Load, Failure> {
+    /// Passes a snapshot's state to the task.
+    fn load_state(&mut self, state: &[u8], starts_stateful: bool) -> Result<Load, Failure> {
         let result = catch(|| match self.task.load(state) {
             Ok(()) => Ok(Load::Loaded),
             // Only a task with state has to support snapshots.
-            Err(error) if !reports_state && is_unsupported(&error) => Ok(Load::Ignored),
+            Err(error) if !starts_stateful && is_unsupported(&error) => Ok(Load::Ignored),
             Err(error) => Err(error),
         });
-        result.map_err(|reason| self.snapshot_error(&reason, reports_state))
+        result.map_err(|reason| self.snapshot_error(&reason, starts_stateful))
     }
 
-    /// Returns the first event that the task ever received. All events before it count as `expired`, whether
-    /// retention had removed them or the consumer began after them. Sequences start at 0, so that count is
-    /// also the event's sequence.
-    fn origin(&self) -> Sequence {
+    /// Returns the sequence of the first event that the task ever received.
+    fn first_received(&self) -> Sequence {
+        // An event counts as `expired` if it is before the consumer's starting point, or if retention removed
+        // it unread. Sequences start at 0, so the event that follows N expired events has the sequence N.
         self.handled.counts.expired.cast_signed()
     }
 
     /// Returns the oldest event that the stream still has.
-    fn first_event(&self) -> Result<Sequence, Failure> {
-        self.consumer.core.first_sequence().map_err(wait)
+    fn first_retained(&self) -> Result<Sequence, Failure> {
+        self.consumer.core.first_sequence().map_err(retried_without_limit)
     }
 
     /// Returns the `Failure::Halt` for a snapshot that can't be loaded. Its text tells the operator what to
-    /// do. `reports_state` is the result of `Task::start`. Without a snapshot, only a task that reports state
-    /// rebuilds it from the log.
-    fn snapshot_error(&self, reason: &str, reports_state: bool) -> Failure {
+    /// do.
+    fn snapshot_error(&self, reason: &str, starts_stateful: bool) -> Failure {
         let path = self.named.snapshot_path();
-        let next = self.named.snapshot().unwrap_or(0);
-        let has_all_events = || self.first_event().is_ok_and(|first| first <= self.origin());
-        let otherwise = if reports_state && has_all_events() {
+        let snapshot_end = self.named.state_end().unwrap_or(0);
+        // If the operator removes the snapshot, a task that starts stateful replays every event that it has
+        // ever received. That works only if the stream still has all of those events.
+        let first_received = self.first_received();
+        let has_all_events = || self.first_retained().is_ok_and(|oldest| oldest <= first_received);
+        let can_rebuild = starts_stateful && has_all_events();
+        let alternative = if can_rebuild {
             format!("move {} away to rebuild the state from the log", path.display())
         } else {
-            format!("restore {} from a backup, or {}", path.display(), self.start_over())
+            format!("restore {} from a backup, or {}", path.display(), self.start_over_advice())
         };
         Failure::Halt(format!(
-            "the snapshot before event {next} can't be loaded: {reason}; run a build that can load it, or \
-             {otherwise}"
+            "the snapshot before event {snapshot_end} can't be loaded: {reason}; run a build that can load \
+             it, or {alternative}"
         ))
     }
 
@@ -173,7 +175,7 @@ impl<T: Task> Supervisor<T> {
              backup, or {}",
             first - 1,
             self.named.snapshot_path().display(),
-            self.start_over()
+            self.start_over_advice()
         ))
     }
 
@@ -181,12 +183,12 @@ impl<T: Task> Supervisor<T> {
         format!(
             "event {sequence} is part of the state, but fails in the replay: {reason}; run a build that can \
              handle it, or {}",
-            self.start_over()
+            self.start_over_advice()
         )
     }
 
     /// Returns the advice, for an error message, on how to discard the task's state and start again.
-    fn start_over(&self) -> String {
+    fn start_over_advice(&self) -> String {
         format!("rename `{}` to start over with an empty state at the oldest event", self.named.name)
     }
 
@@ -206,11 +208,12 @@ impl<T: Task> Supervisor<T> {
     #[inline]
     pub(super) fn checkpoint_if_due(&mut self, now: Instant) -> Result<(), Failure> {
         self.snapshot_if_newly_stateful()?;
-        if self.has_state == Some(true) && self.snapshots.is_due(self.consumer.next) {
+        if self.is_stateful() && self.snapshots.is_due(self.consumer.next) {
             self.checkpoint()?;
         }
-        if self.task.must_store() || self.store_deadline().is_some_and(|deadline| deadline <= now) {
-            self.store()?;
+        let has_interval_elapsed = || self.store_deadline().is_some_and(|deadline| deadline <= now);
+        if self.task.must_store() || has_interval_elapsed() {
+            self.store_position()?;
         }
         Ok(())
     }
@@ -218,20 +221,20 @@ impl<T: Task> Supervisor<T> {
     /// Checks whether a task that seemed stateless has a state by now, and if so saves its first snapshot. A
     /// task can seem stateless because `Task::save` may return `None` while the state is empty.
     ///
-    /// Unlike other snapshots, the first one is saved before the position is stored. Otherwise a crash in
-    /// between would make the task appear stateless after the restart.
+    /// Only this first snapshot is saved before the position is stored. If the position were stored first, a
+    /// crash in between would leave no snapshot at all, and the restarted task would seem stateless.
     #[inline]
     fn snapshot_if_newly_stateful(&mut self) -> Result<(), Failure> {
         let seemed_stateless = self.has_state == Some(false);
         if seemed_stateless && self.task.save().is_some() {
             let next = self.consumer.next;
-            // As in every checkpoint, the effects must be durable first. A restart resumes after this
-            // snapshot, and doesn't repeat them.
+            // First make the task's side effects durable. A restart resumes after this snapshot, so it
+            // wouldn't repeat a side effect that was lost.
             self.task.sync()?;
             self.save_snapshot(next)?;
             self.has_state = Some(true);
             self.snapshots.restart_at(next);
-            self.store()?;
+            self.store_position()?;
         }
         Ok(())
     }
@@ -239,13 +242,12 @@ impl<T: Task> Supervisor<T> {
     /// Stores the position, and then a snapshot if the state has changed.
     pub(super) fn checkpoint(&mut self) -> Result<(), Failure> {
         self.snapshot_if_newly_stateful()?;
-        self.store()?;
+        self.store_position()?;
         let next = self.consumer.next;
-        let is_snapshot_outdated = next != self.snapshots.next;
-        if self.has_state == Some(true) && is_snapshot_outdated {
-            // A snapshot must not be ahead of the stored position. The exception is a task that works on
-            // several events at a time: its position stays behind `next` while it has unfinished events in
-            // `window`.
+        let is_snapshot_outdated = next != self.snapshots.last_end;
+        if self.is_stateful() && is_snapshot_outdated {
+            // The snapshot includes the events below `next`, so the stored position must have reached `next`.
+            // The exception is a task with unfinished events in `window`, which hold the position back.
             let is_position_stored = next <= self.stored.position;
             assert!(
                 is_position_stored || !self.window.is_empty(),
@@ -261,21 +263,19 @@ impl<T: Task> Supervisor<T> {
     /// state.
     fn save_snapshot(&self, next: Sequence) -> Result<(), Failure> {
         let Some(state) = self.task.save() else { return Ok(()) };
-        self.named.save_snapshot(next, &state).map_err(wait)?;
+        self.named.save_snapshot(next, &state).map_err(retried_without_limit)?;
         // A restart replays only the events after this snapshot, so retention may be able to remove more.
         self.consumer.core.update_retention();
         Ok(())
     }
 
-    /// Stores the position, once the task's effects up to that position are durable.
-    pub(super) fn store(&mut self) -> Result<(), Failure> {
+    /// Makes the task's side effects durable, and then writes the position to disk.
+    pub(super) fn store_position(&mut self) -> Result<(), Failure> {
         let has_moved = self.handled.position != self.stored.position;
-        // `has_state` is `None` until the task is started.
-        let is_started = self.has_state.is_some();
-        // A started task can demand a store although its position hasn't moved.
-        if has_moved || (is_started && self.task.must_store()) {
+        // With `must_store`, a started task can ask for this even if the position hasn't moved.
+        if has_moved || (self.is_started() && self.task.must_store()) {
             self.task.sync()?;
-            self.consumer.store().map_err(wait)?;
+            self.consumer.store().map_err(retried_without_limit)?;
             self.stored = self.handled;
             self.stored_at = Instant::now();
             self.task.stored(self.stored.position);

@@ -26,10 +26,16 @@ const MAX_BACKLOG_WAIT: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct Parking {
     /// The wait that the supervisor was in when it parked.
-    step: Option<Step>,
+    unfinished_wait: Option<Step>,
     wake_ups: Option<(EventListener, Option<Alarm>)>,
     /// The last position that was seen while the stream was idle, and when it was first seen.
-    stalled_at: Option<(Sequence, Instant)>,
+    stall: Option<Stall>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Stall {
+    position: Sequence,
+    since: Instant,
 }
 
 /// The wait between two steps of a supervisor.
@@ -65,33 +71,33 @@ impl<T: Task> Supervisor<T> {
             self.run();
             return Poll::Ready(());
         };
+        // To park is to return `Poll::Pending`, and so give up this thread until `waker` is woken.
         let mut keeps_thread_until = Instant::now();
-        if parking.wake_ups.take().is_some() {
+        let was_parked = parking.wake_ups.is_some();
+        if was_parked {
+            parking.wake_ups = None;
             // The supervisor has just been woken, so it keeps this thread for a moment before it parks again.
             keeps_thread_until += MIN_THREAD_TIME;
         }
         loop {
-            // If `try_park` has saved an unfinished wait, go on with it. Otherwise take the next step.
-            let step = parking.step.take().unwrap_or_else(|| self.step());
+            // If `try_park` has saved a wait, resume that wait before taking another step.
+            let step = parking.unfinished_wait.take().unwrap_or_else(|| self.step());
             let wait = match step {
                 Step::Busy => continue,
                 Step::Done => return Poll::Ready(()),
                 Step::Idle(deadline) => {
-                    // Ask the stream to keep new batches in memory, if the task can take events.
-                    self.go_live();
+                    self.go_live_if_taking_events();
                     Wait { step, deadline }
                 }
                 Step::Backoff(until) => Wait { step, deadline: Some(until) },
             };
-            // Wait on this thread for as long as the stream is active. If the wait ends before the stream is
-            // idle, take the next step.
-            if self.wait_for_idle_stream(wait) != Some(Ending::StreamIsIdle) {
+            let has_wait_ended = self.wait_while_stream_is_active(wait) != Some(Ending::StreamIsIdle);
+            if has_wait_ended {
                 continue;
             }
-            // The stream is idle. Keep waiting on this thread until `parks_at`, and then park. If the wait
-            // has ended by then, `try_park` returns false, and the loop takes the next step.
-            let parks_at = self.parks_at(parking, &policy).max(keeps_thread_until);
+            let parks_at = self.earliest_park_time(parking, &policy).max(keeps_thread_until);
             self.wait_on_thread(wait, parks_at);
+            // `try_park` returns false if the wait has ended meanwhile, or if the stream is in use again.
             if self.try_park(wait, parking, &policy, waker) {
                 return Poll::Pending;
             }
@@ -106,7 +112,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Waits on this thread until the wait is interrupted, or the stream is idle. Returns which of them has
     /// happened, or `None` if the wait's deadline passes first.
-    fn wait_for_idle_stream(&self, wait: Wait) -> Option<Ending> {
+    fn wait_while_stream_is_active(&self, wait: Wait) -> Option<Ending> {
         let core = &self.consumer.core;
         core.signal.wait(wait.deadline, || {
             if self.is_interrupted(wait) {
@@ -125,18 +131,19 @@ impl<T: Task> Supervisor<T> {
         self.consumer.core.signal.wait_until(Some(ends_at), || self.is_interrupted(wait));
     }
 
-    /// Arranges that `waker` is woken at the stream's next change, or at the wait's deadline. Returns false
-    /// if the supervisor must keep its thread after all.
+    /// Prepares the supervisor to give up its thread during `wait`: `waker` will be woken at the stream's
+    /// next change, or at `wait.deadline`. Returns false if the supervisor must keep its thread after all.
     fn try_park(&mut self, wait: Wait, parking: &mut Parking, policy: &IdlePolicy, waker: &Waker) -> bool {
         let mut listener = self.consumer.core.signal.listen();
         // Check after registering the listener, so that a change that happened just before isn't missed.
         if self.is_interrupted(wait) || wait.has_expired() {
             return false;
         }
-        // Save the unfinished wait, so that `run_until_idle` goes on with it, whether or not parking succeeds
-        // below. Otherwise it would take the next step at once, and cut a backoff short.
-        parking.step = Some(wait.step);
-        if !self.consumer.core.is_idle() {
+        // Save the wait for the caller to resume, even if this returns false below. Otherwise the caller
+        // would run the next step at once, and so cut a backoff short.
+        parking.unfinished_wait = Some(wait.step);
+        let is_stream_active_again = !self.consumer.core.is_idle();
+        if is_stream_active_again {
             return false;
         }
         // Polling the listener registers `waker`.
@@ -145,27 +152,30 @@ impl<T: Task> Supervisor<T> {
             return false;
         }
         let alarm = wait.deadline.map(|deadline| policy.wake_at(deadline, waker.clone()));
-        // Keep both until the supervisor runs again, because dropping them cancels the wake-ups.
+        // Dropping `listener` or `alarm` cancels its wake-up, so keep both until the supervisor runs again.
         parking.wake_ups = Some((listener, alarm));
         // Close the consumer's files, and free the events that it has finished reading.
         self.consumer.release();
         true
     }
 
-    /// Returns the earliest time at which the supervisor parks. Without a backlog, that is now. With a
-    /// backlog, it waits for an upstream consumer or a retry, and that wait may end soon. So it parks only
-    /// after its position has stood still for a while.
-    fn parks_at(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
+    /// Returns the earliest time at which the supervisor may park, which means to give up its thread.
+    ///
+    /// If the supervisor has handled all committed events, it may park now. Otherwise it is waiting for an
+    /// upstream consumer or a retry, and may soon have work again. So it parks only after its position has
+    /// stood still for a while.
+    fn earliest_park_time(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
         let now = Instant::now();
         let position = self.handled.position;
-        if position >= self.consumer.core.signal.committed() {
+        let has_backlog = position < self.consumer.core.signal.committed();
+        if !has_backlog {
             return now;
         }
-        let stalled_since = match parking.stalled_at {
-            Some((last_position, since)) if last_position == position => since,
-            _ => now,
+        let stall = match parking.stall {
+            Some(ongoing) if ongoing.position == position => ongoing,
+            _ => Stall { position, since: now },
         };
-        parking.stalled_at = Some((position, stalled_since));
-        stalled_since + policy.timeout().min(MAX_BACKLOG_WAIT)
+        parking.stall = Some(stall);
+        stall.since + policy.timeout().min(MAX_BACKLOG_WAIT)
     }
 }

@@ -10,6 +10,9 @@ use super::{AgentState, LatencyHistogram, Status};
 use crate::lock::lock;
 use crate::stream::{Stream, StreamCore};
 
+/// The value of `Progress::message` while no event is being handled.
+const NO_EVENT: Sequence = -1;
+
 /// The live counters of an agent or a stage. Its own thread writes them, and other threads read them as a
 /// [`Status`].
 #[derive(Debug)]
@@ -20,7 +23,7 @@ pub struct Progress {
     batch_began: AtomicU64,
     /// The start time of the last batch that has finished. It equals `batch_began` while no batch is running.
     batch_ended: AtomicU64,
-    /// The event that is being handled, or -1.
+    /// The event that is being handled, or `NO_EVENT`.
     message: AtomicI64,
     handled: AtomicU64,
     withheld: AtomicU64,
@@ -80,14 +83,15 @@ impl Progress {
         Self::since(name, Instant::now())
     }
 
-    /// Like `new`, but times and the first rate are measured from `started`.
+    /// Creates the counters for the consumer with this name. The times of batches, and the first rate of
+    /// events per second, are measured from `started`.
     pub(crate) fn since(name: &str, started: Instant) -> Self {
         Self {
             name: name.to_owned(),
             started,
             batch_began: AtomicU64::new(0),
             batch_ended: AtomicU64::new(0),
-            message: AtomicI64::new(-1),
+            message: AtomicI64::new(NO_EVENT),
             handled: AtomicU64::new(0),
             withheld: AtomicU64::new(0),
             dead: AtomicU64::new(0),
@@ -110,9 +114,10 @@ impl Progress {
     /// at least 1, because 0 in `batch_began` means that no batch has begun.
     #[inline]
     pub(crate) fn begin_batch(&self, now: Instant) -> u64 {
-        let now = ((now - self.started).as_nanos() as u64).max(1);
-        self.batch_began.store(now, Ordering::Relaxed);
-        now
+        let elapsed_nanos = (now - self.started).as_nanos() as u64;
+        let began_nanos = elapsed_nanos.max(1);
+        self.batch_began.store(began_nanos, Ordering::Relaxed);
+        began_nanos
     }
 
     #[inline]
@@ -121,7 +126,7 @@ impl Progress {
     }
 
     /// Returns the event that is being handled.
-    pub(crate) fn message(&self) -> Option<Sequence> {
+    pub(crate) fn current_message(&self) -> Option<Sequence> {
         Some(self.message.load(Ordering::Relaxed)).filter(|message| *message >= 0)
     }
 
@@ -131,14 +136,13 @@ impl Progress {
         // The batch's start time stands in for its end, because reading the clock again would slow down a
         // busy stream.
         self.batch_ended.store(self.batch_began.load(Ordering::Relaxed), Ordering::Relaxed);
-        let no_event = -1;
-        self.message.store(no_event, Ordering::Relaxed);
+        self.message.store(NO_EVENT, Ordering::Relaxed);
     }
 
     /// Adds to the counts of the events that were passed on (`handled`), and of those that the task itself
     /// has filtered out or rejected (`withheld`).
     #[inline]
-    pub(crate) fn add(&self, handled: u64, withheld: u64) {
+    pub(crate) fn count_events(&self, handled: u64, withheld: u64) {
         // Only one thread writes the counters, so a load and a store suffice.
         self.handled.store(self.handled() + handled, Ordering::Relaxed);
         self.withheld.store(self.withheld.load(Ordering::Relaxed) + withheld, Ordering::Relaxed);
@@ -158,8 +162,9 @@ impl Progress {
         self.dead.load(Ordering::Relaxed)
     }
 
-    /// Sets how many events a replay still has to read. The status includes them in the lag.
-    pub(super) fn set_replaying(&self, events: Sequence) {
+    /// Sets how many events a replay still has to read. The status includes them in the lag. A negative
+    /// number counts as 0.
+    pub(super) fn set_replay_lag(&self, events: Sequence) {
         self.replaying.store(events.max(0).unsigned_abs(), Ordering::Relaxed);
     }
 
@@ -204,7 +209,7 @@ impl Progress {
     }
 
     /// Records that the agent or stage runs again after a failure.
-    pub(crate) fn restart(&self) {
+    pub(crate) fn record_restart(&self) {
         let mut life = lock(&self.life);
         life.state = AgentState::Running;
         life.is_halted = false;
@@ -222,7 +227,7 @@ impl Progress {
         self.changed.notify_all();
     }
 
-    /// Makes [`wait`](Self::wait) check again.
+    /// Makes the threads in [`wait`](Self::wait) check their condition again.
     pub(crate) fn wake(&self) {
         // Taking the lock ensures that no waiter is between its check and its sleep.
         drop(lock(&self.life));
@@ -242,20 +247,22 @@ impl Progress {
         self.status_in(stream.core())
     }
 
-    /// Like `status`. If the stream has no counts for this consumer, the position and the counts are 0.
+    /// Returns the status, with the position and the `counts` that `stream` has for this consumer. Both are 0
+    /// if `stream` has none.
     pub(crate) fn status_in(&self, stream: &StreamCore) -> Status {
         let (position, counts) =
-            stream.consumers.get(&self.name).and_then(|it| it.counts()).unwrap_or_default();
-        // Read the counters after the position, because a batch writes its counters before the position.
+            stream.consumers.get(&self.name).and_then(|it| it.position_and_counts()).unwrap_or_default();
+        // `status_at` reads the counters in `self`, such as `handled`. It must run after the position is
+        // read, because a batch updates those counters before it moves the position.
         Status { counts, ..self.status_at(position, stream.signal.committed()) }
     }
 
-    /// Returns the status for this position. `end` is the exclusive end of the log.
+    /// Returns the status for this position. `end` is the sequence after the last event.
     ///
     /// `counts`, `outbox`, `dropped` and `thread` aren't known here, so they are left empty. A caller that
     /// has them fills them in.
     pub(crate) fn status_at(&self, position: Sequence, end: Sequence) -> Status {
-        let message = self.message();
+        let message = self.current_message();
         let handled = self.handled();
         let Latencies { all: histogram, last: last_latency } = lock(&self.latencies).clone();
         let latency = histogram.summary();

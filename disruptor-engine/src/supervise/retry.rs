@@ -76,30 +76,32 @@ impl Failure {
 }
 
 /// Converts a stream error into a failure that is retried without limit.
-pub(super) fn wait(error: impl Display) -> Failure {
+pub(super) fn retried_without_limit(error: impl Display) -> Failure {
     Failure::Wait(error.to_string())
 }
 
 /// Runs the user's code, and returns the text of its error or panic.
 #[inline]
 pub(crate) fn catch<T>(run: impl FnOnce() -> Result<T, BoxError>) -> Result<T, String> {
-    match catch_unwind(AssertUnwindSafe(run)) {
-        Ok(result) => result.map_err(|error| error.to_string()),
-        Err(panic) => {
-            let text = panic.downcast_ref::<&str>().copied();
-            let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-            Err(format!("panic: {}", text.unwrap_or("no message")))
-        }
-    }
+    catch_panic(run)?.map_err(|error| error.to_string())
+}
+
+/// Calls `run`, and returns the text of its panic as an error.
+#[inline]
+pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let text = panic.downcast_ref::<&str>().copied();
+        let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+        format!("panic: {}", text.unwrap_or("no message"))
+    })
 }
 
 /// How many times an event is attempted, and how long to wait between attempts.
 #[derive(Clone, Debug)]
 pub struct Retry {
-    attempts: u32,
+    max_attempts: u32,
     backoff: Backoff,
-    /// The event that failed last.
-    failing: Sequence,
+    last_failed_event: Sequence,
     /// How often that event has failed.
     failures: u32,
 }
@@ -110,7 +112,7 @@ impl Retry {
     #[must_use]
     pub fn new(attempts: u32, backoff: Backoff) -> Self {
         let no_event = -1;
-        Self { attempts, backoff, failing: no_event, failures: 0 }
+        Self { max_attempts: attempts, backoff, last_failed_event: no_event, failures: 0 }
     }
 
     /// Counts a failure at an event. Returns whether the event becomes a dead letter.
@@ -118,11 +120,10 @@ impl Retry {
         if !failure.blames_event() {
             return false;
         }
-        // Only the event that failed last has a count, so a failure at another event starts again from 0.
-        let before = if self.failing == event { self.failures } else { 0 };
-        self.failing = event;
-        self.failures = before.saturating_add(1);
-        failure.is_permanent() || self.failures >= self.attempts
+        let earlier_failures = if self.last_failed_event == event { self.failures } else { 0 };
+        self.last_failed_event = event;
+        self.failures = earlier_failures.saturating_add(1);
+        failure.is_permanent() || self.failures >= self.max_attempts
     }
 
     /// Returns how long to wait before the next attempt.

@@ -24,35 +24,36 @@ pub(super) struct Mark {
 pub(super) struct Snapshots {
     pub(super) interval_events: u64,
     /// The first event that the last snapshot doesn't include.
-    pub(super) next: Sequence,
+    pub(super) last_end: Sequence,
     /// The number of events that the task has taken since the last snapshot.
     pub(super) taken: u64,
 }
 
 impl Default for Snapshots {
     fn default() -> Self {
-        Self { interval_events: 10_000, next: 0, taken: 0 }
+        Self { interval_events: 10_000, last_end: 0, taken: 0 }
     }
 }
 
 impl Snapshots {
     /// Adds the events that the task has taken in a batch.
-    pub(super) fn count(&mut self, taken: usize) {
+    pub(super) fn count_taken(&mut self, taken: usize) {
         self.taken += taken as u64;
     }
 
     /// Begins to count from a snapshot of the events below `next`.
     pub(super) fn restart_at(&mut self, next: Sequence) {
-        self.next = next;
+        self.last_end = next;
         self.taken = 0;
     }
 
-    /// Whether a snapshot is due, now that the consumer is at `next`.
-    pub(super) fn is_due(&self, next: Sequence) -> bool {
+    /// Whether a snapshot is due, now that the consumer has read the events below `consumer_next`.
+    pub(super) fn is_due(&self, consumer_next: Sequence) -> bool {
+        // `taken` counts the task's events since the last snapshot, except those that the task has skipped.
         let has_taken_enough = self.taken >= self.interval_events;
-        // `taken` leaves out the events that the task has skipped. A task that skips most events needs
-        // snapshots too, because retention keeps all events since its last snapshot.
-        let events_since_snapshot = next.abs_diff(self.next);
+        // A task that skips most events needs snapshots too, because retention keeps all events since the
+        // last snapshot. So a snapshot is also due after `MAX_SKIPPED_INTERVALS` intervals of any events.
+        let events_since_snapshot = consumer_next.abs_diff(self.last_end);
         // Divide, because `interval_events * MAX_SKIPPED_INTERVALS` could overflow.
         let has_moved_far = events_since_snapshot / MAX_SKIPPED_INTERVALS >= self.interval_events;
         has_taken_enough || has_moved_far

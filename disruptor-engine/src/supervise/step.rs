@@ -11,8 +11,11 @@ use std::time::Instant;
 use disruptor_runtime::Sequence;
 
 use super::state::{Batch, Suspect};
-use super::{AgentState, Failure, Plan, Supervisor, Task, catch};
+use super::{AgentState, Failure, Plan, Supervisor, Task, catch_panic};
 use crate::registry::Outcome;
+
+/// A sequence that every position is past.
+const BEFORE_ALL_EVENTS: Sequence = -1;
 
 /// When the supervisor's next step should run. A [stop](crate::Stopper::stop) interrupts any of these
 /// waits.
@@ -55,13 +58,13 @@ impl<T: Task> Supervisor<T> {
 
     /// Blocks after a `Step::Idle`, until there is work or the deadline has passed.
     fn wait(&mut self, deadline: Option<Instant>) {
-        self.go_live();
+        self.go_live_if_taking_events();
         self.consumer.core.signal.wait_until(deadline, || self.has_work());
     }
 
     /// Asks the stream to keep new batches in memory for this consumer, which is about to wait for them. Does
     /// nothing if the task can't take events now, because it is paused or its window is full.
-    pub(super) fn go_live(&mut self) {
+    pub(super) fn go_live_if_taking_events(&mut self) {
         if self.awaited.is_none() && !self.window.is_full {
             self.consumer.go_live();
         }
@@ -83,7 +86,7 @@ impl<T: Task> Supervisor<T> {
             return is_committed || self.is_ended_or_stopped();
         }
         // This is `Some` for a new event, and also for a stop or the end of the stream.
-        self.consumer.is_available(self.consumer.next).is_some()
+        self.consumer.wait_result(self.consumer.next).is_some()
     }
 
     fn is_ended_or_stopped(&self) -> bool {
@@ -99,32 +102,33 @@ impl<T: Task> Supervisor<T> {
     /// Handles at most one batch. This blocks while the task runs and during disk I/O, but never waits for an
     /// event or a retry.
     pub fn step(&mut self) -> Step {
-        let stops = self.stopper.is_stopped();
+        let is_stopped = self.stopper.is_stopped();
         self.batch = Batch::at(self.consumer.next);
-        let failure = match self.try_step(stops) {
+        let failure = match self.try_step(is_stopped) {
             Ok(step) => return step,
             Err(failure) => failure,
         };
         // Recover even if no retry will follow, because `recover` also reports the failure.
-        let retry = self.recover(&failure);
-        if stops || self.has_ended() { Step::Done } else { retry }
+        let retry_step = self.recover(&failure);
+        if is_stopped || self.has_ended() { Step::Done } else { retry_step }
     }
 
-    /// Does a step's work, or ends the task if the supervisor `stops`. A panic counts as a failed attempt,
-    /// after which the task restarts.
+    /// Does a step's work, or ends the task if the supervisor `is_stopped`. A panic counts as a failed
+    /// attempt, after which the task restarts.
     #[inline]
-    fn try_step(&mut self, stops: bool) -> Result<Step, Failure> {
-        // `catch` returns `Err` only for a panic. An ordinary failure is inside its `Ok`.
-        match catch(|| Ok(if stops { self.end() } else { self.work() })) {
+    fn try_step(&mut self, is_stopped: bool) -> Result<Step, Failure> {
+        let result_or_panic = catch_panic(|| if is_stopped { self.end() } else { self.work() });
+        match result_or_panic {
             Ok(result) => result,
-            Err(panic) => {
+            Err(panic_text) => {
                 self.schedule_restart();
-                Err(Failure::Attempt(panic))
+                Err(Failure::Attempt(panic_text))
             }
         }
     }
 
-    /// Starts the task if necessary, stores what is due, and carries out the task's next plan.
+    /// Starts the task if necessary, and stores its position and snapshot if they are due. Then asks the task
+    /// what it wants to do next, and carries out that `Plan`.
     fn work(&mut self) -> Result<Step, Failure> {
         self.start_or_resume()?;
         let now = Instant::now();
@@ -170,7 +174,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Stores the position, and pauses the task until the event `awaited` is committed.
     fn pause_until_committed(&mut self, awaited: Sequence) -> Result<(), Failure> {
-        self.store()?;
+        self.store_position()?;
         self.awaited = Some(awaited);
         self.progress.set_state(AgentState::Paused);
         Ok(())
@@ -181,7 +185,7 @@ impl<T: Task> Supervisor<T> {
     #[inline]
     fn idle_step(&self, now: Instant) -> Step {
         let task_deadline = self.task.wake_within().and_then(|time| now.checked_add(time));
-        let earliest_deadline = task_deadline.into_iter().chain(self.store_deadline()).min();
+        let earliest_deadline = [task_deadline, self.store_deadline()].into_iter().flatten().min();
         Step::Idle(earliest_deadline)
     }
 
@@ -191,21 +195,24 @@ impl<T: Task> Supervisor<T> {
         self.report_retry_as_running();
         if !self.is_started() {
             self.start()?;
-            // The start may have moved the consumer back, to replay events. If this step fails, the retry
-            // must begin there.
+            // `start` may have moved the consumer back, to replay events. Move the beginning of the batch
+            // too, because a retry begins there.
             self.batch = Batch::at(self.consumer.next);
         }
         self.end_halt_if_overcome();
         Ok(())
     }
 
-    /// On the first step after a failure, reports the task as running again. This changes only the status. A
-    /// halted task keeps its status until it is past the event at which it has failed.
+    /// On the first step after a failure, reports the task as running again. A halted task is the exception:
+    /// it is reported as halted until it gets past the event at which it has failed.
     #[inline]
     fn report_retry_as_running(&mut self) {
-        let follows_failure = std::mem::take(&mut self.is_retrying);
-        if follows_failure && self.halted_at.is_none() {
-            self.progress.restart();
+        if !self.is_retrying {
+            return;
+        }
+        self.is_retrying = false;
+        if self.halted_at.is_none() {
+            self.progress.record_restart();
         }
     }
 
@@ -214,13 +221,19 @@ impl<T: Task> Supervisor<T> {
     fn end_halt_if_overcome(&mut self) {
         if self.halted_at.is_some_and(|sequence| self.consumer.next > sequence) {
             self.halted_at = None;
-            self.progress.restart();
+            self.progress.record_restart();
         }
     }
 
     #[inline]
-    fn is_started(&self) -> bool {
+    pub(super) fn is_started(&self) -> bool {
         self.has_state.is_some()
+    }
+
+    /// Whether the task is started, and has state.
+    #[inline]
+    pub(super) fn is_stateful(&self) -> bool {
+        self.has_state == Some(true)
     }
 
     /// Marks the task as not started, so that the next step starts it again.
@@ -242,8 +255,7 @@ impl<T: Task> Supervisor<T> {
         if self.must_restart_after(&batch, failure) {
             self.schedule_restart();
         }
-        // `blame` also counts the attempt, and may make the event a dead letter.
-        let Reaction { reason, halts, backs_off } = self.blame(batch.suspect, failure);
+        let Reaction { reason, halts, backs_off } = self.deal_with_suspect(batch.suspect, failure);
         self.halted_at = if halts { Some(failed_at) } else { None };
         self.progress.fail(reason, halts);
         self.rewind_for_retry(batch.begin, failure);
@@ -251,17 +263,18 @@ impl<T: Task> Supervisor<T> {
         if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
     }
 
-    /// Returns the event at which the batch has failed. A task that halts must get past that event.
+    /// Returns the event at which the batch has failed. If the failure halts the task, the halt lasts until
+    /// the consumer is past this event.
     fn failed_event(&self, batch: &Batch) -> Sequence {
         let has_read_events = self.consumer.next > batch.begin;
         if has_read_events {
-            // It has failed at the last event that it has read.
+            // The batch has failed at the last event that was read.
             return self.consumer.next - 1;
         }
         if !self.is_started() {
-            // The task has failed to start, so no event is at fault. Every position is past -1, so a
-            // successful start is enough to end the halt.
-            return -1;
+            // The task has failed to start, so no event is at fault. The consumer is always past
+            // `BEFORE_ALL_EVENTS`, so a successful start is enough to end the halt.
+            return BEFORE_ALL_EVENTS;
         }
         // The batch has failed before it has read its first event.
         self.consumer.next
@@ -272,12 +285,12 @@ impl<T: Task> Supervisor<T> {
         if self.task.needs_restart() {
             return true;
         }
-        // If the failed batch has changed the state, a retry without a restart would apply its events twice.
-        let is_stateful = self.has_state == Some(true);
-        // An event that has failed with `Attempt` isn't counted in `taken`, but the task may have applied it
-        // in part.
-        let may_have_changed = batch.taken > 0 || matches!(failure.cause(), Failure::Attempt(_));
-        is_stateful && may_have_changed
+        let has_applied_events = batch.taken > 0;
+        // After `Failure::Attempt`, the task may have applied part of an event that isn't in `batch.taken`.
+        let may_have_applied_part = matches!(failure.cause(), Failure::Attempt(_));
+        // If the failed batch has changed the task's state, the retry would apply the same events twice. A
+        // restart prevents that, because it rebuilds the state.
+        self.is_stateful() && (has_applied_events || may_have_applied_part)
     }
 
     /// Makes the next step a retry from `batch_begin`. After a `Failure::Rewind`, the task restarts at the
@@ -286,63 +299,58 @@ impl<T: Task> Supervisor<T> {
         self.is_retrying = true;
         self.consumer.next = batch_begin;
         if matches!(failure.cause(), Failure::Rewind(_)) {
-            // The work since the last store may be lost, so `advance` moves `handled.position` back here. The
-            // restart then sets `consumer.next` again, in `start`.
-            self.advance(self.stored);
+            // The work since the position was last stored may be lost, so that work must be repeated. The
+            // restart will move `consumer.next` back too.
+            self.set_position(self.stored);
             self.schedule_restart();
         }
     }
 
-    /// Decides how the supervisor reacts to a failure. If one of several events may be the cause, they are
-    /// retried one at a time. If a single event is the suspect, its last failed attempt makes it a dead
-    /// letter.
-    fn blame(&mut self, suspect: Suspect, failure: &Failure) -> Reaction {
+    /// Decides how the supervisor reacts to a failure. `suspect` says which events may have caused it. A
+    /// single suspect event becomes a dead letter once it has used up its attempts.
+    fn deal_with_suspect(&mut self, suspect: Suspect, failure: &Failure) -> Reaction {
         let halts = matches!(failure.cause(), Failure::Halt(_));
-        let usual = Reaction { reason: failure.reason().to_owned(), halts, backs_off: true };
+        let plain_retry = Reaction { reason: failure.reason().to_owned(), halts, backs_off: true };
         if !failure.blames_event() {
-            return usual;
+            return plain_retry;
         }
         match suspect {
-            Suspect::None => usual,
+            Suspect::None => plain_retry,
             Suspect::Among(events) => {
-                // Retry these events one at a time, to find the one that fails. Waiting can't cure a
-                // permanent failure, so the search then begins without a backoff.
+                // Retry these events one at a time, to find the one that fails.
                 self.isolated = events;
-                Reaction { backs_off: !failure.is_permanent(), ..usual }
+                // Waiting can't cure a permanent failure, so such a failure needs no backoff.
+                Reaction { backs_off: !failure.is_permanent(), ..plain_retry }
             }
             Suspect::Event(sequence) => {
-                // This also counts the attempt.
+                // `gives_up` also counts this failed attempt.
                 let was_last_attempt = self.retry.gives_up(failure, sequence);
-                if was_last_attempt { self.give_up(sequence, usual) } else { usual }
+                if was_last_attempt { self.try_dead_letter(sequence, plain_retry) } else { plain_retry }
             }
         }
     }
 
-    /// Makes the event a dead letter, so that the task goes on without a backoff. There are two exceptions.
-    /// In a replay, the task halts instead. If the dead letter can't be written, the `usual` reaction
-    /// applies, with that error added to its reason.
-    fn give_up(&mut self, sequence: Sequence, usual: Reaction) -> Reaction {
+    /// Makes an event a dead letter after its last attempt, so that the task can go on without a backoff. If
+    /// that isn't possible, returns `retry` with a `reason` that says why. In a replay, the task also halts.
+    fn try_dead_letter(&mut self, sequence: Sequence, retry: Reaction) -> Reaction {
         let is_replay = sequence < self.handled.position;
         if is_replay {
             // The event can't become a dead letter, because it passed the first time and downstream consumers
             // have already received it.
-            return Reaction { reason: self.replay_error(sequence, &usual.reason), halts: true, ..usual };
+            return Reaction { reason: self.replay_error(sequence, &retry.reason), halts: true, ..retry };
         }
-        if let Err(error) = self.refuse(sequence, Outcome::Dead(usual.reason.clone())) {
-            let reason = format!("{}; it can't become a dead letter: {}", usual.reason, error.reason());
-            return Reaction { reason, ..usual };
+        if let Err(error) = self.store_refusal(sequence, Outcome::Dead(retry.reason.clone())) {
+            let reason = format!("{}; it can't become a dead letter: {}", retry.reason, error.reason());
+            return Reaction { reason, ..retry };
         }
-        self.note_dead_letter(&usual.reason);
-        Reaction { backs_off: false, ..usual }
+        self.note_dead_letter(&retry.reason);
+        Reaction { backs_off: false, ..retry }
     }
 
     /// Resets the backoff for the next event, and calls the task's hook `gave_up`.
     fn note_dead_letter(&mut self, reason: &str) {
         self.retry.reset();
         // A panic in the hook must not block the next events.
-        let _ = catch(|| {
-            self.task.gave_up(reason);
-            Ok(())
-        });
+        let _ = catch_panic(|| self.task.gave_up(reason));
     }
 }

@@ -62,7 +62,7 @@ impl<T: Task> Supervisor<T> {
         // `named` is the stream's record of this consumer. It has the position, and counts how many events
         // before the position were passed on, filtered out, and so on.
         let named = consumer.named.clone().expect("create the consumer with `Stream::named`");
-        let (position, counts) = named.counts().expect("a consumer that reads has a position");
+        let (position, counts) = named.position_and_counts().expect("a consumer that reads has a position");
         Self {
             task,
             stopper: consumer.stopper(),
@@ -84,12 +84,12 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Moves the position and its counts in memory, and wakes everything that is waiting for the position,
+    /// Sets the position and its counts in memory, and wakes everything that is waiting for the position,
     /// such as downstream consumers. This writes nothing to disk.
     #[inline]
-    pub(super) fn advance(&mut self, to: Mark) {
+    pub(super) fn set_position(&mut self, to: Mark) {
         self.handled = to;
         self.named.advance(to.position, to.counts);
-        self.consumer.core.has_moved(&self.named, to.position);
+        self.consumer.core.announce_position(&self.named, to.position);
     }
 }

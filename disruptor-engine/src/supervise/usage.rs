@@ -36,7 +36,7 @@ pub(crate) struct ThreadFiles(OnceLock<PathBuf>);
 
 impl ThreadFiles {
     /// Records the calling thread as the thread to measure.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn measure_current_thread(&self) {
         // `/proc/thread-self` differs for each thread, so resolve it here, for other threads to read the
         // files. The link leads to `PID/task/TID`, relative to `/proc`.
         if let Ok(thread) = fs::read_link("/proc/thread-self") {
@@ -46,10 +46,10 @@ impl ThreadFiles {
 
     /// Returns the thread's usage, or `None` if it has exited or the OS doesn't report it.
     pub(crate) fn read(&self) -> Option<ThreadUsage> {
-        let files = self.0.get()?;
-        let status = fs::read_to_string(files.join("status")).ok()?;
+        let directory = self.0.get()?;
+        let status = fs::read_to_string(directory.join("status")).ok()?;
         Some(ThreadUsage {
-            processor: processor_time(&files.join("schedstat"))?,
+            processor: processor_time(&directory.join("schedstat"))?,
             waits: field(&status, "voluntary_ctxt_switches")?,
             preemptions: field(&status, "nonvoluntary_ctxt_switches")?,
         })

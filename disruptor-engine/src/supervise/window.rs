@@ -14,7 +14,7 @@ use std::time::Instant;
 use disruptor_runtime::Sequence;
 
 use super::batch::MAX_READ_EVENTS;
-use super::retry::wait;
+use super::retry::retried_without_limit;
 use super::state::{Batch, Mark, Slot, Window};
 use super::{Failure, Report, Supervisor, Taken, Task};
 use crate::consumer::Found;
@@ -22,24 +22,26 @@ use crate::error::ConsumeError;
 use crate::registry::Outcome;
 
 impl<T: Task> Supervisor<T> {
-    /// Passes new events to the task until the window has `max_events`, and moves the position past finished
-    /// events. Returns true if the next step should follow at once.
+    /// Runs one step of a task that works on several events at a time, called its window. Passes new events
+    /// to the task until the window has `max_events`, and moves the position past the events that the task
+    /// reports as finished. Returns true if the next step should follow at once.
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
-        let old_events = self.events_in_window();
+        let window_before = self.events_in_window();
         self.progress.begin_batch(now);
         // Poll the task twice. The first poll lets earlier events finish even if `fill_window` then fails to
         // read an event. The second makes the task start its work on the new events.
         let mut has_reports = self.poll_task()?;
+        // `is_deferred` means that the task has declined to take the next event for now.
         let is_deferred = self.fill_window(max_events)?;
         has_reports |= self.poll_task()?;
         self.window.is_full = self.must_await_report(max_events, is_deferred);
         self.progress.end_batch();
         if is_deferred && self.window.is_empty() {
-            // The task has declined the next event. It is normally offered again after a report, but an empty
-            // window has no report to wait for. So offer it again at once.
+            // Normally a deferred event is offered again after the task's next report. With an empty window,
+            // no report will come, so offer the event again at once.
             return Ok(true);
         }
-        Ok(has_reports || self.events_in_window() != old_events)
+        Ok(has_reports || self.events_in_window() != window_before)
     }
 
     fn events_in_window(&self) -> Range<Sequence> {
@@ -55,8 +57,8 @@ impl<T: Task> Supervisor<T> {
         is_deferred || self.window.slots.len() >= max_events
     }
 
-    /// Lets the task start its work on the events in the window, and applies its new reports and any that are
-    /// left from before. That may move the position. Returns whether there were any reports.
+    /// Lets the task start its work on the events in the window, and queues its reports of finished or failed
+    /// events. Then applies all queued reports, which may move the position. Returns whether there were any.
     fn poll_task(&mut self) -> Result<bool, Failure> {
         self.window.reports.extend(self.task.poll());
         let has_reports = !self.window.reports.is_empty();
@@ -71,21 +73,27 @@ impl<T: Task> Supervisor<T> {
         // One step reads at most `MAX_READ_EVENTS`, however large the window is.
         let read_end = window_end.min(self.consumer.next + MAX_READ_EVENTS);
         let is_deferred = self.add_slots_below(read_end)?;
-        // A later failure must not rewind the consumer to an event that already has a slot.
-        self.batch = Batch::at(self.consumer.next);
+        // A later failure must not rewind the consumer to an event that is already in the window.
+        self.set_retry_point(self.consumer.next);
         Ok(is_deferred)
     }
 
-    /// Reads the available events below `end`, and adds a slot for each. Stops and returns true if the task
-    /// defers an event.
+    /// Sets the event to which the consumer rewinds if the current step fails.
+    #[inline]
+    fn set_retry_point(&mut self, sequence: Sequence) {
+        self.batch = Batch::at(sequence);
+    }
+
+    /// Reads the available events below `end`. For each event, adds a `Slot` to the window, which tracks what
+    /// has happened to that event. Stops and returns true if the task can't take an event yet.
     fn add_slots_below(&mut self, end: Sequence) -> Result<bool, Failure> {
         while self.consumer.next < end {
             let sequence = self.consumer.next;
-            // After a failure, only this event is read again.
-            self.batch = Batch::at(sequence);
+            // After a failure, retry from this event, because the earlier events already have their slots.
+            self.set_retry_point(sequence);
             let Some(found) = self.read_for_window()? else { break };
             let Some(slot) = self.slot_for(sequence, found)? else {
-                // The deferred event is read again next time.
+                // The task can't take this event yet, so read it again next time.
                 self.consumer.next = sequence;
                 return Ok(true);
             };
@@ -103,34 +111,32 @@ impl<T: Task> Supervisor<T> {
             // Retention has removed the events below `first`. Skipping them moves the position, so it is
             // allowed only once the window is empty.
             Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
-                self.expire(first)?;
+                self.skip_removed_events(first)?;
                 Ok(None)
             }
-            // `wait` doesn't block. It makes a failure that is retried without limit. So `Gone` is retried
-            // too, until the window is empty.
-            Err(error) => Err(wait(error)),
+            // This includes `Gone` while the window still has events.
+            Err(error) => Err(retried_without_limit(error)),
         }
     }
 
-    /// Returns the slot for the event that was just read. The event is offered to the task, unless `found`
-    /// says that it isn't for this consumer, or was rejected or dead-lettered earlier. Returns `None` if the
-    /// task defers the event, which means that it can't take it yet.
+    /// Gives the event that was just read to the task, unless `found` already decides its outcome. Returns a
+    /// `Slot` that says what has happened to the event, or `None` if the task can't take the event yet.
     #[inline]
     fn slot_for(&mut self, sequence: Sequence, found: Found) -> Result<Option<Slot>, Failure> {
-        // A task with a window has no state to rebuild.
+        // Only stateless tasks use `Plan::Window`, and a stateless task never replays events.
         let is_replay = false;
         let slot = match found {
-            Found::Withheld => Slot::Skipped,
-            Found::Rejected => Slot::Rejected,
-            Found::Dead => Slot::Dead,
-            Found::Event => match self.take(sequence, is_replay)? {
+            Found::NotForConsumer => Slot::Skipped,
+            Found::AlreadyRejected => Slot::Rejected,
+            Found::AlreadyDead => Slot::Dead,
+            Found::Event => match self.give_to_task(sequence, is_replay)? {
                 // The task has only accepted the event. A later report says how it has ended.
                 Taken::Passed => Slot::Unfinished,
                 Taken::Skipped => Slot::Skipped,
                 Taken::Filtered => Slot::Filtered,
                 Taken::Rejected(reason) => {
                     // Store the rejection, so that downstream consumers don't get the event.
-                    self.consumer.reject(reason).map_err(wait)?;
+                    self.consumer.reject(reason).map_err(retried_without_limit)?;
                     Slot::Rejected
                 }
                 Taken::Deferred => return Ok(None),
@@ -151,8 +157,7 @@ impl<T: Task> Supervisor<T> {
             match report {
                 Report::Handled(sequence) => self.set_slot(sequence, Slot::Passed),
                 Report::Dead(sequence, reason) => {
-                    // `refuse` writes the dead letter.
-                    self.refuse(sequence, Outcome::Dead(reason.clone()))?;
+                    self.store_refusal(sequence, Outcome::Dead(reason.clone()))?;
                     self.progress.count_error(reason);
                     self.set_slot(sequence, Slot::Dead);
                 }
@@ -163,28 +168,28 @@ impl<T: Task> Supervisor<T> {
             }
             self.window.reports.pop_front();
         }
-        self.pass_finished();
+        self.advance_past_finished();
         Ok(())
     }
 
-    /// Moves the position past the finished events at the front.
-    fn pass_finished(&mut self) {
+    /// Moves the position past the finished events at the front of the window, and counts their outcomes.
+    fn advance_past_finished(&mut self) {
         let Mark { mut position, mut counts } = self.handled;
-        // How many of these events the task itself has withheld. Its status reports them as `withheld`.
-        let mut filtered_or_rejected = 0;
+        // The task's status shows how many events the task has withheld, that is, filtered out or rejected.
+        let mut withheld = 0;
         while let Some(slot) = self.window.slots.front() {
             match slot {
                 Slot::Unfinished => break,
                 Slot::Passed => counts.passed += 1,
-                // The event wasn't meant for the task. It counts as filtered, but not as withheld.
+                // The event wasn't meant for the task. It counts as `filtered`, but not as `withheld`.
                 Slot::Skipped => counts.filtered += 1,
                 Slot::Filtered => {
                     counts.filtered += 1;
-                    filtered_or_rejected += 1;
+                    withheld += 1;
                 }
                 Slot::Rejected => {
                     counts.rejected += 1;
-                    filtered_or_rejected += 1;
+                    withheld += 1;
                 }
                 Slot::Dead => counts.dead += 1,
             }
@@ -192,15 +197,14 @@ impl<T: Task> Supervisor<T> {
             position += 1;
         }
         if position > self.handled.position {
-            self.pass_to(Mark { position, counts }, filtered_or_rejected);
+            self.advance_to(Mark { position, counts }, withheld);
         }
     }
 
     /// Empties the window before the supervisor stops: applies the task's last reports, and rewinds to the
     /// first unfinished event. Does nothing if the task has yet to be started or restarted.
     pub(super) fn drain_window(&mut self) -> Result<(), Failure> {
-        let is_task_started = self.has_state.is_some();
-        if self.window.is_empty() || !is_task_started {
+        if self.window.is_empty() || !self.is_started() {
             return Ok(());
         }
         self.window.reports.extend(self.task.drain());
@@ -208,7 +212,7 @@ impl<T: Task> Supervisor<T> {
         let applied = self.apply_reports();
         self.window = Window::default();
         self.consumer.next = self.handled.position;
-        self.batch = Batch::at(self.consumer.next);
+        self.set_retry_point(self.consumer.next);
         applied
     }
 }

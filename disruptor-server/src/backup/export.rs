@@ -1,6 +1,6 @@
 //! Turns a running pipeline into backup records.
 //!
-//! A `Bounds` record describes a range of the pipeline's events. The parameter `history` of the functions
+//! A `Bounds` record describes a range of the pipeline's events. The parameter `identity` of the functions
 //! here is a `Bounds` with the fields that identify the pipeline and its leader. Each function adds the other
 //! fields.
 
@@ -50,15 +50,14 @@ pub(crate) fn targets(definition: &Definition) -> Vec<String> {
     targets
 }
 
-/// Whether a consumer's data belongs in a backup. That includes notes, because a stream stores the note
-/// `NAME` as the state of a consumer `_note-NAME`.
-fn is_copied(consumer: &str, is_replicated: bool) -> bool {
+/// Whether a consumer's data belongs in a backup. `consumer` may also stand for a note, which is a small
+/// named value in the stream: the note `NAME` is stored as the state of a consumer `_note-NAME`.
+fn belongs_in_backup(consumer: &str, is_replicated: bool) -> bool {
     match consumer.strip_prefix("_note-") {
-        // The positions of inputs have their own records.
+        // These notes hold the positions of inputs, which a backup has as `Kind::Input` records instead.
         Some(note) if note.starts_with(POSITIONS_NOTE_PREFIX) => false,
-        // Stages that read a service's outputs have their positions in the outputs' pipeline. These notes in
-        // the service's log are only copies for a failover, and may lag behind. After a restore, such a copy
-        // would rewind its stage.
+        // The stages that read a service's outputs store their progress in the outputs' pipeline. These notes
+        // are only copies for a failover. A copy may lag behind, so restoring it would rewind its stage.
         Some(note) if note.starts_with("outputs-") => false,
         Some(_) => true,
         None => {
@@ -72,11 +71,11 @@ fn is_copied(consumer: &str, is_replicated: bool) -> bool {
 /// Returns the record for a part of a stream's state, if that part belongs in a backup.
 fn encode_part(part: Part, is_replicated: bool) -> Option<Vec<u8>> {
     match part {
-        Part::State(it) if is_copied(&it.consumer, is_replicated) => {
-            Some(encode(Kind::State, &it.consumer, it.next, &it.bytes))
+        Part::State(state) if belongs_in_backup(&state.consumer, is_replicated) => {
+            Some(encode(Kind::State, &state.consumer, state.next, &state.bytes))
         }
-        Part::Progress(it) if is_copied(&it.consumer, is_replicated) => {
-            Some(encode(Kind::Position, &it.consumer, it.position, &it.outcomes))
+        Part::Progress(progress) if belongs_in_backup(&progress.consumer, is_replicated) => {
+            Some(encode(Kind::Position, &progress.consumer, progress.position, &progress.outcomes))
         }
         Part::State(_) | Part::Progress(_) => None,
         Part::Timer(sequence, stored) => Some(encode(Kind::Timer, "", sequence, &stored)),
@@ -89,58 +88,60 @@ fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
 }
 
 /// Returns the first part of a backup, as records: the stream's bounds, the definition, the stream's
-/// snapshots, positions and timers, and then the same bounds again. `history` has the fields of the bounds
+/// snapshots, positions and timers, and then the same bounds again. `identity` has the fields of the bounds
 /// that identify the pipeline and its leader.
-pub(crate) fn state(hosted: &Hosted, history: Bounds) -> Result<Records, Error> {
+pub(crate) fn state(hosted: &Hosted, identity: Bounds) -> Result<Records, Error> {
     let definition = hosted.pipeline.spec();
     let stream = hosted.pipeline.stream();
-    // An earlier version used a file to record which dead letters were resent or dismissed. Copy that record
-    // into the stream's notes, which the backup includes.
-    hosted.settled.share_file().map_err(|error| unreadable(hosted, error))?;
-    let stored = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;
+    // `settlements` lists the dead letters that were resent or dismissed. An earlier release kept that list
+    // in a file, which a backup doesn't include. So first copy the list from that file into the stream.
+    hosted.settlements.copy_old_file_to_notes().map_err(|error| unreadable(hosted, error))?;
+    let definition_text = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;
     let state = State::of(stream)?;
-    let bounds = build!(Bounds { first: state.first_sequence(), next: stream.committed(), ..history });
-    let head = [encode_bounds(&bounds), encode(Kind::Definition, "", 0, stored.as_bytes())].concat();
+    let bounds = build!(Bounds { first: state.first_sequence(), next: stream.committed(), ..identity });
+    let head = [encode_bounds(&bounds), encode(Kind::Definition, "", 0, definition_text.as_bytes())].concat();
     let is_replicated = definition.is_replicated();
     let parts = state.filter_map(move |part| match part {
         Ok(part) => encode_part(part, is_replicated).map(Ok),
         Err(error) => Some(Err(error.into())),
     });
     // The last record tells the client that the response is complete.
-    Ok(Box::new(iter::once(Ok(head)).chain(parts).chain([Ok(encode_bounds(&bounds))])))
+    let trailer = encode_bounds(&bounds);
+    Ok(Box::new(iter::once(Ok(head)).chain(parts).chain([Ok(trailer)])))
 }
 
 /// What a request does to the pause of a service's channels. The pause keeps their messages out of the
 /// service's log, so that a backup's copies of several services fit together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Hold {
-    None,
+pub(crate) enum ChannelPause {
+    Unchanged,
     Begin,
     /// Ends the pause. The sequence is where the log ended when the pause began.
     End(Sequence),
 }
 
 /// Returns the records with the positions of the pipeline's inputs, and then one with the bounds at which the
-/// backup ends.
+/// backup ends. `identity` has the fields of the bounds that identify the pipeline and its leader.
 ///
-/// For a service, `Hold::Begin` pauses the channels before anything is read. A later request with `Hold::End`
-/// ends that pause. The pause may have timed out before that request. So with `Hold::End`, the bounds report
-/// in `channels_moved` whether a channel has added entries to the log since the pause began.
-pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Records, Error> {
+/// `pause` matters only for a service. It begins or ends a pause of the channels, which add messages from
+/// other services to this service's log. A pause can time out early. So when `pause` is `End`, this sets
+/// `bounds.channels_moved` if a channel has added a message since the pause began.
+pub(crate) fn end(hosted: &Hosted, identity: Bounds, pause: ChannelPause) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();
-    if let (Some(service), Hold::Begin) = (pipeline.service(), hold) {
+    if let (Some(service), ChannelPause::Begin) = (pipeline.service(), pause) {
         service.backend.hold_channels(stream);
     }
     // Count the dead letters before reading `next`, so that none of them refers to an event beyond `next`.
     let dead_letters = stream.dead_letter_count()?;
     let (inputs, next) = read_inputs_and_end(hosted)?;
     let input_records = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
-    // Retention has removed the events below `expired`. `defined_micros` is when the definition last changed.
+    // Retention has removed the events below `expired`.
     let expired = Some(stream.expired_sequence()?);
+    // This is when the definition last changed.
     let defined_micros = defined_micros(pipeline.directory());
-    let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..history });
-    if let (Some(service), Hold::End(paused_at)) = (pipeline.service(), hold) {
+    let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..identity });
+    if let (Some(service), ChannelPause::End(paused_at)) = (pipeline.service(), pause) {
         let released = service.backend.release_channels(stream, paused_at..next);
         let stood_still = released.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
         bounds.channels_moved = !stood_still;
@@ -151,16 +152,17 @@ pub(crate) fn end(hosted: &Hosted, history: Bounds, hold: Hold) -> Result<Record
 /// The name and the stored position of each input.
 type InputPositions = Vec<(String, Vec<u8>)>;
 
-/// Returns the positions of the pipeline's inputs, and the end of its committed events. It reads the
-/// positions, then the end, and then the positions again, until the positions are the same both times. After
-/// `MAX_INPUT_ATTEMPTS`, it returns the last values anyway.
+/// Returns the positions of the pipeline's inputs, and the end of its committed events.
+///
+/// An input adds a new file to its positions before it publishes the file's events. If a backup had those
+/// events, but older positions without that file, the restored input would publish the events again. So the
+/// positions must still be current when the end is read.
 fn read_inputs_and_end(hosted: &Hosted) -> Result<(InputPositions, Sequence), Error> {
     let stream = hosted.pipeline.stream();
     let mut inputs = read_inputs(hosted)?;
     let mut end = stream.committed();
-    // The positions must not be older than `end`. An input adds a new file to its positions before it
-    // publishes the file's events. If the backup had those events, but positions without that file, the
-    // restored input would publish the events again.
+    // Check that the positions haven't changed while `end` was read, and start over if they have. After the
+    // last attempt, return the latest values anyway.
     for _ in 0..MAX_INPUT_ATTEMPTS {
         let reread = read_inputs(hosted)?;
         if reread == inputs {
@@ -182,9 +184,9 @@ fn read_inputs(hosted: &Hosted) -> Result<InputPositions, Error> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wanted {
     /// Whether the client asks for the dead letters instead of the stream's events.
-    pub(crate) are_dead: bool,
+    pub(crate) wants_dead_letters: bool,
     /// The sequence and the CRC-32C of the last event that the client has.
-    pub(crate) last: Option<(Sequence, u32)>,
+    pub(crate) last_received: Option<(Sequence, u32)>,
     pub(crate) to: Option<Sequence>,
 }
 
@@ -198,10 +200,10 @@ struct Start {
 }
 
 impl Wanted {
-    /// Returns the sequences that the stream can send: from its oldest event up to `to`, as far as they are
-    /// committed.
-    fn range(self, stream: &Stream) -> Result<Range<Sequence>, ConsumeError> {
-        let (oldest, committed) = if self.are_dead {
+    /// Returns the sequences of the committed events, or dead letters, that the stream still has. If the
+    /// client has set the limit `self.to`, the range includes only sequences below that limit.
+    fn available_range(self, stream: &Stream) -> Result<Range<Sequence>, ConsumeError> {
+        let (oldest, committed) = if self.wants_dead_letters {
             (0, stream.dead_letter_count()?)
         } else {
             (stream.first_sequence()?, stream.committed())
@@ -214,21 +216,21 @@ impl Wanted {
         Ok(oldest..end)
     }
 
-    /// Opens a reader after the client's last event if `range` has exactly that event, and otherwise at the
-    /// start of `range`. The checksum must match too, because after a failover the same sequence may name
-    /// another event. `batch` is only a buffer.
-    fn start(
+    /// Opens a reader for the events in `range`. If the client's last event is in `range` and has the same
+    /// checksum here, the reader starts after that event. Otherwise it starts at `range.start`. The checksum
+    /// matters because, after a failover, the same sequence may name another event.
+    fn open_at_start(
         self,
         stream: &Stream,
         range: Range<Sequence>,
-        batch: &mut Batch,
+        buffer: &mut Batch,
     ) -> Result<Start, ConsumeError> {
-        if let Some((last, checksum)) = self.last
+        if let Some((last, checksum)) = self.last_received
             && range.contains(&last)
         {
             let mut events = self.open(stream, last..range.end)?;
             // This consumes the event `last`, so `events` then continues at `last + 1`.
-            if read_checksum(&mut events, batch)? == Some(checksum) {
+            if read_checksum(&mut events, buffer)? == Some(checksum) {
                 return Ok(Start { first: last + 1, continues: true, events });
             }
         }
@@ -236,27 +238,34 @@ impl Wanted {
     }
 
     fn open(self, stream: &Stream, range: Range<Sequence>) -> Result<Events, Error> {
-        if self.are_dead { Events::dead_letters(stream, range) } else { Ok(Events::of(stream, range)) }
+        if self.wants_dead_letters {
+            Events::dead_letters(stream, range)
+        } else {
+            Ok(Events::of(stream, range))
+        }
     }
 }
 
 /// Reads one event into `batch`, and returns its CRC-32C, or `None` if there are no more events.
 fn read_checksum(events: &mut Events, batch: &mut Batch) -> Result<Option<u32>, ConsumeError> {
-    // A read stops once it has this many bytes, so it returns one event.
+    // `read` stops adding events once it has `min_bytes`, so with 1 it reads a single event.
     let min_bytes = 1;
     let has_event = events.read(batch, min_bytes)?;
     Ok(has_event.then(|| crc32c::crc32c(batch.bytes())))
 }
 
-/// Returns bounds, followed by the events within these bounds. The events continue after the client's last
-/// event if the stream has exactly that event. Otherwise they start at the oldest retained event.
-pub(crate) fn events(stream: &Stream, history: Bounds, wanted: Wanted) -> Result<Records, ConsumeError> {
-    let kind = if wanted.are_dead { Kind::DeadLetters } else { Kind::Events };
-    let range = wanted.range(stream)?;
+/// Returns the `wanted` events as records, after a first record with their bounds. `identity` has the fields
+/// of the bounds that identify the pipeline and its leader.
+///
+/// If the stream has the client's last event, with the same checksum, the events continue after that one.
+/// Otherwise they start at the oldest retained event.
+pub(crate) fn events(stream: &Stream, identity: Bounds, wanted: Wanted) -> Result<Records, ConsumeError> {
+    let kind = if wanted.wants_dead_letters { Kind::DeadLetters } else { Kind::Events };
+    let range = wanted.available_range(stream)?;
     let end = range.end;
     let mut batch = Batch::default();
-    let Start { first, continues, mut events } = wanted.start(stream, range, &mut batch)?;
-    let head = encode_bounds(&build!(Bounds { first, next: end, continues, ..history }));
+    let Start { first, continues, mut events } = wanted.open_at_start(stream, range, &mut batch)?;
+    let head = encode_bounds(&build!(Bounds { first, next: end, continues, ..identity }));
     let records = iter::from_fn(move || read_record(&mut events, &mut batch, kind).transpose());
     Ok(Box::new(iter::once(Ok(head)).chain(records)))
 }

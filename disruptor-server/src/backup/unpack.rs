@@ -17,7 +17,7 @@ use disruptor_engine::{Error, Sequence, system};
 
 use crate::inputs;
 use crate::pipeline::{self, STAGES_NOTE, STOPPED, STREAM};
-use crate::pipelines::{RESTORED_NOTE, Refusal, UNFINISHED_RESTORES, restored_note};
+use crate::pipelines::{RESTORED_NOTE, Refusal, UNPACKING_DIRECTORY, restored_note};
 use crate::util::run_blocking;
 
 /// How a pipeline is restored.
@@ -39,7 +39,7 @@ pub(crate) struct Unpacker {
     /// The number of the next dead letter.
     dead_letters: Sequence,
     /// The note [`RESTORED_NOTE`] in the backup, if the pipeline had been restored before.
-    origins: Vec<u8>,
+    earlier_restores: Vec<u8>,
 }
 
 fn invalid(reason: impl Display) -> Refusal {
@@ -58,13 +58,14 @@ fn stream_failed(error: Error) -> Refusal {
 }
 
 /// Appends a record's events to a stream that begins at `first`, and skips those before `first`. Fails if the
-/// record repeats an event. The caller has checked that it leaves no gap.
+/// record repeats an event. The caller has checked that the record leaves no gap.
 fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result<(), Refusal> {
     let events = record.events().map_err(invalid)?;
-    // The record begins this many events before the one that the stream needs next.
+    // `record.sequence` is the sequence of the record's first event.
     let events_to_skip = stream.next_sequence() - record.sequence;
-    // Skipping is normal while the stream is empty: a backup file may begin with events before `first`, which
-    // retention had removed when the backup was taken. Later, it means that the record repeats an event.
+    // While `stream` is empty, skipping is normal: a backup file may still have events before `first`, which
+    // retention has since removed from the original pipeline. Once `stream` has events, an event to skip is a
+    // duplicate.
     let has_events = stream.next_sequence() > first;
     if events_to_skip > 0 && has_events {
         return Err(invalid(format_args!("event {} occurs twice", record.sequence)));
@@ -80,10 +81,11 @@ fn add_state(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
     stream.add(&Part::State(state)).map_err(stream_failed)
 }
 
-/// Stores the position and the outcomes of the consumer that the record names.
+/// Stores the progress of the consumer that the record names: its position, and its `outcomes`, which say
+/// which events it has rejected or dead-lettered.
 fn add_position(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
     let consumer = record.name.to_owned();
-    // The record covers all events before the position, so its range begins at 0.
+    // `outcomes` covers the events in `from..position`. A backup has all outcomes, so `from` is 0.
     let progress = Progress { consumer, from: 0, position: record.sequence, outcomes: record.data.into() };
     stream.add(&Part::Progress(progress)).map_err(stream_failed)
 }
@@ -99,17 +101,17 @@ fn has_valid_input(definition: Option<&Definition>, name: &str) -> bool {
 }
 
 impl Unpacker {
-    /// Prepares to restore the pipeline with this name. No file is created for the first two records, the
-    /// bounds and the definition, so the caller can check the definition first.
+    /// Prepares to restore the pipeline with this name. A backup begins with its bounds and its definition.
+    /// Adding those two records creates no file, so the caller can check the definition first.
     pub(crate) fn new(data: &Path, name: &str) -> Self {
         Self {
             name: name.to_owned(),
-            directory: data.join(UNFINISHED_RESTORES).join(format!("{:016x}", fastrand::u64(..))),
+            directory: data.join(UNPACKING_DIRECTORY).join(format!("{:016x}", fastrand::u64(..))),
             bounds: None,
             definition: None,
             stream: None,
             dead_letters: 0,
-            origins: Vec::new(),
+            earlier_restores: Vec::new(),
         }
     }
 
@@ -151,9 +153,10 @@ impl Unpacker {
             Kind::State | Kind::Position if sequence > events.end => {
                 Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())))
             }
-            // Don't write this note yet. `finish` first adds a line for the current restore.
+            // This record lists the pipeline's earlier restores. Keep the list for `finish`, which adds the
+            // current restore and then writes it.
             Kind::State if is_restored_note(name) => {
-                self.origins = data.into();
+                self.earlier_restores = data.into();
                 Ok(())
             }
             Kind::State => add_state(stream, record),
@@ -162,9 +165,9 @@ impl Unpacker {
             Kind::Input if has_valid_input(self.definition.as_ref(), name) => {
                 inputs::import_positions(&self.directory, name, data).map_err(failed)
             }
-            // A record that would leave a gap in the events or the dead letters fails in the last arm. Events
-            // that begin too early get through here, and `append_events` skips or rejects them.
+            // Events must leave no gap. If they begin too early, `append_events` skips or refuses them.
             Kind::Events if sequence <= stream.next_sequence() => append_events(stream, record, events.start),
+            // Dead letters must begin exactly where the previous ones have ended.
             Kind::DeadLetters if sequence == self.dead_letters => {
                 let letters = record.events().map_err(invalid)?;
                 self.dead_letters += letters.len() as Sequence;
@@ -201,10 +204,13 @@ impl Unpacker {
         let (Some(bounds), Some(definition)) = (self.bounds.take(), self.definition.take()) else {
             return Err(invalid("the definition is missing"));
         };
-        // If no record has followed the definition, the stream doesn't exist yet.
-        let create = || Restore::new(&self.directory.join(STREAM), bounds.first);
-        let mut stream = self.stream.take().map_or_else(create, Ok).map_err(failed)?;
-        if stream.next_sequence() != bounds.next || self.dead_letters != bounds.dead_letters {
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            // No record has followed the definition, so the stream doesn't exist yet.
+            None => Restore::new(&self.directory.join(STREAM), bounds.first).map_err(failed)?,
+        };
+        let is_complete = stream.next_sequence() == bounds.next && self.dead_letters == bounds.dead_letters;
+        if !is_complete {
             return Err(invalid(format_args!(
                 "it should have events up to sequence {} and {} dead letters, but has {} and {}",
                 bounds.next,
@@ -213,12 +219,13 @@ impl Unpacker {
                 self.dead_letters
             )));
         }
-        // Record which pipeline the events come from, and where its backup ends. The server needs that to
-        // tell whether this pipeline lacks an event that a reader got from the original.
-        let restored = restored_note(&bounds.instance, bounds.next, &self.origins);
+        // Save a note (a small named value in the stream) that says which pipeline the backup came from, and
+        // where the backup ends. A reader may have got later events from the original pipeline. With the
+        // note, the server can tell that the restored pipeline lacks those events.
+        let restored = restored_note(&bounds.instance, bounds.next, &self.earlier_restores);
         stream.save_note(RESTORED_NOTE, restored.as_bytes()).map_err(failed)?;
-        // This note keeps the stages stopped until an operator starts them. A service's log doesn't get it,
-        // because it has no stages that an operator could start.
+        // `STAGES_NOTE` keeps the stages stopped until an operator starts them. A service's log doesn't get
+        // that note, because the log has no stages that an operator could start.
         if options.is_stopped && !crate::services::is_log(&definition) {
             stream.save_note(STAGES_NOTE, STOPPED).map_err(failed)?;
         }

@@ -34,14 +34,14 @@ const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) type Peers = BTreeMap<String, String>;
 
-/// Returns the peers of a server on Raft: the configured ones, or else those that it has migrated with.
-/// Returns `None` if the server is on NATS.
+/// Returns this server's Raft peers. They come from `options`, or else from the file that the server wrote
+/// when it migrated from NATS to Raft. Returns `None` if the server is on NATS.
 pub(super) fn find_peers(options: &ClusterOptions, data: &Path) -> io::Result<Option<Peers>> {
     if options.peers.is_some() {
         return Ok(options.peers.clone());
     }
     let directory = data.join(DIRECTORY);
-    // Only a migration writes this file. `read_sealed` returns `InvalidData` if its checksum is wrong.
+    // `read_sealed` returns `InvalidData` if the file's checksum is wrong.
     match files::read_sealed(&directory.join(PEERS_FILE)) {
         Ok(text) => parse_peers(&text).map(Some),
         Err(error) => match error.kind() {
@@ -113,12 +113,12 @@ impl Cluster {
     }
 
     /// Whether this server has no Raft connection to that server. On NATS, this is always false.
-    pub(crate) fn has_lost(&self, node: &str) -> bool {
+    pub(crate) fn is_disconnected_from(&self, node: &str) -> bool {
         self.backend().has_lost(node)
     }
 
-    /// Moves this server from NATS to Raft. Its pipelines resume once all `peers` have moved, each from its
-    /// best replica. Repeating this is harmless.
+    /// Moves this server from NATS to Raft. Once all `peers` have moved, each pipeline resumes from its most
+    /// up-to-date replica. Repeating this is harmless.
     pub(crate) fn migrate(self: &Arc<Self>, peers: &Peers, is_dry_run: bool) -> Result<(), Refusal> {
         let _one_at_a_time = self.pipelines.lock_changes();
         self.ensure_running()?;
@@ -132,8 +132,8 @@ impl Cluster {
         if is_dry_run {
             return Ok(());
         }
-        // Writing the peers commits the migration: a server that finds this file starts on Raft, even if it
-        // has crashed before the switch below.
+        // `write_peers` commits the migration. Once its file exists, this server starts on Raft, even after a
+        // crash before the switch below.
         write_peers(&directory, peers).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
         self.switch_to_raft(raft, &names)
     }
@@ -149,12 +149,12 @@ impl Cluster {
         // Respond to the other servers' requests, which arrive through the new backend from now on.
         dispatch::serve(self)?;
         // These warnings were about NATS.
-        lock(&self.state).findings.backend.clear();
+        lock(&self.state).findings.backend_warnings.clear();
         log(format_args!("cluster: this server has moved from NATS to Raft"));
-        // Start each halted replica again. `follow` uses the current backend, which is Raft.
+        // Start each halted replica again, now on Raft.
         for name in names {
-            if let Some(record) = self.record(name) {
-                self.follow(name, record)?;
+            if let Some(record) = self.replica_record(name) {
+                self.run_replica(name, record)?;
             }
         }
         Ok(())
@@ -171,17 +171,18 @@ impl Cluster {
 
     /// Returns a pipeline's voters on NATS.
     fn known_voters(&self, name: &str) -> Vec<String> {
-        let shown = self.details(name).map(|it| it.voters).unwrap_or_default();
-        // A replica shows no voters until it has reached NATS. Until then, read them from its disk.
-        if shown.is_empty() { stored_voters(&self.pipelines.stream_directory(name)) } else { shown }
+        let reported = self.details(name).map(|details| details.voters).unwrap_or_default();
+        // A replica reports no voters until it has connected to NATS. Until then, read them from its disk.
+        if reported.is_empty() { stored_voters(&self.pipelines.stream_directory(name)) } else { reported }
     }
 
     /// Returns the settings for Raft, if they are valid and the port is free.
     fn check_raft_settings(&self, peers: &Peers, directory: &Path) -> Result<RaftSettings, Refusal> {
         let invalid = |error: &dyn std::fmt::Display| Refusal::Conflict(Problem::new(error.to_string()));
-        let raft =
-            self.settings.for_raft(&self.options, peers, &self.url, directory).map_err(|it| invalid(&it))?;
-        let address = raft.bind.unwrap_or(raft.address().map_err(|it| invalid(&it))?);
+        let configured = self.settings.for_raft(&self.options, peers, &self.url, directory);
+        let raft = configured.map_err(|error| invalid(&error))?;
+        let own_address = raft.address().map_err(|error| invalid(&error))?;
+        let address = raft.bind.unwrap_or(own_address);
         // This only tests the port. The listener is dropped at once, and Raft binds the port when it starts.
         if let Err(error) = TcpListener::bind(address) {
             let problem = Problem::new(format!("cannot listen on {address}: {error}"));
@@ -194,8 +195,10 @@ impl Cluster {
     /// Returns the first error once all have been tried.
     fn halt_together(&self, names: &[String]) -> Result<(), Refusal> {
         let results: Vec<_> = thread::scope(|scope| {
-            let halt = |name| scope.spawn(move || self.halt(name, Duration::ZERO));
-            let threads: Vec<_> = names.iter().map(String::as_str).map(halt).collect();
+            let spawn_halt = |name| scope.spawn(move || self.halt(name));
+            // Collect the threads, so that all have started before the first is joined.
+            let threads: Vec<_> = names.iter().map(String::as_str).map(spawn_halt).collect();
+            // A thread that has panicked gives no result.
             threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
         });
         results.into_iter().collect()
@@ -220,19 +223,20 @@ impl Cluster {
         Ok(plan)
     }
 
-    /// Refuses to count a server as lost that an interrupted migration may have left on NATS. Raft hears
-    /// nothing of such a server, although it may be acknowledging events.
+    /// Fails if one of the `lost` servers may in fact still run on NATS, because a migration to Raft was
+    /// interrupted. To Raft, a server on NATS looks lost, although it may still be acknowledging events.
     fn ensure_none_is_on_nats(&self, lost: &[String]) -> Result<(), Refusal> {
-        // The cluster on Raft begins only once all servers have moved. If this server has joined it, none can
-        // still be on NATS.
+        // The cluster on Raft begins only once all servers have moved. So if this server has joined that
+        // cluster, no server can still be on NATS.
         if self.backend().has_joined_raft() {
             return Ok(());
         }
         // Gossip runs with both backends. So a server that is active in gossip, but has no Raft connection to
-        // this one (`has_lost`), may be on NATS.
+        // this one, may be on NATS.
         let members = self.membership.members();
         let is_in_gossip = |name: &str| members.named(name).is_some_and(Member::is_active);
-        let Some(name) = lost.iter().find(|name| is_in_gossip(name) && self.has_lost(name)) else {
+        let Some(name) = lost.iter().find(|name| is_in_gossip(name) && self.is_disconnected_from(name))
+        else {
             return Ok(());
         };
         let text =
@@ -242,15 +246,16 @@ impl Cluster {
         Err(Refusal::Conflict(Problem::new(text).help(help)))
     }
 
-    /// Recovers from the loss of a majority: each pipeline without a leader continues from its best replica
-    /// on a surviving server. `lost` names the lost servers, and `None` means those that are silent. Returns
-    /// what was recovered.
+    /// Recovers from the loss of a majority: each pipeline without a leader continues from the surviving
+    /// replica that has lost the least. `lost` names the lost servers. If it is `None`, the servers that are
+    /// silent count as lost. Returns what was recovered.
     pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Refusal> {
-        // Decide only once which servers are lost. A survivor that falls silent between two rounds then
-        // doesn't count as lost in the second.
+        // Decide before the loop which servers are lost. Otherwise a survivor that falls silent between two
+        // rounds would count as lost too.
         let lost = self.plan_recovery(lost)?.lost;
         let mut all = Vec::new();
-        // Once the pipeline list is recovered, this server may learn of pipelines that need another round.
+        // One round may not be enough. The cluster's list of pipelines is recovered too, and may then name
+        // pipelines that this server didn't know. The next round recovers those.
         for _ in 0..MAX_RECOVERY_ROUNDS {
             self.ensure_running()?;
             let recovered = self.backend().recover_without(&lost)?;
@@ -265,8 +270,8 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Brings this server's replicas in line with the pipeline list, which may name pipelines that are new to
-    /// it. Retries until that succeeds, for at most `RECOVERY_ROUND_TIMEOUT`.
+    /// Brings this server's replicas in line with the cluster's list of pipelines, which may have new entries
+    /// after a recovery. Retries until that succeeds, for at most `RECOVERY_ROUND_TIMEOUT`.
     fn reconcile_after_recovery(&self) {
         let deadline = Instant::now() + RECOVERY_ROUND_TIMEOUT;
         while self.reconcile().is_err() && Instant::now() < deadline {
@@ -288,8 +293,8 @@ impl Cluster {
     pub(crate) fn leads_log(&self, name: &str) -> Result<bool, Error> {
         let Some(id) = self.id_of(name) else { return Ok(false) };
         let Some(last_epoch) = self.backend().last_epoch(name, id)? else { return Ok(false) };
-        // Each new leader begins a higher epoch. Read this server's status after the log: an older status
-        // could lack an epoch that this server has just begun, which would then look like another leader's.
+        // Each new leader begins a higher epoch. `status` must be read after `last_epoch`. In the other
+        // order, this server could begin an epoch in between, and mistake that epoch for another leader's.
         Ok(self.status(name).is_some_and(|status| status.role == Role::Leader && status.epoch >= last_epoch))
     }
 
@@ -301,12 +306,11 @@ impl Cluster {
             // `committed` is the sequence after the last committed entry.
             return Ok(committed - 1);
         }
-        // This server has no replica, so the service's log is local. Refuse the read if the cluster might
-        // have a newer log, as after a restore. That is possible in two cases:
-        // - The configuration wants the service replicated, but it isn't in the pipeline list yet.
-        // - This server hasn't yet tried to open the replicas that the list names.
-        let awaits_replication = lock(&self.state).wanted.iter().any(|wanted| wanted.name == name);
-        if awaits_replication || !self.has_reconciled() {
+        // This server has no replica, so the service's log is local. The cluster might have a newer log, as
+        // after a restore. So refuse the read if the service is still to be replicated, or if this server
+        // hasn't yet tried to open its replicas.
+        let awaits_replication = lock(&self.state).awaits_declaration(name);
+        if awaits_replication || !self.has_tried_to_reconcile() {
             let reason =
                 self.problem().unwrap_or_else(|| "this server has no replica of the service yet".to_owned());
             return Err(Error::Unavailable { action: "read linearizably", reason });

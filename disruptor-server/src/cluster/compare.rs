@@ -47,21 +47,20 @@ impl<'a> Comparison<'a> {
         Self { cluster, pipeline, silent: BTreeSet::new() }
     }
 
-    /// Returns the epoch of the pipeline's leader, or `None` unless this server knows a leader that accepts
-    /// events.
+    /// Returns the epoch of the pipeline's leader, if this server knows a leader that accepts events.
     pub(crate) fn epoch(&self) -> Option<u64> {
         self.cluster.settled_epoch(self.pipeline)
     }
 
-    /// Compares the checksum of some of this replica's events with those of the other voters. `epoch` is the
-    /// [epoch](Self::epoch) from before the events were read.
+    /// Compares `own`, the checksum of a range of this replica's events, with the other voters' checksums of
+    /// that range. `epoch` is the leader's [epoch](Self::epoch) from before the events were read.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
         // Without a replica or without events, there is nothing that could differ.
         let Some(id) = self.cluster.id_of(self.pipeline) else { return Verdict::Same };
         if own.events.is_empty() {
             return Verdict::Same;
         }
-        // Only replicas of the same leader must agree, so the epoch must be known, and still be current.
+        // Replicas that follow different leaders may differ. So the epoch must be known and still current.
         let Some(epoch) = epoch else { return Verdict::Unknown };
         if self.epoch() != Some(epoch) {
             return Verdict::Unknown;
@@ -103,9 +102,12 @@ impl<'a> Comparison<'a> {
     /// then those before it. For example, `b` asks `c` and then `a`. No two voters ask the same one first.
     fn other_voters(&self) -> Vec<String> {
         let own_name = self.cluster.node();
-        let mut voters = self.cluster.details(self.pipeline).map(|it| it.voters).unwrap_or_default();
+        let Some(details) = self.cluster.details(self.pipeline) else { return Vec::new() };
+        let mut voters = details.voters;
         voters.retain(|voter| voter != own_name);
-        voters.sort_by_key(|voter| (voter.as_str() < own_name, voter.clone()));
+        voters.sort();
+        let names_before_own = voters.partition_point(|voter| voter.as_str() < own_name);
+        voters.rotate_left(names_before_own);
         voters
     }
 
@@ -118,7 +120,7 @@ impl<'a> Comparison<'a> {
         let response = self.cluster.backend().request(node, wire::message(wire::CHECKSUM, request), TIMEOUT);
         let message = response.ok().flatten();
         let Some([wire::CHECKSUM, encoded @ ..]) = message.as_deref() else {
-            // There is no response, or only the error of an earlier release.
+            // The server hasn't responded, or it runs an earlier release, which responds with an error.
             self.silent.insert(node.to_owned());
             return None;
         };
@@ -135,7 +137,7 @@ impl Cluster {
     }
 
     /// Responds to another server's request for a checksum. `request` is what follows the `CHECKSUM` byte.
-    pub(super) fn share_checksum(&self, request: &[u8]) -> Vec<u8> {
+    pub(super) fn respond_with_checksum(&self, request: &[u8]) -> Vec<u8> {
         let checksum = postcard::from_bytes(request).ok().and_then(|request| self.checksum(&request));
         wire::message(wire::CHECKSUM, &checksum)
     }
@@ -149,7 +151,7 @@ impl Cluster {
             return None;
         }
         // An error needs no report here, because the stream records any damage itself.
-        let checksum = hosted.pipeline.stream().checksum(events.clone()).ok()??;
+        let Ok(Some(checksum)) = hosted.pipeline.stream().checksum(events.clone()) else { return None };
         // The leader may have changed while the events were read.
         if is_comparable() { Some(checksum) } else { None }
     }

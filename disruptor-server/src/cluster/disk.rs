@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::pipeline::{Pipeline, STREAM, read_definition};
 use crate::pipelines::{RECORD, is_replica};
-use crate::util::{if_there, log};
+use crate::util::{ignore_not_found, log};
 
 /// What marks a stream's directory as a replica, on NATS and on Raft.
 const REPLICA_FILE: &str = "replica.json";
@@ -64,31 +64,31 @@ impl Record {
         Ok(fs::read_dir(data)?.flatten().filter_map(|entry| Self::read_entry(&entry)).collect())
     }
 
-    /// Returns the name and the record of the replica in this entry of the data directory. Returns `None` if
-    /// there is no record, or if it defines a pipeline whose name isn't the entry's.
+    /// Returns the name and the `Record` of the replica in `entry`, a subdirectory of the data directory.
+    /// Returns `None` if there is no record, or if the record's pipeline isn't named like the subdirectory.
     fn read_entry(entry: &fs::DirEntry) -> Option<(String, Self)> {
         let name = entry.file_name().into_string().ok()?;
         // Directories with a dot in their names were moved aside, are being deleted, or are backups.
         if name.contains('.') {
             return None;
         }
-        let record = Self::read(&entry.path())?;
+        let record = Self::read_or_rebuild(&entry.path())?;
         let definition: serde_json::Value = serde_json::from_str(&record.listing.definition).ok()?;
         if definition["name"] == name { Some((name, record)) } else { None }
     }
 
     /// Returns the record in this pipeline's directory, or `None` if the file is missing or damaged.
-    pub(super) fn stored(directory: &Path) -> Option<Self> {
+    pub(super) fn read_file(directory: &Path) -> Option<Self> {
         serde_json::from_slice(&files::read_sealed(&directory.join(RECORD)).ok()?).ok()
     }
 
-    /// Returns the record of the replica in this directory. If the stored record is missing, or has another
-    /// pipeline id than the replica's stream, this tries to rebuild it from the replica's other files.
-    /// Nothing is written.
-    fn read(directory: &Path) -> Option<Self> {
-        let stored = Self::stored(directory);
+    /// Returns the `Record` of the replica in this directory. The stored record may be missing, or its
+    /// pipeline id may differ from the id in the replica's stream. In both cases, this tries to rebuild the
+    /// record from the replica's other files. Nothing is written.
+    fn read_or_rebuild(directory: &Path) -> Option<Self> {
+        let stored = Self::read_file(directory);
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
-        // `copy_id` reads the pipeline's id from the stream's `replica.json`.
+        // This is the pipeline id in the stream's `replica.json`.
         let id = copy_id(&directory.join(STREAM));
         let (Some(definition), Some(id)) = (definition, id) else {
             // No record can be rebuilt without the definition and the id, so keep the stored one, if any.
@@ -116,12 +116,14 @@ impl Record {
         // Don't replace a file that is already right. A starting server saves all its records in turn, and
         // replacing each would delay the pipelines' elections.
         if is_private_file_with(&path, &contents) {
-            // An earlier attempt may have ended between renaming the file and syncing its name.
+            // An earlier call may have ended after it renamed the file into place, but before it synced the
+            // directory. So sync the directory now.
             return files::sync_parent(&path);
         }
         if directory.is_dir() && !path.exists() {
-            // An earlier attempt may have ended between making the directory and syncing its name.
-            // `create_directories` makes up for that sync only if the directory is empty.
+            // An earlier call may have ended after it created `directory`, but before it synced the parent.
+            // Sync the parent here, because `create_directories` does so for an existing directory only if
+            // that directory is empty.
             files::sync_parent(directory)?;
         }
         files::create_directories(directory)?;
@@ -145,28 +147,26 @@ fn may_have_events(directory: &Path) -> bool {
         return true;
     }
     let Ok(json) = serde_json::from_slice::<serde_json::Value>(&bytes) else { return true };
-    // Don't judge by the position in the file. It is written only periodically, and may lag behind the
-    // events.
+    // Don't go by the stream position in `json`: it is written only periodically, and may lag behind.
     !json["leader"].is_null()
 }
 
 /// Durably removes the files that mark a directory as a replica. The events are kept.
-pub(super) fn unmark(directory: &Path) -> io::Result<()> {
+pub(super) fn remove_replication_files(directory: &Path) -> io::Result<()> {
     // The order matters, because a crash can stop this at any step. First remove the consumer that replicates
     // the stream. If it were left behind alone, the stream would look like a replica that has lost its other
     // files, and retention would wait for that consumer.
     ConsumerFiles::remove(&directory.join(STREAM), REPLICATE).map_err(io::Error::other)?;
-    // Remove `replica.json` before Raft's log, because that file without a Raft log would look like damage.
-    // `if_there` ignores a file that is already gone.
+    // Remove `replica_file` before Raft's log. If only the log were gone, the replica would look damaged.
     let replica_file = directory.join(STREAM).join(REPLICA_FILE);
-    if_there(fs::remove_file(&replica_file))?;
-    if_there(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
-    if_there(files::sync_parent(&replica_file))?;
-    // Remove the record last, and sync that too. If a power failure brought the record back, the pipeline
-    // would open as a replica, although it has accepted events as a local one.
+    ignore_not_found(fs::remove_file(&replica_file))?;
+    ignore_not_found(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
+    ignore_not_found(files::sync_parent(&replica_file))?;
+    // Remove the `RECORD` file last, and sync that too. If a power failure brought that file back, the
+    // pipeline would open as a replica, although it has since accepted events as a local pipeline.
     let record = directory.join(RECORD);
-    if_there(fs::remove_file(&record))?;
-    if_there(files::sync_parent(&record))
+    ignore_not_found(fs::remove_file(&record))?;
+    ignore_not_found(files::sync_parent(&record))
 }
 
 /// Whether the directory belongs to a local pipeline. A pipeline with an unreadable definition counts as
@@ -184,7 +184,7 @@ pub(super) struct Tombstones {
 }
 
 impl Tombstones {
-    /// Reads the tombstones in a data directory. A missing or damaged file gives an empty set.
+    /// Reads the names and ids of the deleted pipelines. A missing or damaged file gives an empty set.
     pub(super) fn read(data: &Path) -> io::Result<Self> {
         let path = data.join(TOMBSTONES);
         let parse =
@@ -195,7 +195,8 @@ impl Tombstones {
                 log(format_args!("{} is damaged, and is restored from the pipeline list", path.display()));
                 BTreeSet::new()
             }
-            read => read?,
+            Err(error) => return Err(error),
+            Ok(tombstones) => tombstones,
         };
         Ok(Self { path, all, is_saved: true })
     }

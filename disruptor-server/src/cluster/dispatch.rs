@@ -17,12 +17,12 @@ pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Err
 /// Returns the response to a request, whose first byte names its kind.
 fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
     match request {
-        [wire::BACKFILL, rest @ ..] => cluster.share_outputs(rest),
-        [wire::HAS_PIPELINE, name @ ..] => cluster.share_has_pipeline(name),
-        [wire::CHECKSUM, rest @ ..] => cluster.share_checksum(rest),
-        [wire::OUTPUTS_GAP, rest @ ..] => cluster.share_stored_outputs(rest),
+        [wire::BACKFILL, rest @ ..] => cluster.respond_to_backfill(rest),
+        [wire::HAS_PIPELINE, name @ ..] => cluster.respond_to_has_pipeline(name),
+        [wire::CHECKSUM, rest @ ..] => cluster.respond_with_checksum(rest),
+        [wire::OUTPUTS_GAP, rest @ ..] => cluster.respond_to_outputs_gap(rest),
         [wire::ANNOUNCE, name @ ..] => cluster.act_on_change(name),
-        [wire::ALERTS, rest @ ..] => cluster.share_alerts(rest),
+        [wire::ALERTS, rest @ ..] => cluster.respond_with_alerts(rest),
         [wire::CHANNELS, rest @ ..] => cluster.receive_messages(rest),
         // This is `wire::RELAY`, or a kind that this release doesn't know, which `publish_relayed` refuses.
         _ => wire::encode(&cluster.publish_relayed(request)),
@@ -32,11 +32,7 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
 /// Responds to another server's request after this server's `Cluster` has been dropped.
 fn respond_while_stopping(request: &[u8]) -> Vec<u8> {
     match request {
-        [wire::RELAY, ..] => {
-            // A temporary error makes the sending stage try again.
-            let is_lasting = false;
-            wire::encode(&relay::Response::Err(("it stops".to_owned(), is_lasting)))
-        }
+        [wire::RELAY, ..] => wire::encode(&relay::Response::Err(relay::ask_to_retry("it stops".to_owned()))),
         // Respond with only the kind's byte, which makes the other server ask again later. An empty response
         // would tell it that this server runs an earlier release, which has no backfill.
         [wire::BACKFILL, ..] => vec![wire::BACKFILL],

@@ -10,7 +10,7 @@ use disruptor_api::Definition;
 use disruptor_cluster::replication::{Host, Readiness};
 use disruptor_engine::Stream;
 
-use super::describe;
+use super::one_line;
 use super::probe::DiskProbe;
 use crate::pipelines::Pipelines;
 use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
@@ -29,23 +29,25 @@ pub(super) struct Program {
     /// The id of the pipeline in the cluster's list.
     pub(super) id: u64,
     /// Why the stream isn't being served.
-    pub(super) problem: Option<String>,
+    pub(super) open_error: Option<String>,
     /// Dropped when the replication thread exits. After that, nothing writes to the directory.
     pub(super) _alive: Arc<()>,
 }
 
 impl Host for Program {
     /// Serves the replica's newly opened stream as a pipeline, without starting its stages. If that fails,
-    /// `problem` reports why, and the replication code offers the stream again later.
+    /// the replication code offers the stream again later.
     fn follow(&mut self, stream: Stream) {
-        self.problem = self.pipelines.host(&self.definition, self.id, stream).err().map(|it| describe(&it));
+        let error = self.pipelines.host(&self.definition, self.id, stream).err();
+        self.open_error = error.map(|error| one_line(&error));
     }
 
-    /// Records that the replica has fetched its notes and saved states. A service can use the log only after
-    /// a further step, in which the cluster checks that the outputs match it.
+    /// Called when the replica has fetched the stream's notes and its consumers' saved states. If the stream
+    /// is a service's log, this marks the log as `Restored`. The service can't use the log yet: the cluster
+    /// first checks that the service's outputs match the log.
     fn restored(&mut self) {
         if let Some(service) = &self.service {
-            service.advance_log(LogState::Restoring, LogState::Restored);
+            service.change_log_state(LogState::Restoring, LogState::Restored);
         }
     }
 
@@ -61,23 +63,21 @@ impl Host for Program {
     fn release(&mut self) {
         self.leads = false;
         // A service's outputs are a second pipeline, whose stages run only on the leader of the service's
-        // log. Tell them to stop, without waiting.
+        // log. Tell those stages to stop, but don't wait for them.
         if let Some(service) = &self.service
             && let Some(outputs) = self.pipelines.get(&outputs_name(&service.name))
         {
             outputs.pipeline.stop(Duration::ZERO);
         }
-        // `Pipelines::release` stops the pipeline, and makes its requests fail with "another server is taking
-        // over". A pipeline that has failed to open has nothing to stop, and its clients should keep seeing
-        // why it failed.
-        let has_failed_to_open = self.problem.is_some();
-        if !has_failed_to_open {
+        // A pipeline that has failed to open has nothing to stop, and its clients should keep seeing why it
+        // failed, instead of "another server is taking over".
+        if self.open_error.is_none() {
             self.pipelines.release(&self.definition.name);
         }
     }
 
     fn problem(&self) -> Option<String> {
-        self.problem.clone()
+        self.open_error.clone()
     }
 
     /// Returns whether this replica could serve as the leader. A `Barred` one doesn't stand for election.
@@ -93,14 +93,14 @@ impl Host for Program {
         }
     }
 
-    /// Whether this server has the data that belongs to the stream but isn't in it. A new replica becomes a
-    /// voter only then.
+    /// Whether this server has all the data that the pipeline keeps outside its stream. A new replica becomes
+    /// a voter only once this is true.
     fn is_complete(&self) -> bool {
         // Only a service keeps data beside its stream: its outputs.
         let Some(service) = &self.service else { return true };
         match service.replica.outputs() {
             OutputsState::Unchecked | OutputsState::Copying => false,
-            // The check and any copying are over, even if the outputs have turned out wrong.
+            // `Wrong` outputs have diverged or are damaged, but no check or copy of them is pending.
             OutputsState::Complete | OutputsState::Wrong => true,
         }
     }

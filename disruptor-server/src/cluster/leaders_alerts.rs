@@ -20,17 +20,19 @@ pub(crate) type OwnAlerts = Box<dyn Fn(&AlertOverrides) -> Option<Vec<Alert>> + 
 
 impl Cluster {
     /// Sets the source of the alerts that other servers can ask for.
-    pub(crate) fn share_alerts_of(&self, own_alerts: OwnAlerts) {
+    pub(crate) fn set_alert_source(&self, own_alerts: OwnAlerts) {
         assert!(self.own_alerts.set(own_alerts).is_ok(), "a server starts once");
     }
 
-    /// Responds to another server's request with this server's alerts. `request` lacks its first byte, so it
-    /// is just the thresholds. The response is empty before `share_alerts_of` is called, and after the server
-    /// has stopped.
-    pub(super) fn share_alerts(&self, request: &[u8]) -> Vec<u8> {
+    /// Responds to another server's request with this server's alerts. `request` is the JSON of the
+    /// requester's `AlertOverrides`, without the leading `wire::ALERTS`. The response is empty while the
+    /// server is starting, and after it has stopped.
+    pub(super) fn respond_with_alerts(&self, request: &[u8]) -> Vec<u8> {
         let overrides = serde_json::from_slice(request).unwrap_or_default();
-        let Some(alerts) = self.own_alerts.get().and_then(|own| own(&overrides)) else { return Vec::new() };
-        [vec![wire::ALERTS], serde_json::to_vec(&alerts).expect("it has only texts as keys")].concat()
+        let Some(collect_alerts) = self.own_alerts.get() else { return Vec::new() };
+        let Some(alerts) = collect_alerts(&overrides) else { return Vec::new() };
+        let json = serde_json::to_vec(&alerts).expect("it has only texts as keys");
+        [vec![wire::ALERTS], json].concat()
     }
 
     /// Adds the alerts of the pipelines that other servers lead to an overview, and updates its status.
@@ -44,18 +46,21 @@ impl Cluster {
     /// Appends to this server's `alerts` what each other leader reports about the pipelines that it leads. A
     /// leader that doesn't respond causes an alert of its own.
     fn append_from_leaders(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
-        let led = self.pipelines_by_other_leader();
+        let pipelines_by_leader = self.pipelines_by_other_leader();
         // An alert is left out if this server has one of the same kind, for the same pipeline and stage.
         let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());
         let own_subjects: BTreeSet<_> = alerts.iter().map(subject).collect();
         let request = encode_request(overrides);
-        for (leader, pipelines) in led {
+        for (leader, pipelines) in pipelines_by_leader {
             match self.fetch_alerts(&leader, request.clone()) {
-                Ok(mut reported) => {
-                    reported.retain(|it| is_about(it, &pipelines) && !own_subjects.contains(&subject(it)));
-                    alerts.extend(reported.into_iter().map(|it| name_leader(it, &leader)));
+                Ok(reported) => {
+                    for alert in reported {
+                        if is_about(&alert, &pipelines) && !own_subjects.contains(&subject(&alert)) {
+                            alerts.push(attribute_to_leader(alert, &leader));
+                        }
+                    }
                 }
-                Err(error) => alerts.push(unanswered(&leader, &error)),
+                Err(error) => alerts.push(no_response_alert(&leader, &error)),
             }
         }
     }
@@ -95,13 +100,13 @@ fn is_about(alert: &Alert, pipelines: &BTreeSet<String>) -> bool {
 }
 
 /// Says in the alert's text which leader has reported it.
-fn name_leader(mut alert: Alert, leader: &str) -> Alert {
+fn attribute_to_leader(mut alert: Alert, leader: &str) -> Alert {
     alert.text = format!("On the leader `{leader}`: {}", alert.text);
     alert
 }
 
 /// Returns the alert for a leader whose alerts couldn't be fetched.
-fn unanswered(leader: &str, error: &disruptor_cluster::Error) -> Alert {
+fn no_response_alert(leader: &str, error: &disruptor_cluster::Error) -> Alert {
     build!(Alert {
         level: AlertLevel::Warning,
         kind: AlertKind::Cluster,

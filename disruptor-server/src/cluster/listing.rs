@@ -14,6 +14,6 @@ pub(super) fn definition_of(listing: &Listing) -> Result<Definition, Vec<Problem
 
 /// Returns the text that the list stores: JSON, with the secrets unmasked. Definitions are compared by this
 /// text.
-pub(super) fn stored(definition: &Definition) -> Result<String, Refusal> {
+pub(super) fn text_for_list(definition: &Definition) -> Result<String, Refusal> {
     crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
 }

@@ -54,7 +54,7 @@ pub(crate) use service::export_groups;
 use crate::pipelines::{Created, Hosted, Original, Pipelines, Refusal, Replicated};
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::lock;
-use balance::Steadiness;
+use balance::Balancing;
 use disk::{Record, Tombstones};
 use list::Bootstrap;
 use probe::DiskProbe;
@@ -63,9 +63,8 @@ use warnings::Findings;
 /// How often this server gossips its roles, and reconciles its replicas with the list.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// While all replicas match the list, the pause between two rounds is this long for each replica, within the
-/// limits that `settled_rest` sets.
-const SETTLED_REST: Duration = Duration::from_millis(5);
+/// What each replica adds to the pause between two rounds, while all replicas match the list.
+const IDLE_PAUSE_PER_REPLICA: Duration = Duration::from_millis(5);
 
 /// How often the streams in NATS are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -102,25 +101,32 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 struct State {
     /// Pipelines from the configuration that aren't declared in the cluster yet.
-    wanted: Vec<Definition>,
+    pending_declarations: Vec<Definition>,
     /// Restored pipelines that aren't replicated yet.
-    restored: Vec<Definition>,
-    /// False while a read error may hide some of them.
-    knows_restored: bool,
+    pending_restores: Vec<Definition>,
+    /// False while a read error may hide some of the restores.
+    has_found_all_restores: bool,
     bootstrap: Bootstrap,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
     /// What was repaired in each service's outputs, until the observer takes it.
     repairs: BTreeMap<String, Vec<String>>,
     /// Whether this server has tried to open the replicas that the list names.
-    has_reconciled: bool,
+    has_tried_to_reconcile: bool,
     /// The names that the last round failed to reconcile. `None` until the list has been read.
-    unsettled: Option<BTreeSet<String>>,
+    unreconciled: Option<BTreeSet<String>>,
     findings: Findings,
     /// Why this server can't be reconciled with the list right now.
     problem: Option<String>,
     is_stopping: bool,
-    has_left: bool,
+    has_begun_leaving: bool,
+}
+
+impl State {
+    /// Whether the configuration has this pipeline, which has yet to be declared in the cluster.
+    fn awaits_declaration(&self, name: &str) -> bool {
+        self.pending_declarations.iter().any(|configured| configured.name == name)
+    }
 }
 
 /// A replicated pipeline on this server.
@@ -133,26 +139,20 @@ struct Replica {
     /// This weak reference can be upgraded as long as the replica's most recent replication thread is
     /// running.
     thread: Weak<()>,
-    steadiness: Steadiness,
+    balancing: Balancing,
 }
 
 impl Replica {
     fn new(record: Record) -> Self {
-        Self {
-            record,
-            saved: None,
-            replication: None,
-            thread: Weak::new(),
-            steadiness: Steadiness::default(),
-        }
+        Self { record, saved: None, replication: None, thread: Weak::new(), balancing: Balancing::default() }
     }
 }
 
 impl Cluster {
     /// Returns the pause between two rounds while all replicas match the list. A round visits every replica,
     /// so the pause grows with their number.
-    fn settled_rest(&self) -> Duration {
-        (SETTLED_REST * lock(&self.replicas).len() as u32).clamp(INTERVAL, CHECK_INTERVAL)
+    fn idle_pause(&self) -> Duration {
+        (IDLE_PAUSE_PER_REPLICA * lock(&self.replicas).len() as u32).clamp(INTERVAL, CHECK_INTERVAL)
     }
 
     /// Returns this server's name in the cluster.
@@ -176,22 +176,21 @@ impl Cluster {
     }
 
     /// Whether the cluster may have this pipeline, although this server has no replica of it yet.
-    pub(crate) fn may_have(&self, name: &str) -> bool {
+    pub(crate) fn may_await_replica(&self, name: &str) -> bool {
         let state = lock(&self.state);
-        // `unsettled` has the names that the last round failed to reconcile. It is `None` until the list has
-        // been read, and the list may then have any name.
-        let is_unsettled = state.unsettled.as_ref().is_none_or(|names| names.contains(name));
-        // `wanted` has the pipelines from the configuration that aren't in the list yet.
-        is_unsettled || state.wanted.iter().any(|wanted| wanted.name == name)
+        // `unreconciled` has the names for which this server failed to match the cluster's list of pipelines.
+        // It is `None` until the list has been read, and any name may then be listed.
+        let may_be_listed = state.unreconciled.as_ref().is_none_or(|names| names.contains(name));
+        may_be_listed || state.awaits_declaration(name)
     }
 
     /// Whether this server has tried at least once to open the replicas that the list names.
-    pub(crate) fn has_reconciled(&self) -> bool {
-        lock(&self.state).has_reconciled
+    pub(crate) fn has_tried_to_reconcile(&self) -> bool {
+        lock(&self.state).has_tried_to_reconcile
     }
 
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
-    pub(crate) fn has(&self, name: &str) -> bool {
+    pub(crate) fn has_replica(&self, name: &str) -> bool {
         lock(&self.replicas).contains_key(name)
     }
 
@@ -225,8 +224,8 @@ impl Cluster {
         self.status(name).is_some_and(|status| status.role == Role::Leader)
     }
 
-    /// Returns the pipeline's leader, if that is another server. The status may still name this server as
-    /// the leader while it reopens its replica.
+    /// Returns the pipeline's leader, if that is another server. Returns `None` if the status names this
+    /// server, which it may still do while this server reopens its replica.
     fn other_leader(&self, name: &str) -> Option<String> {
         self.status(name)?.leader.filter(|leader| leader != self.node())
     }
@@ -248,11 +247,11 @@ impl Cluster {
     }
 }
 
-// `has`, `create`, `change` and `delete` don't recurse: they call `Cluster`'s inherent methods of those
-// names.
+// `has_replica`, `create`, `change` and `delete` don't recurse: they call `Cluster`'s inherent methods of
+// those names.
 impl Replicated for Cluster {
-    fn has(&self, name: &str) -> bool {
-        self.has(name)
+    fn has_replica(&self, name: &str) -> bool {
+        self.has_replica(name)
     }
 
     fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
@@ -270,10 +269,10 @@ impl Replicated for Cluster {
 
     /// Queues a restored pipeline that is still local. The rounds of reconciliation keep trying to replicate
     /// it.
-    fn finish_restore(&self, definition: Definition) {
-        let restored = &mut lock(&self.state).restored;
-        restored.retain(|earlier| earlier.name != definition.name);
-        restored.push(definition);
+    fn queue_restore(&self, definition: Definition) {
+        let pending = &mut lock(&self.state).pending_restores;
+        pending.retain(|earlier| earlier.name != definition.name);
+        pending.push(definition);
     }
 
     fn delete(&self, name: &str) -> Result<bool, Refusal> {
@@ -282,7 +281,7 @@ impl Replicated for Cluster {
 }
 
 /// Returns problems with their help as one line.
-fn describe(problems: &[Problem]) -> String {
+fn one_line(problems: &[Problem]) -> String {
     let text = |problem: &Problem| match &problem.help {
         Some(help) => format!("{}; {help}", problem.text),
         None => problem.text.clone(),

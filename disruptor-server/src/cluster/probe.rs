@@ -23,15 +23,16 @@ const FILE: &str = "probe.tmp";
 pub(super) struct DiskProbe(Mutex<Option<Instant>>);
 
 impl DiskProbe {
-    /// Returns a function that probes the disk of this directory, if a probe is due.
+    /// Returns a function for the caller to call repeatedly. At most once per `PROBE_INTERVAL`, the function
+    /// probes the disk by syncing a file in `directory`.
     pub(super) fn prober(self: Arc<Self>, directory: &Path) -> impl FnMut() + Send + use<> {
         let path = directory.join(FILE);
         let mut file = None;
         let mut due = Instant::now() + PROBE_INTERVAL;
         move || {
             if Instant::now() >= due {
-                // Ignore an error: it shows that the disk responds. The pipelines report a full or broken
-                // disk themselves.
+                // Ignore an error, because even an error shows that the disk responds. The pipelines report a
+                // full or broken disk themselves.
                 let _ = self.watch(|| sync(&path, &mut file));
                 due = Instant::now() + PROBE_INTERVAL;
             }

@@ -19,21 +19,21 @@ impl Cluster {
             return None;
         }
         self.begin_promotion(name)?;
-        // `register` gossips each replica's role, and whether the balancer may move its leadership. So the
-        // other servers learn of the mark that `begin_promotion` has just set.
-        self.register();
+        // Tell the other servers at once that the balancer must not move this leadership.
+        self.check_and_gossip_roles();
         let result = self.ask_until_leader(name, limit)?;
         self.end_promotion(name)?;
         Some(result)
     }
 
-    /// Marks this server's replica as promoted, so that the balancer leaves the leadership here. Also counts
-    /// the promotion as in progress, because otherwise the mark would be cleared while the old leader still
-    /// leads. Returns `None` if there is no replica.
+    /// Sets `is_promoted` for this server's replica, so that the balancer leaves the leadership here. Returns
+    /// `None` if there is no replica.
     fn begin_promotion(&self, name: &str) -> Option<()> {
         let mut replicas = lock(&self.replicas);
         let replica = replicas.get_mut(name)?;
-        replica.steadiness.promotions += 1;
+        // `is_promoted` is normally cleared while another server leads, and the old leader may still lead
+        // now. A count above zero keeps the flag set.
+        replica.balancing.promotions_in_progress += 1;
         replica.record.is_promoted = true;
         Some(())
     }
@@ -42,14 +42,14 @@ impl Cluster {
     /// leads. Returns `None` if there is no replica.
     fn end_promotion(&self, name: &str) -> Option<()> {
         let mut replicas = lock(&self.replicas);
-        let steadiness = &mut replicas.get_mut(name)?.steadiness;
-        steadiness.promotions = steadiness.promotions.saturating_sub(1);
+        let balancing = &mut replicas.get_mut(name)?.balancing;
+        balancing.promotions_in_progress = balancing.promotions_in_progress.saturating_sub(1);
         Some(())
     }
 
-    /// Asks for the leadership until this server leads and no other server may be about to take over, for at
-    /// most `limit`. Returns an error if it doesn't lead in the end, and `None` if the replica is removed
-    /// meanwhile.
+    /// Keeps asking for the leadership until this server leads for good, or until `limit` has passed.
+    ///
+    /// Returns an error if this server doesn't lead by then, and `None` if the replica is removed meanwhile.
     fn ask_until_leader(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let service = self.pipelines.kinds().services.get(name).cloned();
         let start = Instant::now();
@@ -63,7 +63,7 @@ impl Cluster {
             let result = self.check_promoted(name, service.as_deref(), limit);
             // Before the promotion, the balancer may have offered this leadership to the other servers. If
             // that was recent, one of them may still take it.
-            let may_be_taken_over = lock(&self.replicas).get(name)?.steadiness.was_offered();
+            let may_be_taken_over = lock(&self.replicas).get(name)?.balancing.was_offered_recently();
             let leads_for_good = result.is_ok() && !may_be_taken_over;
             if leads_for_good || start.elapsed() >= limit {
                 return Some(result);
@@ -81,12 +81,12 @@ impl Cluster {
         limit: Duration,
     ) -> Result<(), Error> {
         let mut status = self.status(name).unwrap_or_default();
-        // `promoted` below decides by the role alone. It uses `status.problem` only to explain why this
-        // server doesn't lead. If the replication has no problem, an unready service may be the reason.
+        // If this server doesn't lead, `status.promoted` fails, and gives `status.problem` as the reason. If
+        // the replication reports no problem, fill in why the service isn't ready.
         if status.problem.is_none()
             && let Some(service) = service
         {
-            // Ask as a standby, because the reason is shown only if this server doesn't lead.
+            // The reason is used only if this server doesn't lead, so ask for a standby's readiness.
             let leads = false;
             status.problem = service.readiness(leads).reason();
         }
@@ -111,8 +111,9 @@ impl Cluster {
     }
 }
 
-/// Returns a replica's status, but with the role `Standby` while the replica is still making its events
-/// authoritative. Otherwise `resolve` would succeed too early on a replica that leads already.
+/// Returns the status that `resolve` polls until the role is `Leader`. A replica may lead before it has
+/// finished resolving, that is, making its events authoritative. The role is reported as `Standby` until
+/// then, so that `resolve` doesn't succeed too early.
 fn status_while_resolving(replication: &Replication) -> Status {
     let is_resolving = replication.is_resolving();
     let mut status = replication.status();

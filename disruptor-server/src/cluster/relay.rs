@@ -23,19 +23,23 @@ pub(super) type Response = Result<Sequence, (String, bool)>;
 
 impl Cluster {
     /// Publishes the events that another server has relayed, and returns the sequence of the last one.
-    /// `request` still begins with the byte that names its kind. An error has its text, and whether it is
-    /// permanent.
+    /// `request` still begins with the byte that names its kind.
     pub(super) fn publish_relayed(&self, request: &[u8]) -> Response {
-        // A temporary error makes the sending stage try again. That includes an unreadable request and an
-        // unknown pipeline.
-        let temporary = |reason: String| (reason, false);
-        let unknown = "the leader can't read the request; run the same version on both servers";
-        let (name, events) = decode(request).ok_or_else(|| temporary(unknown.to_owned()))?;
+        let Some((name, events)) = decode(request) else {
+            let reason = "the leader can't read the request; run the same version on both servers";
+            return Err(ask_to_retry(reason.to_owned()));
+        };
         // An inlet is a handle for publishing to a pipeline. Its `publish` waits for the commit.
-        let mut inlet = self.pipelines.kinds().inlet(name).map_err(temporary)?;
+        let mut inlet = self.pipelines.kinds().inlet(name).map_err(ask_to_retry)?;
         let published = inlet.publish(events.iter().map(Delivery::message));
         published.map_err(|error| (error.to_string(), error.is_lasting()))
     }
+}
+
+/// Returns the error of a [`Response`] that makes the sending stage try again.
+pub(super) fn ask_to_retry(reason: String) -> (String, bool) {
+    let is_lasting = false;
+    (reason, is_lasting)
 }
 
 impl Relay for Weak<Cluster> {
@@ -53,7 +57,7 @@ impl Relay for Weak<Cluster> {
         };
         // The result is the last event's sequence, or -1 if there are no events.
         let mut last = -1;
-        for request in requests(pipeline, events, cluster.backend().max_request_bytes()) {
+        for request in encode_requests(pipeline, events, cluster.backend().max_request_bytes()) {
             last = send(&cluster, &leader, request)?;
         }
         Ok(last)
@@ -83,7 +87,7 @@ fn temporary_error(reason: String) -> InletError {
 
 /// Encodes events as requests of at most `max_bytes`, each of which begins with `RELAY` and the pipeline's
 /// name. An event that is too large for that limit gets a request of its own, which exceeds the limit.
-fn requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8>> {
+fn encode_requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8>> {
     let mut requests: Vec<Vec<u8>> = Vec::new();
     for event in events {
         let event = wire::encode(event);

@@ -4,8 +4,8 @@
 //!
 //! - A directory has at most one replication thread. Before a replica is started, removed or moved aside,
 //!   [`Cluster::halt`] waits until its last thread has exited.
-//! - Only [`Cluster::erase`] removes a replica, and only after the list has stored the tombstone. A replica
-//!   that is merely in the way is moved aside.
+//! - Only [`Cluster::delete_by_id`] removes a replica, and only after the list has stored the tombstone. A
+//!   replica that is merely in the way is moved aside.
 //!
 //! *The list* is the cluster's shared list of pipelines. A *tombstone* in it says that the pipeline with a
 //! certain id was deleted. A replica's *record* is this server's copy of the pipeline's entry in the list,
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::{Consistency, Problem};
 use disruptor_cluster::Listing;
 use disruptor_cluster::replication::{self, Replication};
+use disruptor_engine::replica::fence_off;
 
 use super::disk::{Record, is_local};
 use super::host::Program;
@@ -34,23 +35,25 @@ pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 impl Cluster {
     /// Whether this server has a pipeline with this name that is local, that is, not replicated.
     pub(super) fn has_local(&self, name: &str) -> bool {
-        !self.has(name) && is_local(&self.pipelines.directory().join(name))
+        !self.has_replica(name) && is_local(&self.pipelines.directory().join(name))
     }
 
     /// Returns a copy of the record of this server's replica, or `None` if there is no replica. As a side
     /// effect, this sets `has_events` in the record once the stream has a committed event.
-    pub(super) fn record(&self, name: &str) -> Option<Record> {
+    pub(super) fn replica_record(&self, name: &str) -> Option<Record> {
         let hosted = self.pipelines.get(name);
         let mut replicas = lock(&self.replicas);
         let replica = replicas.get_mut(name)?;
-        // A round merges `has_events` from this record into the list. An empty replica on another server then
-        // knows that it must wait for the events, and must not start the stream again from nothing.
-        replica.record.listing.has_events |= hosted.is_some_and(|it| it.pipeline.stream().committed() > 0);
+        // Reconciliation copies `has_events` from this record to the cluster's list of pipelines. An empty
+        // replica on another server then knows that it must wait for the events, and not start from nothing.
+        if hosted.is_some_and(|hosted| hosted.pipeline.stream().committed() > 0) {
+            replica.record.listing.has_events = true;
+        }
         Some(replica.record.clone())
     }
 
     /// Writes the records that have changed.
-    pub(super) fn save_records(&self) {
+    pub(super) fn save_changed_records(&self) {
         let _one_at_a_time = self.pipelines.lock_changes();
         for name in self.replica_names() {
             self.save_record(&name);
@@ -65,7 +68,7 @@ impl Cluster {
 
     /// Writes a replica's record to disk, unless it is unchanged since the last successful write.
     fn save_record(&self, name: &str) {
-        let Some(record) = self.record(name) else { return };
+        let Some(record) = self.replica_record(name) else { return };
         let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
         if is_saved {
             return;
@@ -81,11 +84,12 @@ impl Cluster {
     /// Stores `record` for this server's replica, and starts the replication unless it is running. A changed
     /// definition restarts the replication. The caller holds the change lock, and has moved aside any replica
     /// with another id.
-    pub(super) fn follow(&self, name: &str, record: Record) -> Result<(), Refusal> {
+    pub(super) fn run_replica(&self, name: &str, record: Record) -> Result<(), Refusal> {
         let is_redefined =
-            self.record(name).is_some_and(|known| known.listing.definition != record.listing.definition);
-        // Read the role before the replication stops. A leader asks to lead again after its restart.
-        let stops_as_leader = is_redefined && self.leads(name);
+            self.replica_record(name).is_some_and(|old| old.listing.definition != record.listing.definition);
+        // A leader that restarts for a new definition asks to lead again afterwards. Read the role now,
+        // because a stopped replication has none.
+        let was_leader = is_redefined && self.leads(name);
         if is_redefined {
             // The stream's options may have changed, so it is opened again.
             self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)?;
@@ -93,7 +97,7 @@ impl Cluster {
         let listing = record.listing.clone();
         let is_running = self.put_record(name, record);
         self.save_record(name);
-        if is_running { Ok(()) } else { self.start_replica(name, &listing, stops_as_leader) }
+        if is_running { Ok(()) } else { self.start_replica(name, &listing, was_leader) }
     }
 
     /// Sets a replica's record in memory, and adds the replica if it is new. Returns whether the replica's
@@ -108,10 +112,10 @@ impl Cluster {
     }
 
     /// Starts the replication of a replica that has none, and stores the handle in the replica. `was_leader`
-    /// is true if `follow` has just stopped the replication for a new definition while this server led.
+    /// is true if this server led until the replication was stopped for a new definition.
     fn start_replica(&self, name: &str, listing: &Listing, was_leader: bool) -> Result<(), Refusal> {
         // An earlier replication thread may still use the directory.
-        self.halt(name, Duration::ZERO)?;
+        self.halt(name)?;
         // The new thread owns `alive`, so the weak reference tells when that thread has exited.
         let alive = Arc::new(());
         let thread = Arc::downgrade(&alive);
@@ -120,7 +124,7 @@ impl Cluster {
             Err(problems) => {
                 // Record the failure, but don't return an error. Other servers may be able to run the
                 // pipeline, and this server retries in the next round.
-                self.pipelines.fail(name, problems);
+                self.pipelines.record_failure(name, problems);
                 return Ok(());
             }
         };
@@ -160,39 +164,39 @@ impl Cluster {
             _ => replication::Consistency::Quorum,
         };
         let pipelines = Arc::clone(&self.pipelines);
+        let service = match &definition.service {
+            Some(service_name) => pipelines.kinds().services.get(service_name).cloned(),
+            None => None,
+        };
         // The replication thread calls `program` to serve the stream as a pipeline, and to run its stages
         // while this server leads.
         let program = Program {
-            service: definition
-                .service
-                .as_ref()
-                .and_then(|name| pipelines.kinds().services.get(name).cloned()),
+            service,
             disk: Arc::clone(&self.disk),
             leads: false,
             pipelines,
             definition,
             id: listing.id,
             has_events: listing.has_events,
-            problem: None,
+            open_error: None,
             _alive: alive,
         };
         Replication::start(&self.backend(), (name, listing.id), &directory, options, consistency, program)
             .map_err(|error| vec![Problem::new(error.to_string())])
     }
 
-    /// Stops replicating a pipeline, and waits until nothing uses its directory. If this server is the
-    /// leader, `limit` is the timeout for the handover.
-    pub(super) fn halt(&self, name: &str, limit: Duration) -> Result<(), Refusal> {
-        self.end_replication(name, limit, Replication::stop)
+    /// Stops replicating a pipeline, with no time for a handover, and waits until nothing uses its directory.
+    pub(super) fn halt(&self, name: &str) -> Result<(), Refusal> {
+        self.end_replication(name, Duration::ZERO, Replication::stop)
     }
 
-    /// Stops a pipeline's replication by calling `end` with `limit`, the timeout for a handover. Then waits
-    /// until the replication's thread has exited, and fails if that takes too long.
+    /// Stops a pipeline's replication by calling `stop`, which has `handover_limit` to hand over the
+    /// leadership. Then waits until the replication's thread has exited, and fails if that takes too long.
     fn end_replication(
         &self,
         name: &str,
-        limit: Duration,
-        end: fn(Replication, Duration) -> bool,
+        handover_limit: Duration,
+        stop: fn(Replication, Duration) -> bool,
     ) -> Result<(), Refusal> {
         let mut replicas = lock(&self.replicas);
         let Some(replica) = replicas.get_mut(name) else { return Ok(()) };
@@ -200,11 +204,11 @@ impl Cluster {
         let thread = replica.thread.clone();
         drop(replicas);
 
-        // The handover may take `limit`, and the thread then gets `HANDOVER_TIMEOUT` to exit.
-        let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
+        let exit_limit = HANDOVER_TIMEOUT;
+        let deadline = Instant::now() + handover_limit + exit_limit;
         if let Some(replication) = replication {
             // The replication only has to stop. It doesn't matter here whether the handover succeeded.
-            end(replication, limit);
+            stop(replication, handover_limit);
         }
         // Even without a replication, the thread of an earlier one may still run.
         wait_for_thread(name, &thread, deadline)
@@ -212,33 +216,34 @@ impl Cluster {
 
     /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
     /// the change lock.
-    pub(super) fn erase(&self, name: &str, id: u64) -> Result<(), Refusal> {
+    pub(super) fn delete_by_id(&self, name: &str, id: u64) -> Result<(), Refusal> {
         self.pipelines.assert_changes_locked();
         self.backend().put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
         // This server may have no replica with this name, or one of another pipeline, which must stay.
-        if self.record(name).is_some_and(|own| own.listing.id == id) {
+        if self.replica_record(name).is_some_and(|own| own.listing.id == id) {
             if let Some(hosted) = self.pipelines.get(name) {
                 // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
                 hosted.deletion.begin();
             }
-            self.halt(name, Duration::ZERO)?;
-            self.pipelines.remove(name)?;
-            self.forget(name);
+            self.halt(name)?;
+            self.pipelines.remove_closed(name)?;
+            self.unregister_replica(name);
             log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
         }
-        // Queue the pipeline's log in NATS for removal, even if it was removed before. A server that runs an
-        // earlier release keeps recreating the log until it sees the deletion.
-        lock(&self.state).unused_logs.insert((name.to_owned(), id));
+        // Do this even if the log was removed before. A server that runs an earlier release keeps recreating
+        // the log in NATS until it sees the deletion.
+        self.queue_log_removal(name, id);
         Ok(())
     }
 
     /// Frees the name for another pipeline, and keeps the files. The caller holds the change lock.
     pub(super) fn move_aside(&self, name: &str) -> Result<(), Refusal> {
         self.pipelines.assert_changes_locked();
-        self.halt(name, Duration::ZERO)?;
+        self.halt(name)?;
         let directory = self.pipelines.directory().join(name);
         if directory.exists() {
+            fence_off(&self.pipelines.stream_directory(name));
             let moved = replication::move_aside(&directory).map_err(|error| {
                 Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
             })?;
@@ -248,24 +253,23 @@ impl Cluster {
                 moved.display()
             ));
         }
-        // Drop any recorded failure to open the pipeline, and then the replica itself.
+        // Drop any recorded failure to open the pipeline.
         self.pipelines.forget(name);
-        self.forget(name);
+        self.unregister_replica(name);
         Ok(())
     }
 
     /// Removes a replica from this server's table and from gossip. Its files aren't touched.
-    pub(super) fn forget(&self, name: &str) {
+    pub(super) fn unregister_replica(&self, name: &str) {
         let mut replicas = lock(&self.replicas);
         replicas.remove(name);
-        // Unregister while holding the lock. `register` gossips this server's replicas under the same lock,
-        // so it can't announce this pipeline again afterwards.
+        // Keep holding the lock. Replicas are gossiped under it, so this one can't be announced again.
         self.membership.unregister(name);
     }
 }
 
-/// Waits until a pipeline's replication thread has exited, and fails at the deadline. The thread owns the
-/// value to which `alive` points.
+/// Waits until a pipeline's replication thread has exited, and fails at the deadline. That thread holds the
+/// `Arc` behind `alive`, and drops it when it exits.
 fn wait_for_thread(name: &str, alive: &Weak<()>, deadline: Instant) -> Result<(), Refusal> {
     while alive.strong_count() > 0 {
         if Instant::now() >= deadline {

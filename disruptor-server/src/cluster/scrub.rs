@@ -11,14 +11,14 @@ use super::disk::Record;
 use crate::util::lock;
 
 impl Cluster {
-    /// Asks a pipeline's replication to check its own files, which the stream's scrub doesn't cover. If the
-    /// replica's record is damaged or missing on disk, the next round writes it again.
-    pub(crate) fn scrub(&self, pipeline: &str) {
+    /// Checks a replica's files other than its stream, which is scrubbed separately. The replication checks
+    /// its own files. This function reads the file with the replica's record.
+    pub(crate) fn scrub_replica_files(&self, pipeline: &str) {
         self.with_replication(pipeline, |replication| replication.scrub());
-        if Record::stored(&self.pipelines.directory().join(pipeline)).is_none()
+        if Record::read_file(&self.pipelines.directory().join(pipeline)).is_none()
             && let Some(replica) = lock(&self.replicas).get_mut(pipeline)
         {
-            // The next round writes every record that isn't known to be saved.
+            // The file is damaged or missing. Mark the record as unsaved, so that reconciliation rewrites it.
             replica.saved = None;
         }
     }

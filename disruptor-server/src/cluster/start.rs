@@ -19,7 +19,7 @@ use disruptor_cluster::membership::Membership;
 use super::balance::Balancer;
 use super::disk::{Record, Tombstones};
 use super::service::{self, Keeper};
-use super::{Cluster, INTERVAL, Replica, State, backend, describe, dispatch};
+use super::{Cluster, INTERVAL, Replica, State, backend, dispatch, one_line};
 use crate::Error;
 use crate::pipelines::{Pipelines, is_replica, unfinished_restores};
 use crate::settings::{ClusterOptions, ClusterSettings};
@@ -65,9 +65,9 @@ impl Cluster {
         });
         cluster.connect_pipelines();
 
-        // From `serve` on, other servers can announce pipelines to this one. The change lock makes them wait
-        // until the replicas on disk are known. Otherwise an announcement could start one of these replicas
-        // twice, or start another pipeline in its directory.
+        // Once `serve` is called, other servers can tell this one that a pipeline has changed. The lock makes
+        // those requests wait until `open_replicas` has finished. Otherwise a request could start a replica
+        // on this server's disk a second time, or start another pipeline in that replica's directory.
         let one_at_a_time = cluster.pipelines.lock_changes();
         dispatch::serve(&cluster).map_err(failed)?;
         cluster.open_replicas(records)?;
@@ -80,41 +80,40 @@ impl Cluster {
     /// Lets pipelines, services and stages reach the other servers.
     fn connect_pipelines(self: &Arc<Self>) {
         // For creating and changing replicated pipelines.
-        self.pipelines.join(Arc::<Self>::downgrade(self));
+        self.pipelines.set_cluster(Arc::<Self>::downgrade(self));
         // For messages to services that other servers lead.
-        let connected = self.pipelines.kinds().services.connect(Some(service::relay(self)));
+        let connected = self.pipelines.kinds().services.connect_channels(Some(service::relay(self)));
         connected.expect("the server has checked its services");
         // For stages that publish to pipelines that other servers lead.
         self.pipelines.kinds().relay_through(Box::new(Arc::downgrade(self)));
     }
 
-    /// Starts the replicas on this server's disk, without waiting for the cluster's list of pipelines. The
-    /// caller holds the change lock.
+    /// Starts the replicas on this server's disk, without waiting for the cluster's list of pipelines. Each
+    /// of the `records` is this server's stored copy of one pipeline's entry in that list. The caller holds
+    /// the lock from `lock_changes`.
     fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result<(), Error> {
         self.explain_unopened_replicas(&records);
         for (name, record) in records {
             if lock(&self.tombstones).has(&name, record.listing.id) {
                 // The pipeline was deleted. Register the replica without starting it, so that the first
-                // reconciliation round removes it.
+                // `reconcile` finds and removes it.
                 lock(&self.replicas).insert(name, Replica::new(record));
             } else {
-                self.follow(&name, record).map_err(|refusal| failed(describe(&refusal.problems())))?;
+                self.run_replica(&name, record).map_err(|refusal| failed(one_line(&refusal.problems())))?;
             }
         }
         Ok(())
     }
 
-    /// Replaces the error that clients get for each replica that isn't open yet.
-    ///
-    /// `Pipelines::find_replicas` has listed every replica among the failed pipelines, with the error that
-    /// the server has no cluster. That is no longer true once the cluster starts.
+    /// Updates the error that clients get for each replica that isn't open yet. The old error was recorded
+    /// before the cluster started, and says that the server has no cluster.
     fn explain_unopened_replicas(&self, records: &BTreeMap<String, Record>) {
         for name in self.pipelines.failures().into_keys() {
             if is_replica(&self.pipelines.directory().join(&name)) {
-                // The record holds the pipeline's id in the cluster, so a replica without a record can't be
-                // opened.
+                // A replica can be opened only with the pipeline's id in the cluster, and that id is stored
+                // in the replica's `Record`.
                 let has_id = records.contains_key(&name);
-                self.pipelines.fail(&name, vec![unopened(has_id)]);
+                self.pipelines.record_failure(&name, vec![why_unopened(has_id)]);
             }
         }
     }
@@ -124,15 +123,15 @@ impl Cluster {
     /// - `cluster-gossip` gossips this server's roles, and spreads the leaders over the servers.
     /// - `cluster-disk` probes the disk.
     /// - `cluster-service` checks a service's outputs. Each service has such a thread.
-    /// - `cluster-pipelines` follows the cluster's list of pipelines. It waits up to `join_timeout` for
-    ///   another server before it declares this server's pipelines.
+    /// - `cluster-pipelines` follows the cluster's list of pipelines, and adds this server's pipelines to it.
+    ///   Before adding any, it waits up to `join_timeout` to find another server.
     fn start_threads(self: &Arc<Self>, join_timeout: Duration) -> Result<(), Error> {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
-            // `settled_rest` is a pause that grows with the number of replicas. Cap it, because the balancer
-            // can't plan the next change of leaders until the new roles have been gossiped.
-            thread::sleep(cluster.settled_rest().min(3 * INTERVAL));
+            // `idle_pause` grows with the number of replicas, so cap it. After a change of leaders,
+            // `balancer` can't plan the next change until a `turn` has gossiped the new roles.
+            thread::sleep(cluster.idle_pause().min(3 * INTERVAL));
         })?;
         let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());
         self.repeat("cluster-disk", move |_| {
@@ -143,11 +142,11 @@ impl Cluster {
             let mut keeper = Keeper::new(Arc::clone(host));
             self.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
         }
-        let alone_until = Instant::now() + join_timeout;
-        self.repeat("cluster-pipelines", move |cluster| cluster.keep_up(alone_until))
+        let join_deadline = Instant::now() + join_timeout;
+        self.repeat("cluster-pipelines", move |cluster| cluster.run_round(join_deadline))
     }
 
-    /// Calls a function in a loop on a dedicated thread until this server stops.
+    /// Calls `turn` in a loop, on a new thread called `name`, until this server stops.
     fn repeat(
         self: &Arc<Self>,
         name: &str,
@@ -155,7 +154,9 @@ impl Cluster {
     ) -> Result<(), Error> {
         let cluster = Arc::downgrade(self);
         let run = move || {
-            while let Some(cluster) = cluster.upgrade().filter(|it| it.ensure_running().is_ok()) {
+            while let Some(cluster) = cluster.upgrade()
+                && cluster.ensure_running().is_ok()
+            {
                 turn(&cluster);
             }
         };
@@ -163,21 +164,26 @@ impl Cluster {
     }
 }
 
-/// Returns how long this server waits for its seeds before it declares pipelines.
+/// Returns how long a starting server waits to find another server, before it adds its own pipelines to the
+/// cluster's list of pipelines. The other servers may already have those pipelines.
 fn join_timeout(settings: &ClusterSettings, backend: &Backend) -> Duration {
-    // Without seeds, there is nobody to wait for. On Raft, no extra wait is needed, because the list of
-    // pipelines is itself created only once all peers respond.
+    // `seeds` are the gossip addresses of other servers, so without them there is nobody to wait for. On
+    // Raft, no extra wait is needed, because the list itself is created only once all peers respond.
     if settings.seeds.is_empty() || backend.is_raft() { Duration::ZERO } else { JOIN_TIMEOUT }
 }
 
-/// Returns the state at startup. It has the pipelines that were restored from a backup, and may still have to
-/// be replicated.
+/// Returns the cluster's state at startup, with the unfinished restores from a backup that `data` has.
 fn initial_state(data: &Path) -> State {
     let restores = unfinished_restores(data);
-    State { restored: restores.definitions, knows_restored: restores.is_complete, ..State::default() }
+    State {
+        pending_restores: restores.definitions,
+        has_found_all_restores: restores.is_complete,
+        ..State::default()
+    }
 }
 
-/// Starts Raft if this server has peers, and otherwise connects to NATS.
+/// Starts Raft if this server has peers, and otherwise connects to NATS. On Raft, this also changes
+/// `settings`, so that gossip uses the same addresses as Raft.
 fn start_backend(
     settings: &mut ClusterSettings,
     options: &ClusterOptions,
@@ -204,7 +210,7 @@ fn unreadable(data: &Path, error: io::Error) -> Error {
 }
 
 /// Explains why a replica that was found at startup isn't open.
-fn unopened(has_id: bool) -> Problem {
+fn why_unopened(has_id: bool) -> Problem {
     if has_id {
         Problem::new("its replica isn't open yet").help("try again")
     } else {

@@ -30,8 +30,8 @@ struct Unfinished {
 
 impl Cluster {
     /// Whether this server has left the cluster, or has begun to and can't turn back.
-    pub(crate) fn has_left(&self) -> bool {
-        lock(&self.state).has_left
+    pub(crate) fn has_begun_leaving(&self) -> bool {
+        lock(&self.state).has_begun_leaving
     }
 
     /// Fails once this server has begun to stop or to leave the cluster.
@@ -44,19 +44,19 @@ impl Cluster {
     }
 
     /// Hands over all pipelines that this server leads, stops replicating the remaining pipelines, and leaves
-    /// the gossip. Returns the names of the pipelines that didn't finish in time.
+    /// the gossip. Returns the names of the pipelines whose replication didn't stop within `limit`.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
         let unfinished = self.end_replications(limit, Replication::stop);
         self.membership.leave();
         unfinished.late
     }
 
-    /// Like [`stop`](Self::stop), but the other servers also stop relying on this server's replicas. Returns
-    /// the names of the pipelines whose replicas may still be voters.
+    /// Leaves the cluster: stops this server's replicas, and gives up their votes, so that the other servers
+    /// no longer rely on them. Returns the names of the pipelines on which this server may still have a vote.
     pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
         // The lock is held to the end, so a concurrent call waits for this one's outcome.
         let mut outcome = lock(&self.leave_outcome);
-        // After an earlier leave, the replicas have stopped, so its outcome is final.
+        // If this server has left already, its replicas have stopped, so the first outcome is final.
         if let Some(still_voting) = &*outcome {
             return Ok(still_voting.clone());
         }
@@ -64,21 +64,21 @@ impl Cluster {
         // On Raft, this fails if the other servers couldn't continue without this one. It is the last step
         // that can refuse the leave.
         self.backend().begin_leave()?;
-        self.show_as_leaving();
+        self.mark_as_leaving();
         let still_voting = self.give_up_votes(limit);
         self.membership.leave();
-        self.show_as_left();
+        self.mark_as_left();
         *outcome = Some(still_voting.clone());
         Ok(still_voting)
     }
 
-    /// Gives up this server's votes on the pipelines, and then on the list of pipelines. Returns the names of
-    /// those on which it may still have a vote.
+    /// Gives up this server's votes on the pipelines, and then its vote on the cluster's list of pipelines.
+    /// Returns the names of whatever it may still have a vote on.
     fn give_up_votes(&self, limit: Duration) -> Vec<String> {
         let Unfinished { late, not_running } = self.end_replications(limit, Replication::leave);
         let mut still_voting = late;
-        // A replica that wasn't running couldn't give up its vote. On NATS, it remains a voter. On Raft, its
-        // pipeline drops it without being asked, once this server is no longer a voter of the list.
+        // The replicas in `not_running` couldn't give up their votes. On NATS, they remain voters. On Raft,
+        // each pipeline removes this server by itself, once this server has lost its vote on the list.
         if !self.is_raft() {
             still_voting.extend(not_running);
         }
@@ -89,38 +89,36 @@ impl Cluster {
         still_voting
     }
 
-    /// On NATS, starts the replicas that this server lacks, because only a replica can give up a vote. A
-    /// server with an emptied disk has none until it has read the list of pipelines.
+    /// Prepares this server to leave a cluster on NATS, by starting any replicas that it lacks. The server
+    /// can give up its vote on a pipeline only through a replica. If its disk was emptied, it has no replicas
+    /// until it has read the cluster's list of pipelines.
     fn ensure_replicas_started(&self) -> Result<(), Refusal> {
         if self.is_raft() || !self.may_lack_replica() {
             return Ok(());
         }
         // `reconcile` reads the list, and starts a replica of each pipeline in it.
         let result = self.reconcile();
-        if self.may_lack_replica() {
-            return result;
-        }
-        // All replicas exist, so ignore `result`. An error in a pipeline that has its replica must not keep
-        // this server from leaving.
-        Ok(())
+        // If all replicas exist now, ignore any error, so that it doesn't keep this server from leaving.
+        if self.may_lack_replica() { result } else { Ok(()) }
     }
 
-    /// Whether the list of pipelines may name a pipeline of which this server has no replica.
+    /// Whether this server may lack a replica of some pipeline in the cluster's list of pipelines.
     fn may_lack_replica(&self) -> bool {
-        // `unsettled` names the pipelines that the last `reconcile` failed to bring in line with the list.
-        let failed_to_reconcile = lock(&self.state).unsettled.clone();
-        match failed_to_reconcile {
+        // `reconcile` starts a replica of each listed pipeline. `unreconciled` names the pipelines for which
+        // it failed last time, so only those can lack a replica.
+        let unreconciled = lock(&self.state).unreconciled.clone();
+        match unreconciled {
             // The list hasn't been read yet, so it may name any pipeline.
             None => true,
-            Some(names) => names.iter().any(|name| !self.has(name)),
+            Some(names) => names.iter().any(|name| !self.has_replica(name)),
         }
     }
 
     /// Records that this server has begun to leave, and can't turn back.
-    fn show_as_leaving(&self) {
+    fn mark_as_leaving(&self) {
         let mut state = lock(&self.state);
         state.is_stopping = true;
-        state.has_left = true;
+        state.has_begun_leaving = true;
         // Make the server unhealthy right away. Its disk is no longer probed from here on, and a fault can
         // hold up the rest of the leave for long.
         state.problem = Some(format!("{LEAVING}; {LEFT_HELP}"));
@@ -128,12 +126,11 @@ impl Cluster {
 
     /// Records that this server has left the cluster. Its status then says so, and so does the error for each
     /// request to a replica that is closed.
-    fn show_as_left(&self) {
+    fn mark_as_left(&self) {
         for name in self.replica_names() {
             let is_closed = self.pipelines.get(&name).is_none();
             if is_closed {
-                // `fail` stores the error with which requests for this pipeline are answered.
-                self.pipelines.fail(&name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
+                self.pipelines.record_failure(&name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
             }
         }
         lock(&self.state).problem = Some(format!("{LEFT}; {LEFT_HELP}"));
@@ -143,8 +140,7 @@ impl Cluster {
     /// `Replication::stop` or `Replication::leave`, and returns whether it has finished within `limit`.
     fn end_replications(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Unfinished {
         lock(&self.state).is_stopping = true;
-        // This server keeps a record of each replica in the pipeline's directory. Write the changed ones.
-        self.save_records();
+        self.save_changed_records();
         let mut unfinished = Unfinished::default();
         let mut threads = Vec::new();
         for (name, replica) in lock(&self.replicas).iter_mut() {
@@ -155,7 +151,8 @@ impl Cluster {
             }
         }
         for (name, thread) in threads {
-            // A thread that panicked counts as late, because its replica may still have its vote.
+            // If the thread has panicked, `end` may not have finished, and the replica may still be a voter.
+            // So count it as late too.
             let has_ended = thread.join().unwrap_or(false);
             if !has_ended {
                 unfinished.late.push(name);
@@ -167,7 +164,7 @@ impl Cluster {
 
 /// Returns what clients are told once `state.is_stopping` is set, which both a stop and a leave do.
 fn why_not_running(state: &State) -> Problem {
-    if state.has_left {
+    if state.has_begun_leaving {
         return Problem::new(LEFT).help(LEFT_HELP);
     }
     Problem::new(STOPPING).help(STOPPING_HELP)
@@ -181,7 +178,7 @@ mod tests {
     fn only_a_server_that_has_left_says_so() {
         let stopping = State { is_stopping: true, ..State::default() };
         assert_eq!(why_not_running(&stopping).text, "the server is stopping");
-        let left = State { is_stopping: true, has_left: true, ..State::default() };
+        let left = State { is_stopping: true, has_begun_leaving: true, ..State::default() };
         assert_eq!(why_not_running(&left).text, "this server has left the cluster");
     }
 }

@@ -18,7 +18,7 @@ use std::{fmt, fs};
 use disruptor_api::Problem;
 use disruptor_cluster::replication;
 
-use super::{CHECK_INTERVAL, Cluster, Replica, describe};
+use super::{CHECK_INTERVAL, Cluster, Replica, one_line};
 use crate::pipelines::moved_aside_from;
 use crate::util::lock;
 
@@ -49,7 +49,7 @@ impl fmt::Display for Warning {
                 "this server has no replica of the cluster's pipeline `{pipeline}`, because it has a local \
                  pipeline with the same name, which takes no events now; delete one of them"
             ),
-            Self::Foreign { pipeline } => f.write_str(&describe(&[foreign(pipeline)])),
+            Self::Foreign { pipeline } => f.write_str(&one_line(&[foreign(pipeline)])),
             Self::Stranger { voter } => write!(
                 f,
                 "the voter `{voter}` isn't a member of this cluster; if it is running, check its `seeds`, or \
@@ -70,11 +70,11 @@ pub(super) fn foreign(name: &str) -> Problem {
 #[derive(Default)]
 pub(super) struct Findings {
     /// What the backend reported at its last check.
-    pub(super) backend: Vec<Warning>,
+    pub(super) backend_warnings: Vec<Warning>,
     /// When the streams in NATS were last checked.
-    nats_checked: Option<Instant>,
+    nats_checked_at: Option<Instant>,
     /// Why this server has no replica of some pipelines in the list.
-    pub(super) unfollowed: Vec<Warning>,
+    pub(super) missing_replica_warnings: Vec<Warning>,
     /// The voters that gossip doesn't know, and since when.
     strangers: BTreeMap<String, Instant>,
 }
@@ -86,13 +86,13 @@ impl Cluster {
         warnings.iter().map(Warning::to_string).collect()
     }
 
-    /// Returns the warnings that the last round of reconciliation has found. A voter that gossip doesn't know
-    /// is reported only after `INTRODUCTION_TIME`, because it may just be new.
+    /// Returns the warnings that are stored in `findings`. A *stranger*, which is a voter that gossip doesn't
+    /// know, is reported only after `INTRODUCTION_TIME`, because it may just be new.
     fn found_warnings(&self) -> Vec<Warning> {
         let state = lock(&self.state);
         let findings = &state.findings;
-        let mut warnings = findings.backend.clone();
-        warnings.extend_from_slice(&findings.unfollowed);
+        let mut warnings = findings.backend_warnings.clone();
+        warnings.extend_from_slice(&findings.missing_replica_warnings);
         for (voter, since) in &findings.strangers {
             if since.elapsed() >= INTRODUCTION_TIME {
                 warnings.push(Warning::Stranger { voter: voter.clone() });
@@ -103,49 +103,50 @@ impl Cluster {
 
     /// Updates the [`Findings`]. Each round of reconciliation calls this, and says whether it has succeeded.
     pub(super) fn look_for_warnings(&self, is_reconciled: bool) {
-        self.check_backend(is_reconciled);
-        self.find_strangers();
+        self.update_backend_warnings(is_reconciled);
+        self.update_strangers();
     }
 
     /// Asks Raft or NATS what is wrong, and stores the answers as warnings. `is_reconciled` says whether this
-    /// round of reconciliation has succeeded.
-    fn check_backend(&self, is_reconciled: bool) {
+    /// server has just succeeded in reading the cluster's list of pipelines and adjusting its replicas to it.
+    fn update_backend_warnings(&self, is_reconciled: bool) {
         if self.is_raft() {
-            // Ask even after a failed round. Raft's warnings are about the peers, and a refused peer may be
-            // the reason why the round couldn't read the list.
+            // Ask even if `is_reconciled` is false. Raft's warnings are about the peers, and a refused peer
+            // may be the reason why the list couldn't be read.
             self.update_raft_warnings();
         } else if self.is_nats_check_due() && is_reconciled {
             self.update_nats_warnings();
         }
     }
 
-    /// Stores what Raft reports about the peers.
+    /// Stores Raft's warnings about the peers.
     fn update_raft_warnings(&self) {
-        // On Raft, `check_streams` only returns the warnings about the peers, and needs no pipelines.
+        // Despite its name, `check_streams` on Raft only returns these warnings. It ignores its argument.
         let reported = self.backend().check_streams(&[]);
-        lock(&self.state).findings.backend = reported.into_iter().map(Warning::Backend).collect();
+        lock(&self.state).findings.backend_warnings = reported.into_iter().map(Warning::Backend).collect();
     }
 
     fn is_nats_check_due(&self) -> bool {
-        let checked = lock(&self.state).findings.nats_checked;
+        let checked = lock(&self.state).findings.nats_checked_at;
         checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL)
     }
 
-    /// Checks the NATS streams of the list and of this server's replicas. The check also repairs them: it
-    /// adds missing NATS replicas, and raises size limits that are too low. Stores the problems that remain
-    /// as warnings, with the time of the check.
+    /// Checks and repairs the NATS streams that hold the cluster's list of pipelines and the logs of this
+    /// server's pipelines. The repair adds missing replicas of a stream, and raises size limits that are too
+    /// low. Stores the remaining problems as warnings, with the time of the check.
     fn update_nats_warnings(&self) {
         let name_and_id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
         let pipelines: Vec<_> = lock(&self.replicas).iter().map(name_and_id).collect();
         let reported = self.backend().check_streams(&pipelines);
         let findings = &mut lock(&self.state).findings;
-        findings.backend = reported.into_iter().map(Warning::Backend).collect();
-        findings.nats_checked = Some(Instant::now());
+        findings.backend_warnings = reported.into_iter().map(Warning::Backend).collect();
+        findings.nats_checked_at = Some(Instant::now());
     }
 
-    /// On NATS, records the voters that gossip doesn't know, and since when. Such a voter may belong to
-    /// another cluster with the same name. If the clusters have no secrets, nothing else reveals that.
-    fn find_strangers(&self) {
+    /// On NATS, updates `strangers`: the voters that gossip doesn't know, each with the time when that was
+    /// first noticed. A stranger may belong to another cluster that has the same name as this one. If the two
+    /// clusters have no secrets, strangers are the only sign of that mix-up.
+    fn update_strangers(&self) {
         if self.is_raft() {
             lock(&self.state).findings.strangers.clear();
             return;
@@ -182,7 +183,8 @@ impl Cluster {
     /// conflicting replica is renamed in this way, instead of being erased.
     pub(crate) fn moved_aside(&self) -> Vec<(String, PathBuf)> {
         let mut all = Vec::new();
-        for entry in fs::read_dir(self.pipelines.directory()).into_iter().flatten().flatten() {
+        let Ok(entries) = fs::read_dir(self.pipelines.directory()) else { return all };
+        for entry in entries.filter_map(Result::ok) {
             let name = entry.file_name().to_string_lossy().into_owned();
             // Either a pipeline's whole directory was renamed, to `NAME.aside-...`, or only the stream's
             // directory within it.

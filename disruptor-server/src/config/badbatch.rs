@@ -89,8 +89,8 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
     let mut translation =
         Translation { document, written: &written, warnings: Vec::new(), errors: Vec::new() };
     translation.remove_keys_without_equivalent();
-    // The next two steps must precede `rename_aliases`. It expects the whole address in `server.host`, and
-    // keeps the cluster's keys only if the table `server.cluster` exists by then.
+    // The next two steps must precede `rename_aliases`. It expects `server.host` to include the port. It also
+    // drops the cluster's keys if there is no table `server.cluster`, which `apply_switches` may create.
     join_host_and_port(translation.document, &written)?;
     translation.apply_switches()?;
     translation.rename_aliases()?;
@@ -126,9 +126,9 @@ impl Translation<'_> {
         }
     }
 
-    /// Removes the *switches*, BadBatch's keys that turn clustering on or off. A true switch creates the
-    /// table `server.cluster`, which turns clustering on in this server. If the user has written that table,
-    /// a false switch only causes a warning.
+    /// Translates and removes `SWITCHES`, BadBatch's boolean keys that turn clustering on or off. In this
+    /// server, clustering is on if the table `server.cluster` exists, so `true` creates that table. `false`
+    /// never removes the table: if the user has written one, `false` is ignored with a warning.
     fn apply_switches(&mut self) -> Result<(), ConfigError> {
         let has_cluster_table = self.written.pointer(CLUSTER).is_some();
         for key in SWITCHES {
@@ -154,8 +154,8 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Renames each key of [`ALIASES`] to its equivalent, and converts its value. A key that is unset is
-    /// removed instead, and so is a key of the cluster while clustering is off.
+    /// Renames each BadBatch key in [`ALIASES`] to this server's equivalent, and converts its value. Two
+    /// kinds of keys are only removed: unset keys, and the cluster's keys while clustering is off.
     fn rename_aliases(&mut self) -> Result<(), ConfigError> {
         let mut current: Value = self.document.get()?;
         let is_clustered = current.pointer(CLUSTER).is_some_and(Value::is_object);
@@ -176,9 +176,10 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Converts the value of one BadBatch key, and renames the key to its equivalent. If the equivalent
-    /// already has a value, `existing`, that value stays and the BadBatch key is removed, with a warning if
-    /// the two values differ.
+    /// Converts the value of one BadBatch key, and renames the key to its equivalent.
+    ///
+    /// `existing` is the value that `alias.equivalent` already has, if any. That value wins: the BadBatch key
+    /// is then only removed, with a warning if the two values differ.
     fn rename_alias(
         &mut self,
         alias: &Alias,
@@ -189,9 +190,11 @@ impl Translation<'_> {
         if let Some(converted) = &converted {
             self.document.replace(alias.key, &converted.to_string())?;
         }
+        // If `alias.equivalent` exists, `rename` only removes `alias.key`, and returns false.
         let is_renamed = self.document.rename(alias.key, alias.equivalent);
-        let wanted = converted.as_ref().unwrap_or(value);
-        if !is_renamed && existing != Some(wanted) {
+        let alias_value = converted.as_ref().unwrap_or(value);
+        let is_value_lost = !is_renamed && existing != Some(alias_value);
+        if is_value_lost {
             self.ignore(alias.key, &format!("{} is set by another key", name(alias.equivalent)));
         }
         Ok(())
@@ -217,14 +220,15 @@ impl Translation<'_> {
     }
 }
 
-/// Replaces `server.host` and `server.port`, if the file has either, by a `server.host` with the whole
-/// address. Changes nothing if one of them has the wrong type.
+/// Merges BadBatch's `server.host` and `server.port` into one key, `server.host`, with the value `HOST:PORT`.
+/// Changes nothing if the file has neither key, or if one has the wrong type. `written` is the file's
+/// original content.
 fn join_host_and_port(document: &mut Document, written: &Value) -> Result<(), ConfigError> {
     let server = &written["server"];
     let Some(address) = join_address(&server["host"], &server["port"]) else { return Ok(()) };
-    // Leave `host` as the only key: `port` becomes `host`, or is dropped if `host` exists.
+    // `replace` below changes only a key that exists, and the file may have just `port`. So rename `port` to
+    // `host`. If `host` exists already, `rename` only removes `port`.
     document.rename("/server/port", "/server/host");
-    // Then give `host` the whole address. If the file has neither key, both steps do nothing.
     document.replace("/server/host", &json!(address).to_string())
 }
 

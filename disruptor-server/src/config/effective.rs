@@ -65,8 +65,9 @@ struct SettingList<'a> {
 }
 
 impl SettingList<'_> {
-    /// Adds the settings within `value`, whose place in the file is the JSON pointer `pointer`. Anything but
-    /// a table with keys is a single setting.
+    /// Adds the settings within `value` to the list. A table with keys is searched recursively, and any other
+    /// value is one setting. `name` is the dotted name of `value`, and `pointer` is its JSON pointer in the
+    /// file. `listed` says whether to include settings that the file doesn't set.
     fn add_all(&mut self, name: &str, pointer: &str, value: &Value, listed: Listed) {
         match value {
             Value::Object(table) if !table.is_empty() => {
@@ -156,10 +157,10 @@ pub(super) fn without_passwords(value: &Value) -> Value {
     }
 }
 
-/// Returns the name under which a key of the table at `pointer` is listed. `written` is the whole file.
+/// Returns the name to show for `key`, which is in the table at `pointer`. `written` is the whole file.
 ///
-/// A key that was renamed is still serialized under its old name, so `key` is the old name. This returns the
-/// new name instead if the file uses only that one.
+/// Some keys have both an old and a new name, and `key` is always the old one. This returns the new name if
+/// the file uses only the new name, and otherwise `key`.
 fn listed_key<'a>(key: &'a str, pointer: &str, written: &Value) -> &'a str {
     let is_written = |key: &str| written.pointer(&format!("{pointer}/{key}")).is_some();
     match renamed::new_name(key) {

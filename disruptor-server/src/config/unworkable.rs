@@ -13,14 +13,14 @@ struct Listener {
     /// The JSON pointer to the setting that has the address, such as `/server/bind`.
     pointer: String,
     /// What listens there, in words for an error message, such as "the API".
-    user: String,
+    description: String,
 }
 
 impl Listener {
     /// Returns `None` for a host name, or for a port that the OS chooses.
-    fn parse(address: &str, pointer: String, user: String) -> Option<Self> {
-        let address = address.parse::<SocketAddr>().ok().filter(|it| it.port() != 0)?;
-        Some(Self { address, pointer, user })
+    fn parse(address: &str, pointer: String, description: String) -> Option<Self> {
+        let address: SocketAddr = address.parse().ok()?;
+        if address.port() == 0 { None } else { Some(Self { address, pointer, description }) }
     }
 
     /// Whether both listeners need the same port on the same IP address. A wildcard such as `0.0.0.0` covers
@@ -28,9 +28,10 @@ impl Listener {
     fn overlaps(&self, other: &Self) -> bool {
         let own = self.address;
         let other = other.address;
-        let covers_all =
-            own.is_ipv4() == other.is_ipv4() && (own.ip().is_unspecified() || other.ip().is_unspecified());
-        own.port() == other.port() && (own.ip() == other.ip() || covers_all)
+        let has_wildcard = own.ip().is_unspecified() || other.ip().is_unspecified();
+        let has_same_ip_version = own.is_ipv4() == other.is_ipv4();
+        let shares_ip = own.ip() == other.ip() || (has_wildcard && has_same_ip_version);
+        shares_ip && own.port() == other.port()
     }
 }
 
@@ -41,14 +42,14 @@ impl Config {
         let listeners = self.listeners(http);
         for (index, listener) in listeners.iter().enumerate() {
             if let Some(earlier) = listeners[..index].iter().find(|it| it.overlaps(listener)) {
-                let text =
-                    format!("{} and {} both listen on {}", earlier.user, listener.user, listener.address);
+                let text = format!(
+                    "{} and {} both listen on {}",
+                    earlier.description, listener.description, listener.address
+                );
                 problems.push(Problem::new(text).help("give each its own port").at(&listener.pointer));
             }
         }
-        let peers = self.cluster_options.peers.iter().flat_map(|peers| peers.values());
-        let peers: Vec<SocketAddr> = peers.filter_map(|address| address.parse().ok()).collect();
-        if peers.iter().any(SocketAddr::is_ipv4) && peers.iter().any(SocketAddr::is_ipv6) {
+        if self.mixes_ip_versions() {
             let problem = Problem::new("`peers` mixes IPv4 and IPv6, but gossip uses only one of them");
             problems.push(problem.help("give all servers addresses of one kind").at("/server/cluster/peers"));
         }
@@ -57,6 +58,13 @@ impl Config {
             problems.push(problem.help("choose a size such as `64 MiB`").at("/server/limits"));
         }
         problems
+    }
+
+    /// Whether `peers` has both IPv4 and IPv6 addresses. Host names don't count.
+    fn mixes_ip_versions(&self) -> bool {
+        let Some(peers) = &self.cluster_options.peers else { return false };
+        let addresses: Vec<SocketAddr> = peers.values().filter_map(|address| address.parse().ok()).collect();
+        addresses.iter().any(SocketAddr::is_ipv4) && addresses.iter().any(SocketAddr::is_ipv6)
     }
 
     /// Returns the TCP listeners of the API, the cluster and the inputs. Omits those with a host name or port
@@ -70,19 +78,21 @@ impl Config {
         for (index, pipeline) in self.pipelines.iter().enumerate() {
             for (name, input) in &pipeline.inputs {
                 if let InputDefinition::Tcp(tcp) = input {
-                    let user = format!("the input `{name}` of `{}`", pipeline.name);
-                    all.extend(Listener::parse(&tcp.bind, format!("/pipelines/{index}/inputs/{name}"), user));
+                    let description = format!("the input `{name}` of `{}`", pipeline.name);
+                    let pointer = format!("/pipelines/{index}/inputs/{name}");
+                    all.extend(Listener::parse(&tcp.bind, pointer, description));
                 }
             }
         }
         all
     }
 
-    /// Returns the address on which the cluster listens for TCP: its `bind`, or else this server's entry in
+    /// Returns the TCP address on which Raft listens: the cluster's `bind`, or else this server's entry in
     /// `peers`.
     fn raft_address(&self) -> Option<String> {
         let cluster = self.server.cluster.as_ref()?;
-        // Without `peers`, the cluster's port is only for UDP.
+        // Without `peers`, the file doesn't configure Raft. The cluster's port is then only for gossip, over
+        // UDP.
         let peers = self.cluster_options.peers.as_ref()?;
         match cluster.bind {
             Some(bind) => Some(bind.to_string()),

@@ -78,13 +78,14 @@ type Methods = [(Method, Rule)];
 pub(super) struct Rules(matchit::Router<Vec<(Method, Rule)>>);
 
 impl Rules {
+    /// Builds the lookup from the route table, which has one line for each method of each path.
     pub(super) fn new(lines: &[Line]) -> Self {
         let mut router = matchit::Router::new();
         for (index, &Line { path, .. }) in lines.iter().enumerate() {
-            // The table has a line for each method of a path, but the router takes a path only once. So the
-            // path's first line inserts the rules of all its methods.
-            let is_inserted = lines[..index].iter().any(|line| line.path == path);
-            if is_inserted {
+            // `router` accepts each path only once. So insert all methods of a path at its first line, and
+            // skip its later lines.
+            let is_path_inserted = lines[..index].iter().any(|line| line.path == path);
+            if is_path_inserted {
                 continue;
             }
             let methods = lines.iter().filter(|line| line.path == path).map(|line| {
@@ -102,11 +103,12 @@ impl Rules {
         method: &Method,
         path: &'a str,
     ) -> Result<(Rule, Option<Cow<'a, str>>), &Methods> {
-        let Ok(route) = self.0.at(path) else { return Err(&[][..]) };
+        let no_methods: &Methods = &[];
+        let Ok(route) = self.0.at(path) else { return Err(no_methods) };
         let accepted = route.value.as_slice();
         // The table has no lines for HEAD, which is served by the route for GET.
         let method = if method == Method::HEAD { &Method::GET } else { method };
-        let Some((_, rule)) = accepted.iter().find(|(known, _)| known == method) else {
+        let Some((_, rule)) = accepted.iter().find(|(candidate, _)| candidate == method) else {
             return Err(accepted);
         };
         let encoded_name = route.params.get("pipeline");

@@ -33,18 +33,19 @@ where
     B: Into<Body>,
     F: Future<Output = Response>,
 {
-    let line_to_log = if app.logs() { Some(logged_line(&request)) } else { None };
+    let line_to_log = if app.logs_requests() { Some(logged_line(&request)) } else { None };
     let span = traces::request_span(&request);
-    let (caller, client_to_admit) = identify(app, client, &request);
-    // A ticket in the query string becomes an `Authorization` header, so the steps below treat it like a
-    // token.
+    let (caller, client_to_limit) = identify(app, client, &request);
+    // A *ticket* is a short-lived credential in the query string. Move it to the `Authorization` header, so
+    // that the steps below treat it like a token.
     guard::move_ticket_to_header(&mut request);
+    // Some of the request's headers affect the response. Note them now, because the request is moved below.
     let mut amendments = Amendments::of(&request);
 
     // `guard::check` stores the request's token in `access`, even if it rejects the request.
     let mut access = Access { grant: None };
-    let checked = guard::check(app, client_to_admit, &request, started, &mut access);
-    // A detour keeps the request from `route`: it gets a response at once, or is forwarded to the leader.
+    let checked = guard::check(app, client_to_limit, &request, started, &mut access);
+    // A request with a *detour* never reaches `route`: it is answered at once, or forwarded to the leader.
     let detour = match checked {
         Err(failure) => Some(Detour::Respond(rejection(failure, request.uri().path()))),
         Ok(warnings) => {
@@ -80,13 +81,13 @@ where
     traces::end_with(span, response)
 }
 
-/// Returns whom a request is from, and the client that the guard must admit under its limits. The latter is
-/// `None` for a request that another server of the cluster has forwarded.
+/// Returns the request's original sender, and the client whose limits `guard::check` must apply. The second
+/// value is `None` if another server of the cluster has forwarded the request.
 #[inline]
 fn identify<'c, B>(app: &Shared, client: &'c Client, request: &Request<B>) -> (Caller, Option<&'c Client>) {
     match forward::forwarded_for(request.headers()) {
-        // Only a server of the cluster may speak for another client. It has already admitted that client's
-        // request.
+        // Trust the forwarded address only if `client` is a server of the cluster. That server has already
+        // applied the limits to the original sender.
         Some(address) if app.is_member(client) => (Caller { address }, None),
         _ => (Caller { address: client.address }, Some(client)),
     }
@@ -99,7 +100,8 @@ fn may_get_large_response<B>(request: &Request<B>, is_forwarded: bool) -> bool {
     request.method().is_safe() || (is_forwarded && forward::is_pull(request.uri()))
 }
 
-/// Lets the response for an unknown pipeline suggest other names. Any other response is returned as it is.
+/// If `response` is the error for an unknown pipeline, adds the names of the pipelines that the caller may
+/// see, unless there are too many. Any other response is returned as it is.
 #[inline]
 fn with_suggested_pipelines(app: &Shared, access: &Access, mut response: Response) -> Response {
     // Only the response for an unknown pipeline carries its error as an extension.
@@ -151,9 +153,9 @@ struct Amendments {
     /// The guard's warnings about parts of the request that have no effect.
     warnings: Vec<HeaderValue>,
     /// Whether the server doesn't support the request's `Content-Encoding`.
-    has_unknown_coding: bool,
+    has_unsupported_encoding: bool,
     /// Whether the request asks for a WebSocket version that the server doesn't speak.
-    has_other_version: bool,
+    has_unsupported_websocket_version: bool,
 }
 
 impl Amendments {
@@ -161,24 +163,25 @@ impl Amendments {
         Self {
             conditions: Conditions::of(request),
             warnings: Vec::new(),
-            has_unknown_coding: encoding::is_unsupported(request.headers()),
-            has_other_version: upgrade::has_other_version(request.headers()),
+            has_unsupported_encoding: encoding::is_unsupported(request.headers()),
+            has_unsupported_websocket_version: upgrade::has_other_version(request.headers()),
         }
     }
 
-    /// Adjusts a response to its request's head: checks the preconditions, adds the warnings to a success,
-    /// and tells a client with an unsupported coding or WebSocket version what the server supports.
+    /// Amends a response according to the request's headers.
     #[inline]
     fn apply(self, mut response: Response) -> Response {
         if let Some(conditions) = self.conditions {
+            // A precondition such as `If-Match` may turn a success into 412 or 304.
             response = conditions.apply(response);
         }
         if response.status().is_success() {
             response.headers_mut().extend(self.warnings.into_iter().map(|warning| (WARNING, warning)));
-        } else if self.has_unknown_coding && response.status() == StatusCode::UNSUPPORTED_MEDIA_TYPE {
-            // A 415 with another cause must not have this header (RFC 9110, section 12.5.3).
+        } else if self.has_unsupported_encoding && response.status() == StatusCode::UNSUPPORTED_MEDIA_TYPE {
+            // Tell the client which encodings the server supports. Only a 415 that is due to the encoding may
+            // have this header (RFC 9110, section 12.5.3).
             response.headers_mut().insert(ACCEPT_ENCODING, encoding::SUPPORTED);
-        } else if self.has_other_version {
+        } else if self.has_unsupported_websocket_version {
             response.headers_mut().insert(SEC_WEBSOCKET_VERSION, upgrade::VERSION);
         }
         response

@@ -1,8 +1,8 @@
 //! The routes for backups. `docs/reference/formats.md` describes the records and the order of the requests.
 //!
 //! A pipeline's *targets* are the pipelines whose events it causes, such as those that its stages publish to.
-//! Its *history* is an id here, not its events: the pipeline's instance, leader and epoch. The client
-//! compares that id between responses, to notice that the pipeline was replaced or its leader has changed.
+//! Its *identity* is its instance, leader and epoch. The client compares the identity between responses, to
+//! notice that the pipeline was replaced or its leader has changed.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,21 +24,21 @@ use utoipa::{IntoParams, ToSchema};
 use super::Shared;
 use super::access::Caller;
 use super::blocking::blocking;
-use super::body::{BodyMemory, refuse};
-use super::commits::{confirm_lead, wait_for_commit};
+use super::body::{BodyMemory, refuse_for_memory};
+use super::commits::{catch_up_if_on_raft, wait_for_commit};
 use super::extract::{Count, Path, Query};
 use super::forward::Leader;
-use super::lookup::{find, find_led};
+use super::lookup::{find, find_as_leader};
 use super::manage::details_after_change;
 use super::problem::{ApiError, OtherResponses, json};
-use crate::backup::export::{self, Hold, RECORD_BYTES, Records, Wanted};
+use crate::backup::export::{self, ChannelPause, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
 use crate::pipelines::Hosted;
 use crate::util::log;
 
 /// A record is in memory up to three times: as it was read, as its data, and encoded.
-const COPIES: usize = 3;
+const COPIES_PER_RECORD: usize = 3;
 
 /// How long a request waits for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,16 +60,19 @@ struct BackupRecords(Vec<u8>);
     responses((status = 200, description = "The pipelines", body = BackupSources), OtherResponses),
 )]
 pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response, ApiError> {
-    app.pipelines.opened().await;
+    app.pipelines.wait_while_opening().await;
     let sources = blocking(move || {
         let (replicated, warnings) = app.cluster.as_ref().map(|it| it.all_pipelines()).unwrap_or_default();
         // Wait for any change of a pipeline to end, so that each pipeline is listed as open or as failed.
         let _one_at_a_time = app.pipelines.lock_changes();
-        let all = targets_by_pipeline(&app, replicated);
+        let all_targets = targets_by_pipeline(&app, replicated);
         let services = app.pipelines.kinds().services.clone();
-        let pipelines = all.into_iter().map(|(name, mut targets)| {
-            // A service's targets include the services that it sends messages to.
-            targets.extend(services.get(&name).into_iter().flat_map(|host| host.backend.receivers()));
+        let pipelines = all_targets.into_iter().map(|(name, mut targets)| {
+            // A pipeline's *targets* are the pipelines in which it causes events. For a service, they include
+            // the services that it sends messages to.
+            if let Some(host) = services.get(&name) {
+                targets.extend(host.backend.receivers());
+            }
             build!(BackupSource { has_channels: services.has_channels(&name), name, targets })
         });
         build!(BackupSources { pipelines: pipelines.collect(), warnings })
@@ -80,15 +83,16 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
 /// Returns the targets of each pipeline, by the pipeline's name. The caller holds the lock from
 /// `lock_changes`.
 ///
-/// The targets come from the pipeline's definition. That is taken from the open pipeline if there is one,
-/// else from `replicated`, which is the cluster's list, and else from the directory of a pipeline that has
-/// failed to open.
+/// A pipeline's *targets* are the pipelines in which it causes events, for example by publishing to them.
+/// They follow from its definition, which is looked for in this order: in the open pipelines, in the
+/// cluster's list (`replicated`), and in the directories of the pipelines that have failed to open.
 fn targets_by_pipeline(
     app: &Shared,
     replicated: BTreeMap<String, Option<Definition>>,
 ) -> BTreeMap<String, Vec<String>> {
-    // A failover doesn't take the lock, so it can move a pipeline between the failed and the open ones right
-    // now. Read the failures both before and after the open pipelines, so that such a pipeline isn't missed.
+    // A failover doesn't take that lock, so an open pipeline can become a failed one right now, or the
+    // reverse. Read the failures both before and after the open pipelines, so that neither change hides a
+    // pipeline.
     let mut failures = app.pipelines.failures();
     let open = app.pipelines.list();
     failures.extend(app.pipelines.failures());
@@ -98,14 +102,18 @@ fn targets_by_pipeline(
         let definition = hosted.pipeline.spec();
         all.insert(definition.name.clone(), export::targets(definition));
     }
+    let targets_if_readable = |definition: Option<Definition>| match definition {
+        Some(definition) => export::targets(&definition),
+        None => Vec::new(),
+    };
     for (name, definition) in replicated {
-        all.entry(name).or_insert_with(|| definition.map(|it| export::targets(&it)).unwrap_or_default());
+        all.entry(name).or_insert_with(|| targets_if_readable(definition));
     }
     // A name with a dot belongs to a copy of a directory, not to a pipeline.
     for name in failures.into_keys().filter(|name| !name.contains('.')) {
         all.entry(name).or_insert_with_key(|name| {
             let definition = read_definition(&app.pipelines.directory().join(name));
-            definition.map(|it| export::targets(&it)).unwrap_or_default()
+            targets_if_readable(definition.ok())
         });
     }
     all
@@ -162,12 +170,12 @@ pub(super) async fn export_end(
     Query(query): Query<EndQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    let hold = match query.held_from {
-        Some(from) => Hold::End(from.0 as Sequence),
-        None if query.hold => Hold::Begin,
-        None => Hold::None,
+    let pause = match query.held_from {
+        Some(from) => ChannelPause::End(from.0 as Sequence),
+        None if query.hold => ChannelPause::Begin,
+        None => ChannelPause::Unchanged,
     };
-    respond(app, &pipeline, request, Export::End(hold)).await
+    respond(app, &pipeline, request, Export::End(pause)).await
 }
 
 /// Which events to export.
@@ -206,17 +214,19 @@ pub(super) async fn export_events(
     Query(query): Query<ExportQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
-    // Without a valid checksum, the client's last event can't be verified, and is ignored.
-    let checksum = query.checksum.and_then(|it| u32::try_from(it.0).ok());
-    let last = query.last.map(|it| it.0 as Sequence).zip(checksum);
-    let wanted = Wanted { are_dead: query.dead, last, to: query.to.map(|it| it.0 as Sequence) };
+    // `query.last` and `query.checksum` identify the last event that the client already has. That event can
+    // be verified only with both, so it is ignored if either is missing or the checksum exceeds a `u32`.
+    let checksum = query.checksum.and_then(|checksum| u32::try_from(checksum.0).ok());
+    let last_sequence = query.last.map(|last| last.0 as Sequence);
+    let to = query.to.map(|to| to.0 as Sequence);
+    let wanted = Wanted { wants_dead_letters: query.dead, last_received: last_sequence.zip(checksum), to };
     respond(app, &pipeline, request, Export::Events(wanted)).await
 }
 
 #[derive(Clone, Copy)]
 enum Export {
     State,
-    End(Hold),
+    End(ChannelPause),
     Events(Wanted),
 }
 
@@ -226,8 +236,8 @@ fn caller(request: &Request) -> Caller {
 
 /// Streams the records of an export. A standby forwards the request to the leader.
 async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, ApiError> {
-    // `owner` is the pipeline whose leader must answer. For the outputs of a replicated service, that is the
-    // service's log, because the stages of the outputs run on the log's leader.
+    // The leader of the pipeline `owner` must answer. Usually `owner` is `name`. But if `name` holds the
+    // outputs of a replicated service, `owner` is that service, because its leader runs the outputs' stages.
     let service = replicated_service(&app, name)?;
     let owner = service.as_deref().unwrap_or(name);
     let caller = caller(&request);
@@ -239,32 +249,35 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     }
     // This server may have been replaced as the leader without knowing it, so on Raft, ask the cluster. The
     // pipeline may be reopened during that wait, so look it up only afterwards.
-    confirm_lead(&app, owner).await?;
-    let history = history(&app, owner)?;
+    catch_up_if_on_raft(&app, owner).await?;
+    let identity = identity_bounds(&app, owner)?;
     let hosted = find(&app, name)?;
-    // On a leader, `runs_stages` is false only for a service's outputs whose stages it hasn't started yet.
+    // A service's new leader may not have started the stages of the outputs yet. On a leader, that is the
+    // only case in which `runs_stages` is false.
     if !hosted.pipeline.runs_stages() {
         return Err(ApiError::later(format!("the service `{owner}` is still taking over its outputs")));
     }
     // A service's outputs are synced with a delay. Sync them now, so that the export includes them.
     hosted.flush().await;
     if matches!(export, Export::State) {
-        // A new leader may not yet have committed all events that the previous leader acknowledged. The
-        // client asks for the backup's end after the state, so that end then includes these events too.
-        wait_for_published(&hosted).await?;
+        // After the state, the client asks where the events end (`Export::End`). That answer must cover all
+        // events that a previous leader has acknowledged, and a new leader may still be committing them.
+        wait_for_pending_commits(&hosted).await?;
     }
     let memory = reserve_for_export(&app, name, caller).await?;
-    stream_records(hosted, history, export, memory).await
+    stream_records(hosted, identity, export, memory).await
 }
 
 /// Returns the service that this pipeline belongs to, if it has one and the service's log is replicated.
 fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>, ApiError> {
-    let service = find(app, name)?.pipeline.spec().service.clone();
-    Ok(service.filter(|log| app.cluster.as_ref().is_some_and(|cluster| cluster.has(log))))
+    let Some(service) = find(app, name)?.pipeline.spec().service.clone() else { return Ok(None) };
+    // A service's log is the pipeline with the service's name.
+    let is_replicated = app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(&service));
+    Ok(if is_replicated { Some(service) } else { None })
 }
 
 /// Waits until the events that were published so far are committed.
-async fn wait_for_published(hosted: &Hosted) -> Result<(), ApiError> {
+async fn wait_for_pending_commits(hosted: &Hosted) -> Result<(), ApiError> {
     let stream = hosted.pipeline.stream();
     let published = stream.next_sequence();
     // If the stream becomes shorter meanwhile, wait only for the events that it still has.
@@ -274,31 +287,33 @@ async fn wait_for_published(hosted: &Hosted) -> Result<(), ApiError> {
 /// Reserves the memory for sending a pipeline's records. Fails if it isn't free within `MEMORY_TIMEOUT`.
 async fn reserve_for_export(app: &Shared, name: &str, caller: Caller) -> Result<Reservation, ApiError> {
     let mut memory = app.memory.account(name).with_client(caller.address).empty(Use::Requests);
-    if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(COPIES * RECORD_BYTES)).await.is_err() {
-        return Err(refuse(app, "the server has no memory for a backup now"));
+    let bytes = COPIES_PER_RECORD * RECORD_BYTES;
+    if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(bytes)).await.is_err() {
+        return Err(refuse_for_memory(app, "the server has no memory for a backup now"));
     }
     Ok(memory)
 }
 
-/// Begins an export, and returns the response that streams its records. The response holds `memory`.
+/// Begins an export, and returns the response that streams its records. `identity` identifies the pipeline
+/// and its leader for the client. The response keeps `memory` reserved while it is sent.
 async fn stream_records(
     hosted: Arc<Hosted>,
-    history: Bounds,
+    identity: Bounds,
     export: Export,
     memory: Reservation,
 ) -> Result<Response, ApiError> {
     // Begin the export before responding, so that a failure to begin it becomes an HTTP error.
-    let first = blocking(move || {
+    let first_piece = blocking(move || {
         let records = match export {
-            Export::State => export::state(&hosted, history)?,
-            Export::End(hold) => export::end(&hosted, history, hold)?,
-            Export::Events(wanted) => export::events(hosted.pipeline.stream(), history, wanted)?,
+            Export::State => export::state(&hosted, identity)?,
+            Export::End(pause) => export::end(&hosted, identity, pause)?,
+            Export::Events(wanted) => export::events(hosted.pipeline.stream(), identity, wanted)?,
         };
         Ok::<_, ApiError>(Piece::read(records))
     })
     .await??;
-    let sending = Sending { unsent: Some(first.bytes), records: first.rest, memory };
-    let pieces = futures_util::stream::unfold(sending, Sending::next_chunk);
+    let sending = Sending { unsent: Some(first_piece.bytes), records: first_piece.rest, memory };
+    let pieces = futures_util::stream::unfold(sending, Sending::next_piece);
     let headers = [(CONTENT_TYPE, MEDIA_TYPE), (CACHE_CONTROL, "no-store")];
     Ok((headers, Body::from_stream(pieces)).into_response())
 }
@@ -314,9 +329,9 @@ struct Sending {
 }
 
 impl Sending {
-    /// Returns the next chunk of the response together with `self`, as `stream::unfold` needs it, or `None`
+    /// Returns the next piece of the response together with `self`, as `stream::unfold` needs it, or `None`
     /// at the end of the export.
-    async fn next_chunk(mut self) -> Option<(Result<Bytes, Infallible>, Self)> {
+    async fn next_piece(mut self) -> Option<(Result<Bytes, Infallible>, Self)> {
         let bytes = match self.unsent.take() {
             Some(bytes) => bytes,
             None => {
@@ -328,9 +343,10 @@ impl Sending {
                 piece.bytes
             }
         };
-        // A large event or snapshot makes a piece exceed `RECORD_BYTES`. The piece is already in memory, so
-        // count it without waiting for room in the budget.
-        self.memory.resize(bytes.len().max(RECORD_BYTES).saturating_mul(COPIES));
+        // A piece normally has about `RECORD_BYTES`, but a large event or snapshot makes it larger.
+        let piece_bytes = bytes.len().max(RECORD_BYTES);
+        // Don't wait for room in the budget, because the piece is already in memory.
+        self.memory.resize(piece_bytes.saturating_mul(COPIES_PER_RECORD));
         Some((Ok(bytes.into()), self))
     }
 }
@@ -343,13 +359,14 @@ struct Piece {
 }
 
 impl Piece {
-    /// Reads records until they have `RECORD_BYTES` or more, or until they end. An error becomes a last
-    /// record of the kind `Failure`, because the response's status may have been sent already.
+    /// Reads the next piece of a response: it joins records until they reach `RECORD_BYTES`, or until they
+    /// end. An error becomes a last record of the kind `Failure`, because the HTTP status may have been sent
+    /// already.
     fn read(mut records: Records) -> Self {
         let mut bytes = Vec::new();
         while bytes.len() < RECORD_BYTES {
-            // The first record is moved instead of copied, because it may be large.
             match records.next() {
+                // The first record is moved instead of copied, because it may be large.
                 Some(Ok(record)) if bytes.is_empty() => bytes = record,
                 Some(Ok(record)) => bytes.extend(record),
                 Some(Err(error)) => {
@@ -364,11 +381,12 @@ impl Piece {
     }
 }
 
-/// Returns the id of the pipeline's history, as `Bounds` whose sequences aren't set. The id is the pipeline's
-/// instance, which tells it from other pipelines that have had its name. For a replicated pipeline, it also
-/// has the leader and its epoch. Fails unless this server leads the pipeline and can commit events.
-fn history(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
-    let instance = find_led(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
+/// Returns the `Bounds` for an export, still without a range of events. They only identify the pipeline and,
+/// if it is replicated, its leader. `instance` differs between pipelines that have had the same name.
+///
+/// Fails unless this server leads the pipeline and can commit events.
+fn identity_bounds(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
+    let instance = find_as_leader(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
     if let Some(cluster) = &app.cluster
         && let Some(status) = cluster.status(name)
@@ -437,17 +455,17 @@ pub(super) async fn restore_pipeline(
             return Err(failure);
         }
     };
-    // `unpack` has checked the definition, if the body has one. Without one, even a mere check goes on to
-    // `finish`, which then fails.
+    // With `query.check`, the client only asks whether a restore would work, and `unpack` has checked the
+    // definition. If the body had no definition, continue, so that `finish` reports that error.
     if query.check && unpacker.definition().is_some() {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let pipelines = Arc::clone(&app.pipelines);
-    let hosted = blocking(move || {
+    let restoring = blocking(move || {
         let definition = unpacker.finish(Options { is_stopped: query.stopped })?;
         pipelines.adopt_restored(unpacker.directory(), definition, query.local)
     });
-    let details = details_after_change(&*hosted.await??);
+    let details = details_after_change(&*restoring.await??);
     log(format_args!("pipeline `{pipeline}`: restored from a backup; its next sequence is {}", details.next));
     Ok(json(StatusCode::CREATED, &details))
 }
@@ -466,7 +484,7 @@ async fn unpack(
     // The bytes that have arrived, but aren't a complete record yet.
     let mut buffer = Vec::new();
     // `limits.pause` is how long the client may send nothing.
-    while let Some(chunk) = memory.next_part(body, app.settings().limits.pause.0).await? {
+    while let Some(chunk) = memory.next_chunk(body, app.settings().limits.pause.0).await? {
         reserve_for_buffer(memory, buffer.len() + chunk.len()).await?;
         buffer.extend_from_slice(&chunk);
         while let Some(record) = take_record(&mut buffer) {
@@ -485,15 +503,15 @@ async fn unpack(
     Ok(unpacker)
 }
 
-/// Grows a request's reservation of memory to `COPIES` times `buffer_bytes`, and never shrinks it. Fails if
-/// that is more than a request may have.
+/// Reserves the memory for processing `buffer_bytes` of records. Never shrinks the request's reservation.
+/// Fails if the records need more memory than one request may have.
 async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) -> Result<(), ApiError> {
-    let bytes = memory.bytes().max(COPIES * buffer_bytes);
+    let bytes = memory.bytes().max(COPIES_PER_RECORD * buffer_bytes);
     if bytes > memory.max_bytes() {
         let help = "restore with `--data` while the server is stopped, or raise `server.memory`";
         return Err(memory.too_large().help(help));
     }
-    memory.reserve(bytes).await
+    memory.reserve_total(bytes).await
 }
 
 /// Removes the first record from a buffer, and returns it. Returns `None` if that record is incomplete.
@@ -504,24 +522,27 @@ fn take_record(buffer: &mut Vec<u8>) -> Option<Vec<u8>> {
         return None;
     }
     let rest = buffer.split_off(size as usize);
-    Some(std::mem::replace(buffer, rest))
+    let record = std::mem::take(buffer);
+    *buffer = rest;
+    Some(record)
 }
 
 /// Passes a record to an unpacker, on a thread that may block, and returns the unpacker. If the record is the
-/// definition, this fails unless the pipeline can be restored.
+/// pipeline's definition, this also checks that the pipeline can be restored. `as_local` says to restore even
+/// a replicated pipeline as a local one.
 async fn add_record(
     app: &Shared,
     mut unpacker: Unpacker,
     record: Vec<u8>,
-    is_local: bool,
+    as_local: bool,
 ) -> Result<Unpacker, ApiError> {
     let app = Arc::clone(app);
     let add = move || {
         let had_definition = unpacker.definition().is_some();
         unpacker.add(&record)?;
         if !had_definition && let Some(definition) = unpacker.definition() {
-            catch_up_for_restore(&app, definition, is_local)?;
-            app.pipelines.check_restore(definition, is_local)?;
+            catch_up_for_restore(&app, definition, as_local)?;
+            app.pipelines.check_restore(definition, as_local)?;
         }
         Ok::<_, ApiError>(unpacker)
     };
@@ -530,16 +551,15 @@ async fn add_record(
 
 /// Applies any creation, change or deletion of this pipeline that this server has missed in the cluster's
 /// list of pipelines, so that a restore can tell whether the pipeline exists.
-fn catch_up_for_restore(app: &Shared, definition: &Definition, is_local: bool) -> Result<(), ApiError> {
+fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -> Result<(), ApiError> {
     const ACTION: &str = "restore the pipeline";
     let Some(cluster) = &app.cluster else { return Ok(()) };
-    let has_replica = cluster.has(&definition.name);
-    if has_replica {
-        // This server's replica may belong to a pipeline that was deleted since. The restore would then
-        // wrongly get a 409 ("exists"), and the client might skip the pipeline. So fail if the list can't be
-        // read.
+    if cluster.has_replica(&definition.name) {
+        // The pipeline may have been deleted without this server knowing. The leftover replica would make the
+        // restore fail with 409 ("exists"), and the client might then skip the pipeline. So if `catch_up`
+        // can't read the list, return its error.
         cluster.catch_up(&definition.name, ACTION)?;
-    } else if definition.is_replicated() && !is_local {
+    } else if definition.is_replicated() && !as_local {
         // Another server may have created the pipeline. Ignore errors, because without a replica, a restore
         // must work even if the list can't be read.
         let _ = cluster.catch_up(&definition.name, ACTION);

@@ -18,9 +18,10 @@ pub(super) async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(run).await.map_err(failed)
 }
 
-/// Blocks until the notes that a request has saved are replicated, so that they survive a failover. After
-/// `NOTES_TIMEOUT`, it fails with an error that asks the client to retry.
-pub(super) fn wait_for_notes(hosted: &Hosted) -> Result<(), ApiError> {
+/// Blocks until the pipeline's *notes* are replicated. Notes are small named values in which a request saves
+/// a change, such as a stop of the stages. The change survives a failover only once it is replicated. After
+/// `NOTES_TIMEOUT`, this fails with an error that asks the client to retry.
+pub(super) fn wait_for_replicated_notes(hosted: &Hosted) -> Result<(), ApiError> {
     if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
         return Ok(());
     }

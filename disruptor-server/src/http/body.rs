@@ -1,8 +1,8 @@
 //! Keeps the bodies of requests and responses within the memory budget.
 //!
-//! The budget has a separate share for each *purpose* (`Use`), and small and large requests have different
-//! purposes. To *reserve* memory is to get it only if the budget has room. To *charge* memory is to count it
-//! even if there is no room.
+//! The budget has a separate *part* for each `Use`, and small and large requests use different parts. To
+//! *reserve* memory is to get it only if the budget has room. To *charge* memory is to count it even if there
+//! is no room.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -20,7 +20,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use super::access::Caller;
 use super::connection::CONNECTION_BYTES;
-use super::encoding::{Encoded, Step};
+use super::encoding::{BodyDecompressor, Step};
 use super::problem::ApiError;
 use crate::app::App;
 
@@ -72,7 +72,7 @@ pub(super) struct BodyMemory<'a> {
 
 /// A decompressor with the reservation for its memory.
 struct Decompression {
-    encoded: Box<Encoded>,
+    decompressor: Box<BodyDecompressor>,
     reservation: Reservation,
 }
 
@@ -85,7 +85,7 @@ struct Pace {
 }
 
 /// Returns the part of the budget from which a request of this size gets its memory.
-fn purpose(bytes: usize) -> Use {
+fn budget_part(bytes: usize) -> Use {
     if bytes <= MAX_SMALL_BYTES { Use::SmallRequests } else { Use::Requests }
 }
 
@@ -95,7 +95,7 @@ async fn resize_patiently(reservation: &mut Reservation, bytes: usize) -> bool {
 }
 
 /// Records that a request was rejected for lack of memory, and returns the error response.
-pub(super) fn refuse(app: &App, detail: &str) -> ApiError {
+pub(super) fn refuse_for_memory(app: &App, detail: &str) -> ApiError {
     // Relaxed: the counter guards no other data.
     app.counters.refused_for_memory.fetch_add(1, Ordering::Relaxed);
     ApiError::later(detail)
@@ -116,11 +116,13 @@ impl<'a> BodyMemory<'a> {
         }
     }
 
-    /// Makes all reads return the decompressed body, so that limits apply after decompression.
-    pub(super) fn decompressing(self, encoded: Option<Box<Encoded>>) -> Self {
+    /// Makes all reads return the decompressed body, so that limits apply after decompression. Pass `None` if
+    /// the body isn't compressed.
+    pub(super) fn decompressing(self, decompressor: Option<Box<BodyDecompressor>>) -> Self {
         // The decompressor's reservation starts empty, and grows before each step as needed.
-        let reserve = |encoded| Decompression { encoded, reservation: self.account().empty(Use::Requests) };
-        Self { decompression: encoded.map(reserve), ..self }
+        let reserve =
+            |decompressor| Decompression { decompressor, reservation: self.account().empty(Use::Requests) };
+        Self { decompression: decompressor.map(reserve), ..self }
     }
 
     fn account(&self) -> Account {
@@ -133,9 +135,10 @@ impl<'a> BodyMemory<'a> {
 
     /// Returns the most memory that one request can get, which is three quarters of the budget.
     pub(super) fn max_bytes(&self) -> usize {
+        // Large requests normally share half of the budget, but a single one may take 1.5 times that share.
         let half_of_budget = self.account().share(Use::Requests);
-        // Large requests share half of the budget, but a single one may exceed that share by half.
-        (half_of_budget / 2).saturating_mul(3)
+        let quarter_of_budget = half_of_budget / 2;
+        quarter_of_budget.saturating_mul(3)
     }
 
     pub(super) fn too_large(&self) -> ApiError {
@@ -146,40 +149,42 @@ impl<'a> BodyMemory<'a> {
 
     /// Sets the memory that is counted for this request to `bytes`, without waiting, even if the budget has
     /// no room. Use this to shrink, and for memory that is already allocated.
-    pub(super) fn charge(&mut self, bytes: usize) {
+    pub(super) fn charge_total(&mut self, bytes: usize) {
         if bytes <= FREE_BYTES {
             self.reservation = None;
-        } else if self.keeps_purpose(bytes)
+        } else if self.stays_in_budget_part(bytes)
             && let Some(held) = &mut self.reservation
         {
             held.resize(bytes);
         } else {
-            // There is no reservation yet, or it is in the wrong part of the budget for the new size.
-            self.reservation = Some(self.account().charge(purpose(bytes), bytes));
+            // There is no reservation yet, or the request changes between small and large. Small and large
+            // requests use different parts of the budget, so a new reservation is needed.
+            self.reservation = Some(self.account().charge(budget_part(bytes), bytes));
         }
         self.bytes = bytes;
     }
 
-    /// Whether the request would still be small, or still be large, at this size. Otherwise it needs a new
-    /// reservation, because a reservation can't move to another part of the budget.
-    fn keeps_purpose(&self, bytes: usize) -> bool {
-        purpose(bytes) == purpose(self.bytes)
+    /// Whether the request still uses the same part of the budget if its size changes to `bytes`. Small and
+    /// large requests use different parts, and a reservation can't move between them.
+    fn stays_in_budget_part(&self, bytes: usize) -> bool {
+        budget_part(bytes) == budget_part(self.bytes)
     }
 
-    /// Waits until the budget has room, and then changes the size of the reservation.
-    pub(super) async fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
-        // There is no need to wait if the request doesn't grow, or if it stays within `FREE_BYTES`, which the
-        // connection's own reservation covers.
-        if bytes <= self.bytes.max(FREE_BYTES) {
-            self.charge(bytes);
+    /// Sets the memory that is counted for this request to `bytes`. If that needs more memory, this waits
+    /// until the budget has room, and fails if it gets none.
+    pub(super) async fn reserve_total(&mut self, bytes: usize) -> Result<(), ApiError> {
+        // Shrinking needs no wait. Nor do the first `FREE_BYTES`, which the connection has already reserved.
+        let is_already_covered = bytes <= self.bytes || bytes <= FREE_BYTES;
+        if is_already_covered {
+            self.charge_total(bytes);
             return Ok(());
         }
         // Box this future, so that the futures of all small requests stay small.
         Box::pin(self.grow(bytes)).await
     }
 
-    /// Waits for the memory to enlarge the reservation to `bytes`. Fails at once if no request can get that
-    /// much, and otherwise if the wait times out.
+    /// Waits until the budget has room, and enlarges the reservation to `bytes`. Fails if the wait times out,
+    /// or at once if `bytes` is more than any request can get.
     async fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
         let is_large = bytes > MAX_SMALL_BYTES;
         if is_large && bytes > self.max_bytes() {
@@ -187,9 +192,9 @@ impl<'a> BodyMemory<'a> {
         }
         let mut reservation = self.take_reservation_for(bytes);
         if !resize_patiently(&mut reservation, bytes).await {
-            // The request also loses the memory that it had reserved.
-            self.charge(0);
-            return Err(refuse(self.app, "the server has no memory for this request now"));
+            // The request fails, so also release the memory that was counted for it so far.
+            self.charge_total(0);
+            return Err(refuse_for_memory(self.app, "the server has no memory for this request now"));
         }
         self.reservation = Some(reservation);
         self.bytes = bytes;
@@ -200,59 +205,65 @@ impl<'a> BodyMemory<'a> {
     /// the budget, so this takes the request's reservation only if it is in the right part. Otherwise it
     /// returns a new, empty one.
     fn take_reservation_for(&mut self, bytes: usize) -> Reservation {
-        if self.keeps_purpose(bytes)
+        if self.stays_in_budget_part(bytes)
             && let Some(held) = self.reservation.take()
         {
             return held;
         }
-        self.account().empty(purpose(bytes))
+        self.account().empty(budget_part(bytes))
     }
 
     /// Returns the next chunk of a body, or `None` at its end. No data is lost if the future is dropped.
-    /// Fails if the client sends nothing for as long as `pause`.
-    pub(super) async fn next_part(
+    /// Fails if the client sends nothing for as long as `read_timeout`.
+    pub(super) async fn next_chunk(
         &mut self,
         body: &mut Body,
-        pause: Duration,
+        read_timeout: Duration,
     ) -> Result<Option<Bytes>, ApiError> {
         if self.decompression.is_none() {
-            return self.receive(body, pause).await;
+            return self.receive_at_pace(body, read_timeout).await;
         }
         // Box this future, so that the futures of all other requests stay small.
-        Box::pin(self.decompress(body, pause)).await
+        Box::pin(self.decompress(body, read_timeout)).await
     }
 
     /// Returns the next chunk of decompressed data, or `None` at the body's end.
-    async fn decompress(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
+    async fn decompress(
+        &mut self,
+        body: &mut Body,
+        read_timeout: Duration,
+    ) -> Result<Option<Bytes>, ApiError> {
         loop {
             // A few compressed bytes can take much CPU time, so let other requests run between the steps.
             tokio::task::coop::consume_budget().await;
             self.reserve_for_decompression().await?;
             let Some(decompression) = &mut self.decompression else { return Ok(None) };
-            // `limits.request` doesn't cap the output here. It is the size from which `step` limits the
-            // ratio of decompressed to compressed bytes.
-            match decompression.encoded.step(self.app.settings().limits.request.0)? {
+            let settings = self.app.settings();
+            // `step` refuses a body that expands too much, but only beyond this much output.
+            let always_allowed_bytes = settings.limits.request.0;
+            match decompression.decompressor.step(always_allowed_bytes)? {
                 // The step has produced nothing, so take another.
-                Step::Output(Some(part)) if part.is_empty() => {}
-                Step::Output(Some(part)) => {
-                    // Decompressed bytes fill the request's memory too, so they count towards its pace.
-                    self.pace.bytes += part.len();
-                    return Ok(Some(part));
+                Step::Output(chunk) if chunk.is_empty() => {}
+                Step::Output(chunk) => {
+                    // `pace` measures whether the client fills its reserved memory fast enough. Decompressed
+                    // bytes fill that memory too, so count them.
+                    self.pace.bytes += chunk.len();
+                    return Ok(Some(chunk));
                 }
-                Step::Output(None) => {
+                Step::End => {
                     self.decompression = None;
                     return Ok(None);
                 }
-                Step::NeedsInput => self.feed_decompressor(body, pause).await?,
+                Step::NeedsInput => self.feed_decompressor(body, read_timeout).await?,
             }
         }
     }
 
     /// Passes the next compressed chunk, or the body's end, to the decompressor.
-    async fn feed_decompressor(&mut self, body: &mut Body, pause: Duration) -> Result<(), ApiError> {
-        let part = self.receive(body, pause).await?;
+    async fn feed_decompressor(&mut self, body: &mut Body, read_timeout: Duration) -> Result<(), ApiError> {
+        let chunk = self.receive_at_pace(body, read_timeout).await?;
         if let Some(decompression) = &mut self.decompression {
-            decompression.encoded.push(part);
+            decompression.decompressor.push(chunk);
         }
         Ok(())
     }
@@ -261,8 +272,10 @@ impl<'a> BodyMemory<'a> {
     /// this request can still get.
     async fn reserve_for_decompression(&mut self) -> Result<(), ApiError> {
         let available = self.max_bytes().saturating_sub(self.bytes);
-        let Some(Decompression { encoded, reservation }) = &mut self.decompression else { return Ok(()) };
-        let needed = encoded.needed_bytes();
+        let Some(Decompression { decompressor, reservation }) = &mut self.decompression else {
+            return Ok(());
+        };
+        let needed = decompressor.needed_bytes();
         if needed <= reservation.bytes() {
             return Ok(());
         }
@@ -270,32 +283,38 @@ impl<'a> BodyMemory<'a> {
             return Err(self.too_large().help("compress with a smaller window, or raise `server.memory`"));
         }
         if !resize_patiently(reservation, needed).await {
-            return Err(refuse(self.app, "the server has no memory to decompress this request now"));
+            let detail = "the server has no memory to decompress this request now";
+            return Err(refuse_for_memory(self.app, detail));
         }
         Ok(())
     }
 
     /// Returns the next chunk without decompressing it, or `None` at the body's end. A slow sender is refused
     /// if it holds memory that other requests are waiting for.
-    async fn receive(&mut self, body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
-        let for_decompression = self.decompression.as_ref().map(|it| &it.reservation);
+    async fn receive_at_pace(
+        &mut self,
+        body: &mut Body,
+        read_timeout: Duration,
+    ) -> Result<Option<Bytes>, ApiError> {
+        let for_decompressor = self.decompression.as_ref().map(|decompression| &decompression.reservation);
         // The request may hold memory for its body, for its decompressor, or both. Either reservation will
         // do: only its account is used, to see whether other requests are waiting.
-        let Some(any_reservation) = self.reservation.as_ref().or(for_decompression) else {
-            // A request without a reservation keeps nobody waiting, so it may be as slow as `pause` allows.
-            return next_raw_part(body, pause).await;
+        let Some(any_reservation) = self.reservation.as_ref().or(for_decompressor) else {
+            // A request without a reservation keeps nobody waiting, so only `read_timeout` applies.
+            return next_raw_chunk(body, read_timeout).await;
         };
-        let held_bytes = self.bytes + for_decompression.map_or(0, Reservation::bytes);
-        let part = tokio::select! {
+        let decompressor_bytes = for_decompressor.map_or(0, Reservation::bytes);
+        let held_bytes = self.bytes + decompressor_bytes;
+        let chunk = tokio::select! {
             biased;
-            part = next_raw_part(body, pause) => part?,
+            chunk = next_raw_chunk(body, read_timeout) => chunk?,
             () = self.pace.until_too_slow(held_bytes, any_reservation.account()) => {
                 let detail = "the request arrives too slowly, and other requests need its memory";
-                return Err(refuse(self.app, detail));
+                return Err(refuse_for_memory(self.app, detail));
             }
         };
-        self.pace.bytes += part.as_ref().map_or(0, Bytes::len);
-        Ok(part)
+        self.pace.bytes += chunk.as_ref().map_or(0, Bytes::len);
+        Ok(chunk)
     }
 
     /// Reads a whole body of at most `limit` bytes. Returns `None` if the body is larger.
@@ -303,63 +322,62 @@ impl<'a> BodyMemory<'a> {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let content_length = body.size_hint().exact().map(to_usize);
         let limit = to_usize(limit);
-        let pause = self.app.settings().limits.pause.0;
+        let read_timeout = self.app.settings().limits.pause.0;
         // Compression can make data slightly larger, but never twice as large. So a body of more than twice
         // the limit is too large, whether it is compressed or not.
         if content_length.is_some_and(|bytes| bytes / 2 > limit) {
             return Ok(None);
         }
         // The length of a compressed body says nothing about the size of its contents.
-        let expected = if self.decompression.is_some() { None } else { content_length };
-        self.join_parts(&mut body, pause, expected, limit).await
+        let total_bytes = if self.decompression.is_some() { None } else { content_length };
+        self.join_chunks(&mut body, read_timeout, total_bytes, limit).await
     }
 
     /// Joins the chunks of a body, and reserves memory as they arrive. Returns `None` if the body is larger
-    /// than `limit`. `expected` is the size of the whole body, if that is known. If `expected` exceeds the
-    /// limit, this returns `None` when the first chunk arrives.
-    async fn join_parts(
+    /// than `limit`. `total_bytes` is the size of the whole body, if that is known.
+    async fn join_chunks(
         &mut self,
         body: &mut Body,
-        pause: Duration,
-        expected: Option<usize>,
+        read_timeout: Duration,
+        total_bytes: Option<usize>,
         limit: usize,
     ) -> Result<Option<Bytes>, ApiError> {
-        let will_exceed_limit = expected.is_some_and(|bytes| bytes > limit);
+        let will_exceed_limit = total_bytes.is_some_and(|bytes| bytes > limit);
         let mut whole = Vec::new();
-        while let Some(part) = self.next_part(body, pause).await? {
-            let received = whole.len() + part.len();
+        while let Some(chunk) = self.next_chunk(body, read_timeout).await? {
+            let received = whole.len() + chunk.len();
             if will_exceed_limit || received > limit {
                 return Ok(None);
             }
-            // Most bodies arrive in one chunk, which is returned as it is. The reservation still counts
-            // `COPIES`, because the second copy is the encoded events, and not `whole`.
-            let is_only_part = expected == Some(part.len());
-            if is_only_part {
-                self.reserve(COPIES * received).await?;
-                return Ok(Some(part));
+            // Most bodies arrive in one chunk, which needs no joining. Reserve `COPIES` times its size all
+            // the same, because encoding its events later makes another copy.
+            let is_only_chunk = total_bytes == Some(chunk.len());
+            if is_only_chunk {
+                self.reserve_total(COPIES * received).await?;
+                return Ok(Some(chunk));
             }
             if received > whole.capacity() {
-                let capacity = self.next_capacity(received, expected, limit);
-                self.reserve(COPIES * capacity).await?;
+                let capacity = self.next_capacity(received, total_bytes, limit);
+                self.reserve_total(COPIES * capacity).await?;
                 whole.reserve_exact(capacity - whole.len());
             }
-            whole.extend_from_slice(&part);
+            whole.extend_from_slice(&chunk);
         }
-        // Give back what the buffer's spare capacity has reserved.
+        // Free the buffer's spare capacity, and reduce the reservation to match.
         whole.shrink_to_fit();
-        self.charge(COPIES * whole.len());
+        self.charge_total(COPIES * whole.len());
         Ok(Some(whole.into()))
     }
 
-    /// Returns the new size of a body's buffer, once `received` bytes no longer fit. `expected` is the size
-    /// of the whole body, if that is known.
-    fn next_capacity(&self, received: usize, expected: Option<usize>, limit: usize) -> usize {
+    /// Returns the new size of a body's buffer, once `received` bytes no longer fit. `total_bytes` is the
+    /// size of the whole body, if that is known.
+    fn next_capacity(&self, received: usize, total_bytes: Option<usize>, limit: usize) -> usize {
         let doubled = received.next_power_of_two();
-        let capacity = match expected {
+        let capacity = match total_bytes {
             // Reserve the whole body at once. If large bodies grew in steps, they could fill the budget while
             // none of them has the memory to finish.
-            Some(expected) if received > MAX_PIECEMEAL_BYTES => expected,
-            Some(expected) => doubled.min(expected),
+            Some(total_bytes) if received > MAX_PIECEMEAL_BYTES => total_bytes,
+            Some(total_bytes) => doubled.min(total_bytes),
             None => {
                 // Don't double beyond what one request can get. The reservation would fail, although the
                 // whole body may still fit.
@@ -367,15 +385,16 @@ impl<'a> BodyMemory<'a> {
                 doubled.min(limit).min(largest_affordable)
             }
         };
+        // Whatever the caps above, the buffer must hold what has arrived.
         capacity.max(received)
     }
 
     /// Reads a body to its end, only to see whether that fails.
     async fn read_and_discard(&mut self, mut body: Body) -> Result<(), ApiError> {
-        let pause = self.app.settings().limits.pause.0;
+        let read_timeout = self.app.settings().limits.pause.0;
         loop {
-            let part = self.next_part(&mut body, pause).await?;
-            if part.is_none() {
+            let chunk = self.next_chunk(&mut body, read_timeout).await?;
+            if chunk.is_none() {
                 return Ok(());
             }
         }
@@ -400,8 +419,9 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl Pace {
-    /// Completes once the client of a request that holds `held_bytes` has sent too little in a period, while
-    /// other requests are waiting for memory.
+    /// Completes once a client sends its body too slowly while other requests are waiting for memory. The
+    /// speed is measured in periods of a fixed length. `held_bytes` is the memory that the client's request
+    /// has reserved.
     async fn until_too_slow(&mut self, held_bytes: usize, account: &Account) {
         // `held_bytes` covers `COPIES` copies of the body. The client must be fast enough to send one copy
         // within `MAX_PERIODS` periods.
@@ -409,14 +429,15 @@ impl Pace {
         let min_bytes_per_period = body_bytes / MAX_PERIODS;
         loop {
             let received = self.finish_period().await;
-            if received < min_bytes_per_period && account.is_contended(purpose(held_bytes)) {
+            if received < min_bytes_per_period && account.is_contended(budget_part(held_bytes)) {
                 return;
             }
         }
     }
 
-    /// Waits for the end of the current period, and returns the number of bytes that were counted in it. The
-    /// ticks are counted in `self`, so if this future is dropped, the next call continues the same period.
+    /// Waits for the end of the current measuring period, which lasts `TICKS_PER_PERIOD` ticks. Returns the
+    /// number of bytes that arrived in it, and starts the next period. If this future is dropped, the next
+    /// call continues the same period, because `self` keeps the count of ticks.
     async fn finish_period(&mut self) -> usize {
         let timer = self.timer.get_or_insert_with(start_ticking);
         while self.ticks < TICKS_PER_PERIOD {
@@ -435,11 +456,11 @@ fn start_ticking() -> Interval {
     timer
 }
 
-/// Verifies a small compressed body by decompressing it once. Returns the body, still compressed. Any other
-/// body is returned unchecked.
+/// Verifies a small compressed body by decompressing it once. Returns the body, still compressed. A body that
+/// is uncompressed, large or of unknown length is returned unchecked.
 ///
-/// The checksum comes after the data. Without this check, a caller that publishes while it decompresses would
-/// store damaged events before it sees the checksum.
+/// A compressed body has its checksum at the end. Without this check, a caller that publishes while it
+/// decompresses would store damaged events before it sees the checksum.
 pub(super) async fn verify_compression(
     app: &App,
     pipeline: &str,
@@ -448,15 +469,16 @@ pub(super) async fn verify_compression(
     body: Body,
 ) -> Result<Body, ApiError> {
     let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= MAX_VERIFIED_BYTES);
-    let Some(encoded) = Encoded::of(headers)? else { return Ok(body) };
+    let Some(decompressor) = BodyDecompressor::of(headers)? else { return Ok(body) };
     if !is_small {
         return Ok(body);
     }
     let mut memory = BodyMemory::new(app, pipeline, caller);
     let compressed = memory.read(body, MAX_VERIFIED_BYTES).await?.expect("the declared length is small");
-    // `read` has reserved memory for a copy too, but the compressed bytes are never copied.
-    memory.charge(compressed.len());
-    let mut check = BodyMemory::new(app, pipeline, caller).decompressing(Some(encoded));
+    // `read` has reserved room for two copies of the body. The compressed bytes are never copied, so shrink
+    // the reservation to one copy.
+    memory.charge_total(compressed.len());
+    let mut check = BodyMemory::new(app, pipeline, caller).decompressing(Some(decompressor));
     check.read_and_discard(Body::from(compressed.clone())).await?;
     Ok(memory.attach_to(compressed).into())
 }
@@ -469,7 +491,7 @@ pub(super) async fn read_all<'a>(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<(Bytes, BodyMemory<'a>), ApiError> {
-    let mut memory = BodyMemory::new(app, pipeline, caller).decompressing(Encoded::of(headers)?);
+    let mut memory = BodyMemory::new(app, pipeline, caller).decompressing(BodyDecompressor::of(headers)?);
     let max_bytes = app.settings().limits.request.0;
     let body = memory.read(body, max_bytes).await?.ok_or_else(|| {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
@@ -480,12 +502,12 @@ pub(super) async fn read_all<'a>(
 }
 
 /// Returns the next chunk of a request's body, or `None` at its end. Fails if the client sends nothing for as
-/// long as `pause`.
-async fn next_raw_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>, ApiError> {
+/// long as `read_timeout`.
+async fn next_raw_chunk(body: &mut Body, read_timeout: Duration) -> Result<Option<Bytes>, ApiError> {
     if body.is_end_stream() {
         return Ok(None);
     }
-    while let Some(frame) = next_frame(body, pause).await? {
+    while let Some(frame) = next_frame(body, read_timeout).await? {
         // A frame without data holds trailers, and is skipped.
         if let Ok(data) = frame.into_data() {
             return Ok(Some(data));
@@ -494,32 +516,32 @@ async fn next_raw_part(body: &mut Body, pause: Duration) -> Result<Option<Bytes>
     Ok(None)
 }
 
-/// Returns the next frame of a body, or `None` at its end. Fails if none arrives within `pause`, or if the
-/// request is interrupted.
-async fn next_frame(body: &mut Body, pause: Duration) -> Result<Option<Frame<Bytes>>, ApiError> {
+/// Returns the next frame of a body, or `None` at its end. Fails if none arrives within `read_timeout`, or if
+/// the request is interrupted.
+async fn next_frame(body: &mut Body, read_timeout: Duration) -> Result<Option<Frame<Bytes>>, ApiError> {
     // Most frames are already available, and need no timer.
     let next = match body.frame().now_or_never() {
         Some(available) => available,
-        None => timeout(pause, body.frame()).await.map_err(|_| timed_out(pause))?,
+        None => timeout(read_timeout, body.frame()).await.map_err(|_| timed_out(read_timeout))?,
     };
     next.transpose().map_err(|error| ApiError::bad_request(format!("the request was interrupted: {error}")))
 }
 
-fn timed_out(pause: Duration) -> ApiError {
-    let detail = format!("no data has arrived for {} seconds", pause.as_secs());
+fn timed_out(read_timeout: Duration) -> ApiError {
+    let detail = format!("no data has arrived for {} seconds", read_timeout.as_secs());
     ApiError::new(StatusCode::REQUEST_TIMEOUT, detail)
 }
 
-/// Reserves memory for the buffers of the connection that forwards a request to the leader. The reservation
-/// lasts until the body has been sent. The body itself is streamed.
+/// Reserves memory for forwarding a request to the leader, which needs a connection and its buffers. Returns
+/// a `body` that holds the reservation until it has been sent.
 pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, ApiError> {
     let body_bytes = body.size_hint().exact().unwrap_or(u64::MAX);
     // The body is streamed, so count at most `MAX_SMALL_BYTES` of it, even if its length is unknown.
     let buffered_bytes = body_bytes.min(MAX_SMALL_BYTES as u64) as usize;
     let reserved =
         app.memory.client(caller.address).try_reserve(Use::Connections, CONNECTION_BYTES + buffered_bytes);
-    let reservation =
-        reserved.ok_or_else(|| refuse(app, "the server has no memory to forward this request now"))?;
+    let detail = "the server has no memory to forward this request now";
+    let reservation = reserved.ok_or_else(|| refuse_for_memory(app, detail))?;
     // Move the reservation into a closure, so that it lives as long as the body. `map_err` serves only to
     // hold that closure: unlike other adapters, it preserves the body's length.
     Ok(Body::new(body.map_err(move |error| {
@@ -538,7 +560,7 @@ pub(super) async fn reserve_response(app: &App, caller: Caller, response: Respon
     };
     let Some(reservation) = app.memory.client(caller.address).try_reserve(Use::Requests, bytes as usize)
     else {
-        return refuse(app, "the server has no memory for this response now").into_response();
+        return refuse_for_memory(app, "the server has no memory for this response now").into_response();
     };
     let (head, body) = response.into_parts();
     // A body of known length is already in memory, so collecting it can't fail.
@@ -554,7 +576,8 @@ pub(super) fn with_reservation(
 ) -> Response {
     let account = reservation.account().clone();
     let reserved = Arc::new(Reserved { body, _reservation: Some(reservation) });
-    // The body owns the reservation. The weak reference lets the connection see whether it is still unsent.
+    // The response's body owns `reserved`, and drops it once the body is sent. The connection takes `Unsent`
+    // from the response, and uses this weak reference to see whether that has happened.
     head.extensions.insert(Unsent { body: Arc::downgrade(&reserved), account });
     Response::from_parts(head, Bytes::from_owner(SharedBody(reserved)).into())
 }
@@ -575,9 +598,9 @@ pub(super) struct Unsent {
 }
 
 impl Unsent {
-    /// Completes if the response is still unsent after `timeout`, or after [`SEND_TIMEOUT`] if other requests
-    /// are waiting for memory. The caller must then close the connection. Once the response is sent, this
-    /// never completes.
+    /// Completes if the client is too slow to receive the response. The caller must then close the
+    /// connection. The client normally has `timeout`, but only [`SEND_TIMEOUT`] while other requests are
+    /// waiting for memory. Once the response is sent, this never completes.
     pub(super) async fn stalled(self, timeout: Duration) {
         let started = Instant::now();
         loop {

@@ -72,8 +72,8 @@ pub(super) async fn change(
     Ok(json(StatusCode::OK, &details))
 }
 
-/// Gives a pipeline the definition in `body`. Returns the pipeline's details, which also say whether the
-/// definition differs from the previous one.
+/// Gives a pipeline the definition in `body`. With an `expected_revision`, this fails if the pipeline has
+/// another revision. Returns the pipeline's details, which also say whether the definition has changed.
 fn change_definition(
     app: &Shared,
     pipeline: &str,
@@ -90,15 +90,15 @@ fn change_definition(
     // Keep other edits out, from the check of the revision until the definition is replaced.
     let _one_at_a_time = lock(&app.editing);
     // `original` is the pipeline as the client has read it, or `None` if the request names no revision.
-    let original = original(app, pipeline, expected_revision)?;
-    // A secret that is `***` takes its value from the definition that the client has edited.
+    let original = check_revision(app, pipeline, expected_revision)?;
+    // Clients see secrets masked as `***`. If `body` still has such a mask, the secret comes from `original`.
     let secrets_source = original.as_ref().map(|original| &original.definition);
     let definition = read_definition(app, access, body, secrets_source).map_err(ApiError::definition)?;
     check_same_name(&definition, pipeline)?;
 
     let previous = find(app, pipeline)?.pipeline.spec().clone();
-    // With an `original`, `change` fails if the pipeline has since been recreated, or changed to anything but
-    // `definition`. The stages have `STOP_TIMEOUT` to finish their current events.
+    // If there is an `original`, `change` fails if the pipeline has since been recreated, or changed to a
+    // definition other than the requested one. The stages have `STOP_TIMEOUT` to finish their events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
     let is_changed = *hosted.pipeline.spec() != previous;
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
@@ -114,12 +114,16 @@ fn check_same_name(definition: &Definition, pipeline: &str) -> Result<(), ApiErr
     Err(ApiError::definition(vec![problem]))
 }
 
-/// Returns the pipeline that the client has read and edited: the current one, if it has the `expected`
-/// revision. Fails if it has another revision, or doesn't exist. Returns `None` if the request names no
-/// revision.
+/// Checks that the pipeline is still at `expected`, the revision that the client has edited. Fails if the
+/// pipeline has another revision, or doesn't exist. Returns `None` if the client has named no revision.
 ///
-/// The result's `instance` tells this pipeline from a later one that is created under the same name.
-fn original(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Original>, ApiError> {
+/// Otherwise returns the pipeline's current definition and its `instance`. The `instance` changes if the
+/// pipeline is deleted and created again under the same name.
+fn check_revision(
+    app: &Shared,
+    pipeline: &str,
+    expected: Option<&str>,
+) -> Result<Option<Original>, ApiError> {
     let hosted = find(app, pipeline)?;
     let Some(expected) = expected else { return Ok(None) };
     if expected != revision(&hosted) {

@@ -42,7 +42,7 @@ fn member_state(state: membership::State) -> MemberState {
 
 /// Describes the cluster. A token that is scoped to some pipelines sees all servers, but only those
 /// pipelines.
-fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
+fn describe_cluster(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
     let is_visible = |name: &str| access.allows(app, name);
     let members = cluster.membership.members();
     let gossip_problem = cluster.membership.problem().map(|problem| problem.to_string());
@@ -56,8 +56,8 @@ fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
     build!(ClusterDetails {
         node: cluster.node().to_owned(),
         raft: cluster.is_raft(),
-        members: members.iter().map(|it| member(it, &is_visible)).collect(),
-        pipelines: visible.map(|(name, status)| replicated(cluster, &members, name, status)).collect(),
+        members: members.iter().map(|it| describe_member(it, &is_visible)).collect(),
+        pipelines: visible.map(|(name, status)| describe_pipeline(cluster, &members, name, status)).collect(),
         problems,
         warnings,
     })
@@ -65,7 +65,7 @@ fn details(app: &App, access: &Access, cluster: &Cluster) -> ClusterDetails {
 
 /// Describes the replicated pipeline `name`. `status` is that of this server's replica, so `role`, `next` and
 /// `lag` are this server's. `copies` lists each server's replica, as gossip reports it.
-fn replicated(
+fn describe_pipeline(
     cluster: &Cluster,
     members: &[membership::Member],
     name: String,
@@ -73,7 +73,7 @@ fn replicated(
 ) -> ReplicatedPipeline {
     let details = cluster.details(&name);
     build!(ReplicatedPipeline {
-        copies: members.iter().filter_map(|member| replica(member, &name)).collect(),
+        copies: members.iter().filter_map(|member| describe_replica(member, &name)).collect(),
         name,
         leader: status.leader,
         url: status.url,
@@ -88,7 +88,7 @@ fn replicated(
 }
 
 /// Describes a server's replica of a pipeline, if it has one.
-fn replica(member: &membership::Member, name: &str) -> Option<Replica> {
+fn describe_replica(member: &membership::Member, name: &str) -> Option<Replica> {
     let pipeline = member.pipeline(name)?;
     Some(build!(Replica {
         node: member.name.clone(),
@@ -102,17 +102,16 @@ fn replica(member: &membership::Member, name: &str) -> Option<Replica> {
 }
 
 /// Describes a server. Its `leads`, `copies` and `lag` cover only the pipelines that the token may see.
-fn member(member: &membership::Member, is_visible: &dyn Fn(&str) -> bool) -> MemberDetails {
+fn describe_member(member: &membership::Member, is_visible: &dyn Fn(&str) -> bool) -> MemberDetails {
     let pipelines = || member.pipelines().filter(|pipeline| is_visible(&pipeline.name));
     let leads = pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader);
-    // How long the server has been in its current state, such as `Alive` or `Down`.
-    let since = SystemTime::now().duration_since(member.since).unwrap_or_default();
+    let time_in_state = SystemTime::now().duration_since(member.since).unwrap_or_default();
     build!(MemberDetails {
         name: member.name.clone(),
         address: member.address.to_string(),
         url: member.http.clone(),
         state: member_state(member.state),
-        since: since.as_secs(),
+        since: time_in_state.as_secs(),
         version: member.version.clone(),
         leads: leads.map(|pipeline| pipeline.name.clone()).collect(),
         copies: pipelines().count(),
@@ -148,7 +147,7 @@ fn raft_cluster(app: &App, help: &str) -> Result<Arc<Cluster>, ApiError> {
     ),
 )]
 pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &details(&app, &access, &*cluster(&app)?)))
+    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &*cluster(&app)?)))
 }
 
 /// Make this server the leader of a pipeline
@@ -207,7 +206,7 @@ async fn run_command(
     let shared = Arc::clone(&cluster);
     let name = pipeline.clone();
     match blocking(move || command(&shared, &name)).await? {
-        Some(Ok(())) => Ok(json(StatusCode::OK, &details(app, access, &cluster))),
+        Some(Ok(())) => Ok(json(StatusCode::OK, &describe_cluster(app, access, &cluster))),
         Some(Err(error)) => Err(ApiError::later(error.to_string())),
         None => {
             let detail = format!("there is no replicated pipeline `{}`", pipeline.escape_debug());
@@ -241,7 +240,7 @@ pub(super) async fn join(
     blocking(move || shared.membership.join(&seed.seed, JOIN_TIMEOUT))
         .await?
         .map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
+    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
 }
 
 /// Leave the cluster
@@ -259,13 +258,12 @@ pub(super) async fn join(
 pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let shared = Arc::clone(&cluster);
-    // `leave` returns the pipelines of which this server may still be a voter.
     let still_voting = blocking(move || shared.leave(HANDOVER_TIMEOUT)).await??;
     if !still_voting.is_empty() {
         let detail = format!("these pipelines aren't handed over yet: {}", still_voting.join(", "));
         return Err(ApiError::later(detail).help("this server may still vote; restart it, and repeat this"));
     }
-    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
+    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
 }
 
 /// Remove a server that is lost for good
@@ -294,7 +292,7 @@ pub(super) async fn remove_member(
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
         return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));
     }
-    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
+    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
 }
 
 /// Move this server from NATS to Raft
@@ -320,7 +318,7 @@ pub(super) async fn migrate(
     let migration: Migration = super::object::parse(&body, r#"{"peers": {"n1": "10.0.0.1:7946"}}"#)?;
     let shared = Arc::clone(&cluster);
     blocking(move || shared.migrate(&migration.peers, migration.dry_run)).await??;
-    Ok(json(StatusCode::OK, &details(&app, &access, &cluster)))
+    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
 }
 
 /// Which servers a plan counts as lost.
@@ -354,12 +352,13 @@ pub(super) async fn plan_recovery(
     let lost: Option<Vec<_>> =
         query.lost.map(|names| names.split(',').map(|it| it.trim().to_owned()).collect());
     let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
+    // `has_closed` says that `plan.survivors` omits a stream, because no remaining server has it open.
     let mut shown = build!(RecoveryPlan { lost: plan.lost, closed: plan.has_closed });
+    // A *survivor* is a replica on a server that isn't lost. `is_chosen` marks the survivor from which a
+    // recovery would continue.
     for survivor in plan.survivors {
-        // A survivor is a replica on a server that isn't lost. The recovery would continue from the chosen
-        // ones.
         if is_pipeline_list(&survivor.name) {
-            // This is a replica of the cluster's list of pipelines. Of those, only the chosen one is shown.
+            // The cluster's list of pipelines has replicas too. Show only the node that has the chosen one.
             if survivor.is_chosen {
                 shown.list = Some(survivor.node);
             }

@@ -19,29 +19,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// confirmed. Does nothing for a pipeline that isn't on Raft.
 ///
 /// The pipeline may be reopened meanwhile, so the caller must look it up again afterwards.
-pub(super) async fn confirm_lead(app: &App, name: &str) -> Result<(), ApiError> {
-    // `has` is true if this server has a replica of the pipeline.
-    let Some(cluster) = app.cluster.as_ref().filter(|it| it.is_raft() && it.has(name)) else { return Ok(()) };
-    // Ask the cluster for the last committed sequence. This server's own may be outdated, because a leader
-    // that was cut off or paused may not know yet that it was replaced.
+pub(super) async fn catch_up_if_on_raft(app: &App, name: &str) -> Result<(), ApiError> {
+    let Some(cluster) = &app.cluster else { return Ok(()) };
+    let has_raft_replica = cluster.is_raft() && cluster.has_replica(name);
+    if !has_raft_replica {
+        return Ok(());
+    }
+    // Ask the cluster for the last committed sequence, instead of trusting this server's replica. This server
+    // may have been cut off or paused, and may not know yet that another leader has replaced it.
     let last_committed =
         cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
     let hosted = find(app, name)?;
-    wait_for_commit(hosted.pipeline.stream(), || last_committed + 1).await
+    let committed_end = || last_committed + 1;
+    wait_for_commit(hosted.pipeline.stream(), committed_end).await
 }
 
-/// Makes sure that this server has a pipeline's newest events, which a later leader may have added.
+/// Makes sure that this server's replica of a pipeline isn't missing events that a newer leader has added.
 ///
-/// Call this if a client names an event that this server lacks, before telling the client that the pipeline
-/// was replaced. The event may merely be on a new leader that this server doesn't know of yet.
+/// Call this if a client names an event that this server lacks. That can mean that the pipeline was replaced.
+/// But the event may also be on a new leader that this server doesn't know of yet, so rule that out before
+/// telling the client.
 ///
-/// On Raft, [`confirm_lead`] waits for those events. On NATS, this fails if another server may have taken
-/// over.
-pub(super) async fn confirm_end(app: &App, name: &str) -> Result<(), ApiError> {
-    let nats_cluster = app.cluster.as_ref().filter(|it| !it.is_raft() && it.has(name));
-    // `confirm_lead` handles all other cases: a replica on Raft, or no replica at all.
-    let Some(cluster) = nats_cluster else { return confirm_lead(app, name).await };
-    let cluster = Arc::clone(cluster);
+/// On Raft, this waits for the missing events. On NATS, it only fails if another server may have taken over.
+pub(super) async fn ensure_replica_is_current(app: &App, name: &str) -> Result<(), ApiError> {
+    let cluster = match &app.cluster {
+        Some(cluster) if !cluster.is_raft() && cluster.has_replica(name) => Arc::clone(cluster),
+        // The replica is on Raft, or there is no replica.
+        _ => return catch_up_if_on_raft(app, name).await,
+    };
     let pipeline = name.to_owned();
     // `leads_log` blocks while it checks that the pipeline's log in NATS shows no later leader.
     let answer = blocking(move || cluster.leads_log(&pipeline)).await?;

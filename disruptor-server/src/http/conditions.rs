@@ -79,12 +79,18 @@ impl Conditions {
             return response;
         }
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
-        if self.if_match.as_ref().is_some_and(|list| !has_tag(list, tag, Comparison::Strong)) {
+        if let Some(required_tags) = &self.if_match
+            && !has_tag(required_tags, tag, Comparison::Strong)
+        {
             return precondition_failed(tag);
         }
-        // A volatile response can change while its tag stays the same, so only `*` matches it.
-        let reliable_tag = if response.extensions().get::<Volatile>().is_some() { None } else { tag };
-        if self.if_none_match.as_ref().is_some_and(|list| has_tag(list, reliable_tag, Comparison::Weak)) {
+        // A response that is marked `Volatile` can change while its tag stays the same, so the client's copy
+        // may be stale. Ignore the tag of such a response. `If-None-Match` then matches only with `*`.
+        let is_volatile = response.extensions().get::<Volatile>().is_some();
+        let reliable_tag = if is_volatile { None } else { tag };
+        if let Some(cached_tags) = &self.if_none_match
+            && has_tag(cached_tags, reliable_tag, Comparison::Weak)
+        {
             // A 304 has no body, and so no content type. It keeps the other headers, such as `ETag`.
             response.headers_mut().remove(CONTENT_TYPE);
             *response.status_mut() = StatusCode::NOT_MODIFIED;

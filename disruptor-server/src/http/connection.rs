@@ -64,26 +64,28 @@ impl Connection {
         self.0.ends_when_closed.store(true, Ordering::Relaxed);
     }
 
-    /// Cancels `close_after` when its request is over. A proxy may reuse the connection for requests with
-    /// other tokens, and those must not be cut off when the earlier request loses its permission.
-    pub(super) fn keep_open(&self) {
+    /// Cancels the task that would close the socket if a request lost its permission. Call this once that
+    /// request is over, because a proxy may reuse the connection for requests with other tokens.
+    pub(super) fn cancel_close_on_revocation(&self) {
         *lock(&self.0.closer) = None;
     }
 
-    /// Closes the socket when `event` completes, unless the current request has ended by then.
-    pub(super) fn close_after(&self, event: impl Future<Output = ()> + Send + 'static) {
+    /// Closes the socket when `revocation` completes, unless the current request has ended by then.
+    pub(super) fn close_on_revocation(&self, revocation: impl Future<Output = ()> + Send + 'static) {
         let socket = self.0.socket.clone();
-        // The task is in a set of its own, so that dropping or replacing the set cancels it.
-        lock(&self.0.closer).insert(JoinSet::new()).spawn(async move {
-            event.await;
+        // When the request ends, `cancel_close_on_revocation` drops this `JoinSet`, which cancels the task.
+        let mut closer = lock(&self.0.closer);
+        let tasks = closer.insert(JoinSet::new());
+        tasks.spawn(async move {
+            revocation.await;
             socket.close();
         });
     }
 
-    /// Cancels what the previous request has set with `close_after` and `end_when_closed`.
-    pub(super) fn begin_request(&self) {
-        self.keep_open();
-        // Relaxed: as above.
+    /// Cancels what the previous request has set with `close_on_revocation` and `end_when_closed`.
+    pub(super) fn reset_close_conditions(&self) {
+        self.cancel_close_on_revocation();
+        // Relaxed: only the connection's task uses the flag.
         self.0.ends_when_closed.store(false, Ordering::Relaxed);
     }
 
@@ -94,7 +96,7 @@ impl Connection {
         input: &Input<R>,
         context: &mut Context<'_>,
     ) -> bool {
-        // Relaxed: as above.
+        // Relaxed: only the connection's task uses the flag.
         if !self.0.ends_when_closed.load(Ordering::Relaxed) {
             return false;
         }
@@ -110,19 +112,19 @@ pub(super) struct Input<R>(Arc<Mutex<Metered<R>>>);
 /// Keeps hyper's read buffer within the memory budget.
 struct Metered<R> {
     /// Hyper doubles its read buffer whenever a read fills it. This reader therefore caps each read just
-    /// below the buffer's size, unless `buffer` has reserved enough memory for the doubled buffer.
+    /// below the buffer's size, unless `buffer_memory` covers the doubled buffer.
     reader: BufReader<Take<R>>,
-    buffer: Reservation,
+    buffer_memory: Reservation,
     /// The number of bytes of an incomplete request head, or `None` while a request is being served.
     head_bytes: Option<usize>,
-    head: Reservation,
+    head_memory: Reservation,
 }
 
 impl<R: AsyncRead> Metered<R> {
     /// Returns the limit for one read: one byte less than the memory reserved for hyper's read buffer. Hyper
     /// doubles its buffer when a read fills it, so this limit keeps the buffer within the reservation.
     fn max_read_bytes(&self) -> usize {
-        self.buffer.bytes().max(FIRST_BUFFER_BYTES) - 1
+        self.buffer_memory.bytes().max(FIRST_BUFFER_BYTES) - 1
     }
 
     /// Updates the reservations after a read of `bytes` bytes, and limits the next read to the reserved
@@ -141,46 +143,56 @@ impl<R: AsyncRead> Metered<R> {
 
     /// Tries to reserve memory for a read buffer of four times the current size, up to the maximum.
     fn allow_larger_reads(&mut self) {
-        let buffer_bytes = self.buffer.bytes().max(FIRST_BUFFER_BYTES);
+        let buffer_bytes = self.buffer_memory.bytes().max(FIRST_BUFFER_BYTES);
         // If the budget has no room, the connection continues with small reads.
-        let _ = self.buffer.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
+        let _ = self.buffer_memory.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
     }
 
-    /// Adds a read to the incomplete request head, if there is one. Fails if the head is long, and the budget
-    /// has no room for it.
+    /// Counts `bytes` that were just read towards the size of the request head, if one is still arriving.
+    /// Reserves memory for a long head, and fails if the budget has no room.
     fn count_head(&mut self, bytes: usize) -> io::Result<()> {
         let Some(earlier_bytes) = self.head_bytes else { return Ok(()) };
         self.head_bytes = Some(earlier_bytes + bytes);
-        // Judge the head's size by the earlier reads alone. This read might end the head, and contain a body.
+        // The latest read might hold the end of the head and then a body. Only `earlier_bytes` are sure to
+        // belong to the head, so they alone decide whether it is long.
         if earlier_bytes < LONG_HEAD_BYTES {
             return Ok(());
         }
         // Hyper keeps the incomplete head in a buffer that grows by doubling, so reserve twice its size.
-        let is_reserved = self.head.try_resize(2 * earlier_bytes);
+        let is_reserved = self.head_memory.try_resize(2 * earlier_bytes);
         if is_reserved { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
     }
 }
 
 impl<R: AsyncRead> Input<R> {
+    /// Wraps the `reader` that hyper reads from. Larger read buffers and long request heads are charged to
+    /// `account`.
     pub(super) fn new(reader: R, account: &Account) -> Self {
         // Hyper doubles its buffer whenever a read fills it, so read one byte less than the buffer holds.
         let max_first_read = FIRST_BUFFER_BYTES as u64 - 1;
         Self(Arc::new(Mutex::new(Metered {
-            // The `BufReader` lets `is_abandoned` look at the next byte without consuming it. One byte is
-            // enough for that, and hyper's reads bypass so small a buffer.
+            // The `BufReader` is only there so that `Connection::is_abandoned` can peek at the next byte.
+            // With a capacity of 1, it passes hyper's reads straight through.
             reader: BufReader::with_capacity(1, reader.take(max_first_read)),
-            buffer: account.empty(Use::Buffers),
+            buffer_memory: account.empty(Use::Buffers),
             head_bytes: Some(0),
-            head: account.empty(Use::SmallRequests),
+            head_memory: account.empty(Use::SmallRequests),
         })))
     }
 
-    /// Sets whether the next bytes are the head of a request. The memory of a body is counted by its handler.
-    pub(super) fn expect_head(&self, is_head: bool) {
+    /// Counts the next bytes as the head of a request, and frees the memory of the previous head.
+    pub(super) fn start_counting_head(&self) {
         let mut metered = lock(&self.0);
-        metered.head_bytes = if is_head { Some(0) } else { None };
-        // In both cases the previous head is complete, so free the memory that was reserved for it.
-        metered.head.resize(0);
+        metered.head_bytes = Some(0);
+        metered.head_memory.resize(0);
+    }
+
+    /// Stops counting incoming bytes as part of a request head, and frees the memory that was reserved for
+    /// the head. The request's handler counts the memory of the body.
+    pub(super) fn stop_counting_head(&self) {
+        let mut metered = lock(&self.0);
+        metered.head_bytes = None;
+        metered.head_memory.resize(0);
     }
 }
 

@@ -2,9 +2,9 @@
 //!
 //! A *resend* publishes a dead letter's event again, under a new sequence. A *retry* makes a consumer group
 //! deliver the event again, under its old sequence. A dead letter is *open* until it is *settled*, that is,
-//! resent, retried or dismissed. Settlements are saved in the stream's notes, and `Known` is their copy in
-//! memory. Several stages may have a dead letter for one event, so each settlement has a *scope*: either one
-//! dead letter, or all dead letters of the event (`ALL_STAGES`).
+//! resent, retried or dismissed. Settlements are saved in the stream's notes. Several stages may have a dead
+//! letter for one event, so each settlement has a *scope*: either one dead letter, or all dead letters of the
+//! event (`ALL_STAGES`).
 
 use std::sync::Arc;
 
@@ -23,15 +23,15 @@ use serde::de::IgnoredAny;
 use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
-use super::blocking::{blocking, wait_for_notes};
+use super::blocking::{blocking, wait_for_replicated_notes};
 use super::extract::{Count, Path, Payload, Query};
-use super::groups::{change, find_group, find_writable};
+use super::groups::{change_and_replicate, find_group, find_with_writable_groups};
 use super::headers::prefers_json;
-use super::lookup::{find, find_led};
+use super::lookup::{find, find_as_leader};
 use super::object::expect_empty;
-use super::ownership::check_resend;
+use super::ownership::refuse_resend_in_replicated_service;
 use super::problem::{ApiError, OtherResponses, json};
-use crate::letters::{ALL_STAGES, EventId, Known, Settlement, dead_letters, scope};
+use crate::letters::{ALL_STAGES, EventId, Settlement, Settlements, dead_letters, scope};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
@@ -74,20 +74,25 @@ struct DeadLetterPage {
     letters: Vec<disruptor_api::DeadLetter>,
 }
 
-/// Appends a dead letter as one line of JSON. `done` is its settlement, if it has one.
-fn write(letter: &DeadLetter<'_>, done: Option<Settlement>, writer: &mut Writer, into: &mut BytesMut) {
-    let text = |text: &str| serde_json::to_string(text).unwrap_or_default();
+/// Appends a dead letter as one line of JSON. `settlement` says if it was sent again or dismissed.
+fn write_letter(
+    letter: &DeadLetter<'_>,
+    settlement: Option<Settlement>,
+    writer: &mut Writer,
+    into: &mut BytesMut,
+) {
+    let to_json = |text: &str| serde_json::to_string(text).unwrap_or_default();
     let number = letter.number;
-    let stage = text(letter.consumer);
-    let reason = text(letter.reason);
+    let stage = to_json(letter.consumer);
+    let reason = to_json(letter.reason);
     let time = humantime::format_rfc3339_millis(letter.time);
-    let done = match done {
+    let settled = match settlement {
         None => String::new(),
         Some(Settlement::Sent(sequence)) => format!("\"sent\":{sequence},"),
         Some(Settlement::Dismissed) => "\"dismissed\":true,".to_owned(),
     };
     let head = format!(
-        "{{\"number\":{number},\"stage\":{stage},\"reason\":{reason},\"time\":\"{time}\",{done}\"event\":"
+        "{{\"number\":{number},\"stage\":{stage},\"reason\":{reason},\"time\":\"{time}\",{settled}\"event\":"
     );
     into.extend_from_slice(head.as_bytes());
     writer.write(&letter.event, into);
@@ -119,34 +124,43 @@ pub(super) async fn list(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
-    let is_page = prefers_json(&headers);
-    let body =
-        blocking(move || read(&hosted, &query).map(|lines| if is_page { to_page(&lines) } else { lines }));
-    let media = if is_page { "application/json" } else { "application/x-ndjson" };
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static(media))], body.await??).into_response())
+    let is_one_object = prefers_json(&headers);
+    let read_body = move || -> Result<Bytes, ApiError> {
+        let lines = read_lines(&hosted, &query)?;
+        Ok(if is_one_object { to_page(&lines) } else { lines })
+    };
+    let body = blocking(read_body).await??;
+    let media = if is_one_object { "application/json" } else { "application/x-ndjson" };
+    Ok(([(CONTENT_TYPE, HeaderValue::from_static(media))], body).into_response())
 }
 
 /// Joins lines of JSON into a [`DeadLetterPage`].
 fn to_page(lines: &[u8]) -> Bytes {
-    let letters = lines.trim_ascii_end().iter().map(|&byte| if byte == b'\n' { b',' } else { byte });
-    br#"{"letters":["#.iter().copied().chain(letters).chain(*b"]}\n").collect()
+    let opening = br#"{"letters":["#.iter().copied();
+    let comma_separated = lines.trim_ascii_end().iter().map(|&byte| if byte == b'\n' { b',' } else { byte });
+    let closing = *b"]}\n";
+    opening.chain(comma_separated).chain(closing).collect()
 }
 
 /// Reads the pipeline's dead letters that the query selects, as lines of JSON.
-fn read(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
+fn read_lines(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
-    let write_lines = |settled: &Known| write_all(&letters, settled, query);
-    // The outer error is from reading the settlements, and the inner one from reading the dead letters.
-    let lines_or_error = hosted.settled.read(&letters, write_lines).map_err(unreadable)?;
+    let write_lines = |settlements: &Settlements| write_selected(&letters, settlements, query);
+    let lines_or_error = hosted.settlements.with_current(&letters, write_lines).map_err(unreadable)?;
     Ok(lines_or_error?.freeze())
 }
 
 /// Returns the dead letters that the query selects, as lines of JSON.
-fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Result<BytesMut, ApiError> {
+fn write_selected(
+    letters: &DeadLetters,
+    settlements: &Settlements,
+    query: &DeadQuery,
+) -> Result<BytesMut, ApiError> {
     let writes_only_data = false;
     let mut listing = Listing {
         query,
-        settled,
+        includes_settled: query.done,
+        settlements,
         remaining: query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS)),
         lines: BytesMut::new(),
         writer: Writer::new(Frame::Nothing, writes_only_data),
@@ -162,7 +176,8 @@ fn write_all(letters: &DeadLetters, settled: &Known, query: &DeadQuery) -> Resul
 /// The response to a query for dead letters, while it is written.
 struct Listing<'a> {
     query: &'a DeadQuery,
-    settled: &'a Known,
+    includes_settled: bool,
+    settlements: &'a Settlements,
     /// How many more dead letters the response may have.
     remaining: u64,
     lines: BytesMut,
@@ -173,31 +188,36 @@ impl Listing<'_> {
     /// Appends the selected dead letters, oldest first, until the response is full.
     fn add_oldest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
         let from = self.query.from.map_or(0, |from| from.0 as Sequence);
-        if let Some(first) = self.first_candidate(from)
-            && let Some(last) = self.last_candidate(Sequence::MAX)
-        {
-            letters.read_while(first, |letter| {
-                let has_room = self.add(letter);
-                has_room && letter.number < last
-            })?;
-        }
+        // By default, the query omits dead letters that are settled (sent again or dismissed). `first` and
+        // `last` are then the numbers of the first and the last unsettled dead letter.
+        let Some(first) = self.first_candidate(from) else { return Ok(()) };
+        let Some(last) = self.last_candidate(Sequence::MAX) else { return Ok(()) };
+        letters.read_while(first, |letter| {
+            let has_room = self.add_if_wanted(letter);
+            has_room && letter.number < last
+        })?;
         Ok(())
     }
 
     /// Appends the selected dead letters, newest first, until the response is full.
     fn add_newest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
         let newest = letters.len() as Sequence - 1;
-        let mut up_to = self.query.from.map_or(newest, |from| newest.min(from.0 as Sequence));
-        // The journal only reads forwards, so go back one block at a time, and reverse each block.
-        while let Some(last) = self.last_candidate(up_to)
-            && last >= 0
+        let mut highest_unread = match &self.query.from {
+            Some(from) => newest.min(from.0 as Sequence),
+            None => newest,
+        };
+        // `letters` can only be read forwards. So step back one block at a time, and reverse each block. A
+        // block ends at the highest unread number that the response may include. That number is -1 once dead
+        // letter 0 has been read.
+        while let Some(block_last) = self.last_candidate(highest_unread)
+            && block_last >= 0
         {
-            let first = (last - BLOCK_LETTERS + 1).max(0);
-            let has_room = self.add_block_in_reverse(letters, first, last)?;
+            let block_first = (block_last - BLOCK_LETTERS + 1).max(0);
+            let has_room = self.add_block_in_reverse(letters, block_first, block_last)?;
             if !has_room {
                 break;
             }
-            up_to = first - 1;
+            highest_unread = block_first - 1;
         }
         Ok(())
     }
@@ -220,7 +240,10 @@ impl Listing<'_> {
             letter.number < last
         })?;
         for number in wanted.into_iter().rev() {
-            let has_room = letters.get(number, |letter| self.add(letter))?.unwrap_or(false);
+            let Some(has_room) = letters.get(number, |letter| self.add_if_wanted(letter))? else {
+                // The dead letter is gone, so the response ends here.
+                return Ok(false);
+            };
             if !has_room {
                 return Ok(false);
             }
@@ -228,30 +251,38 @@ impl Listing<'_> {
         Ok(true)
     }
 
-    /// Returns the lowest number, `from` or above, that the response may include. With `query.done`, that is
-    /// `from` itself. Otherwise it is the number of the next open dead letter, or `None` if there is none.
+    /// Returns the lowest number, `from` or above, that the response may include, if there is one. Unless
+    /// `includes_settled` is set, that must be a dead letter that is still open: not sent again or dismissed.
     fn first_candidate(&self, from: Sequence) -> Option<Sequence> {
-        if self.query.done { Some(from) } else { self.settled.open_numbers().range(from..).next().copied() }
+        if self.includes_settled {
+            return Some(from);
+        }
+        self.settlements.open_numbers().range(from..).next().copied()
     }
 
-    /// Like `first_candidate`, but returns the highest number, `up_to` or below.
+    /// Returns the highest number, `up_to` or below, that the response may include, if there is one. Unless
+    /// `includes_settled` is set, that must be a dead letter that is still open: not sent again or dismissed.
     fn last_candidate(&self, up_to: Sequence) -> Option<Sequence> {
-        if self.query.done {
+        if self.includes_settled {
             return Some(up_to);
         }
-        self.settled.open_numbers().range(..=up_to).next_back().copied()
+        self.settlements.open_numbers().range(..=up_to).next_back().copied()
     }
 
-    /// Whether the query selects this dead letter. A settled one is selected only with `query.done`.
+    /// Whether the query selects this dead letter.
     fn is_wanted(&self, letter: &DeadLetter<'_>) -> bool {
-        let has_wanted_stage = self.query.stage.as_ref().is_none_or(|stage| stage == letter.consumer);
-        has_wanted_stage && (self.query.done || self.settled.find(letter).is_none())
+        if let Some(wanted_stage) = &self.query.stage
+            && wanted_stage != letter.consumer
+        {
+            return false;
+        }
+        self.includes_settled || self.settlements.find(letter).is_none()
     }
 
     /// Appends a dead letter if the query selects it. Returns whether the response has room for more.
-    fn add(&mut self, letter: &DeadLetter<'_>) -> bool {
+    fn add_if_wanted(&mut self, letter: &DeadLetter<'_>) -> bool {
         if self.remaining > 0 && self.is_wanted(letter) {
-            write(letter, self.settled.find(letter), &mut self.writer, &mut self.lines);
+            write_letter(letter, self.settlements.find(letter), &mut self.writer, &mut self.lines);
             self.remaining -= 1;
         }
         self.remaining > 0 && self.lines.len() < MAX_RESPONSE_BYTES
@@ -259,7 +290,7 @@ impl Listing<'_> {
 }
 
 /// A dead letter that a request names.
-struct Named {
+struct RequestedLetter {
     letters: DeadLetters,
     number: Sequence,
     stage: String,
@@ -274,63 +305,68 @@ struct Named {
     own_settlement: Option<Settlement>,
 }
 
-fn unknown(number: Sequence) -> ApiError {
+fn letter_not_found(number: Sequence) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, format!("the pipeline has no dead letter {number}"))
         .code(Code::DeadLetterNotFound)
 }
 
-impl Named {
-    /// Reads the dead letter with this number, and whether it was resent or dismissed. Fails with 404 if
-    /// there is no such dead letter.
+impl RequestedLetter {
+    /// Reads the dead letter with this number, and its settlement, which says whether it was sent again or
+    /// dismissed. Fails with 404 if there is no such dead letter.
     fn find(hosted: &Hosted, number: Sequence) -> Result<Self, ApiError> {
-        let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| unknown(number))?;
-        let look_up =
-            |settled: &Known| letters.get(number, |letter| Self::new(&letters, number, letter, settled));
-        // The outer error is from reading the settlements, and the inner one from reading the dead letter.
-        let looked_up = hosted.settled.read(&letters, look_up).map_err(unreadable)?;
-        let named: Option<Self> = looked_up?;
-        named.ok_or_else(|| unknown(number))
+        let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| letter_not_found(number))?;
+        let look_up = |settlements: &Settlements| {
+            letters.get(number, |letter| Self::new(&letters, number, letter, settlements))
+        };
+        let look_up_result = hosted.settlements.with_current(&letters, look_up).map_err(unreadable)?;
+        let found: Option<Self> = look_up_result?;
+        found.ok_or_else(|| letter_not_found(number))
     }
 
-    fn new(letters: &DeadLetters, number: Sequence, letter: &DeadLetter<'_>, settled: &Known) -> Self {
+    fn new(
+        letters: &DeadLetters,
+        number: Sequence,
+        letter: &DeadLetter<'_>,
+        settlements: &Settlements,
+    ) -> Self {
         Self {
             stage: letter.consumer.to_owned(),
             scope: scope(letter),
             event: EventId::of(letter),
-            settlement: settled.find(letter),
-            own_settlement: settled.find_own(letter),
+            settlement: settlements.find(letter),
+            own_settlement: settlements.find_own(letter),
             letters: letters.clone(),
             number,
         }
     }
 
-    /// Publishes the event again as it is, unless that has happened already. One such resend settles the
-    /// event's dead letters in all stages.
+    /// Publishes the event again as it is, unless it has been resent already. Other stages may have dead
+    /// letters for the same event, and this marks all of them as resent too.
     fn resend_unchanged(&self, hosted: &Hosted) -> Result<Published, ApiError> {
         let stream = hosted.pipeline.stream();
         if let Some(sequence) = self.earlier_resend(stream, self.settlement) {
-            // The earlier request may have ended before its settlement was replicated, so wait for that.
-            wait_for_notes(hosted)?;
+            // The earlier request has saved its resend in a note, which may not be replicated yet.
+            wait_for_replicated_notes(hosted)?;
             return Ok(duplicate_of(sequence));
         }
         let receipt = self.publish_with(|letter| publish_unchanged(stream, letter, self.event))?;
         self.finish_resend(hosted, &receipt, &[&self.scope, ALL_STAGES])
     }
 
-    /// Publishes the event again with other data, unless this dead letter has been resent already. Each
-    /// stage's dead letter for the event can get its own data.
+    /// Publishes the event again with corrected `data`, unless this dead letter has been resent already. If
+    /// several stages have a dead letter for the event, each stage can get its own correction.
     fn resend_corrected(&self, hosted: &Hosted, data: &[u8]) -> Result<Published, ApiError> {
         let stream = hosted.pipeline.stream();
         if let Some(sequence) = self.earlier_resend(stream, self.own_settlement) {
-            // The earlier request may have ended before its settlement was replicated, so wait for that.
-            wait_for_notes(hosted)?;
+            // The earlier request has saved its resend in a note, which may not be replicated yet.
+            wait_for_replicated_notes(hosted)?;
             return Ok(duplicate_of(sequence));
         }
         let line = to_json_line(data)?;
         let receipt = self.publish_with(|letter| publish_corrected(stream, letter, &line))?;
-        // The stream drops a correction whose id it knows, and that id names only the stage and the event. If
-        // the stage has another dead letter for this event, the earlier correction might be that one's. The
-        // request then fails unless the data is the same.
+        // This stage may have a second dead letter for the same event, a *sibling*. Corrections of both get
+        // the same message id. So if the sibling was corrected first, the stream has dropped `line` as a
+        // duplicate. That is acceptable only if both corrections have the same data.
         if !receipt.is_new() && self.has_sibling()? {
             ensure_same_correction(stream, receipt.wait()?, &line)?;
         }
@@ -339,11 +375,16 @@ impl Named {
 
     /// Whether this dead letter's stage has also given up on the same event for another reason.
     fn has_sibling(&self) -> Result<bool, ApiError> {
-        let mut is_found = false;
-        self.letters.read_while(0, |letter| {
+        let is_sibling = |letter: &DeadLetter<'_>| {
             let has_same_stage_and_event = letter.consumer == self.stage && EventId::of(letter) == self.event;
-            // The scope includes a hash of the reason.
-            is_found = has_same_stage_and_event && scope(letter) != self.scope;
+            // `scope` returns the stage's name plus a hash of the reason. The stages are equal here, so
+            // different scopes mean different reasons.
+            has_same_stage_and_event && scope(letter) != self.scope
+        };
+        let mut is_found = false;
+        let oldest = 0;
+        self.letters.read_while(oldest, |letter| {
+            is_found = is_sibling(letter);
             !is_found
         })?;
         Ok(is_found)
@@ -356,12 +397,12 @@ impl Named {
     ) -> Result<Receipt, ApiError> {
         match self.letters.get(self.number, publish)? {
             Some(published) => published,
-            None => Err(unknown(self.number)),
+            None => Err(letter_not_found(self.number)),
         }
     }
 
-    /// Waits until the resent event is committed, and then settles the dead letters in `scopes`. Returns the
-    /// response once that is replicated.
+    /// Waits until the resent event is committed, and then marks dead letters of the event as resent.
+    /// `scopes` says which ones. Returns the response once the notes that store these marks are replicated.
     fn finish_resend(
         &self,
         hosted: &Hosted,
@@ -370,13 +411,13 @@ impl Named {
     ) -> Result<Published, ApiError> {
         let sequence = receipt.wait()?;
         self.settle(hosted, scopes, Settlement::Sent(sequence))?;
-        wait_for_notes(hosted)?;
+        wait_for_replicated_notes(hosted)?;
         let duplicate = !receipt.is_new();
         Ok(build!(Published { sequence, events: 1, duplicate }))
     }
 
-    /// Makes the dead letter's group deliver the event again, unless it has been retried or resent already.
-    /// Returns the response, but doesn't settle the dead letter.
+    /// Makes the consumer group that gave up on the event deliver it again, unless the event has been retried
+    /// or resent already. The caller must record a new retry with `settle`.
     fn retry_once(&self, stream: &Stream) -> Result<Published, ApiError> {
         let number = self.number;
         let Some(group) = self.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
@@ -392,17 +433,20 @@ impl Named {
         Ok(build!(Published { sequence, events: 1, duplicate: false }))
     }
 
-    /// Returns the sequence of the resend that `settlement` records. Returns `None` if it records no resend,
-    /// or if the resent event is lost. The event may then be published again.
+    /// If `settlement` says that the event was resent (published again), returns the event's new sequence.
+    /// Returns `None` if there was no resend, or if the stream has lost the resent event.
     fn earlier_resend(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
-        let sequence = self.earlier_resend_or_retry(stream, settlement)?;
-        // An earlier retry must not prevent a resend, because the group may have dropped the retry, for
-        // example when it was rewound.
-        if self.is_retry(sequence) { None } else { Some(sequence) }
+        let Some(Settlement::Sent(sequence)) = settlement else { return None };
+        if self.is_retry(sequence) {
+            // The event was only retried within its consumer group. That must not prevent a resend, because
+            // the group may have dropped the retry, for example in a rewind.
+            return None;
+        }
+        if self.is_resend_lost(stream, sequence) { None } else { Some(sequence) }
     }
 
-    /// Returns the sequence under which the event was sent again, according to `settlement`. A resend
-    /// publishes a new event, and counts only if that event isn't lost. A retry in a group always counts.
+    /// Returns the sequence of the retry or resend that `settlement` records. Returns `None` if it records
+    /// neither, or if the stream has lost the event that the resend published.
     fn earlier_resend_or_retry(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
         let Some(Settlement::Sent(sequence)) = settlement else { return None };
         if self.is_retry(sequence) {
@@ -411,42 +455,46 @@ impl Named {
         if self.is_resend_lost(stream, sequence) { None } else { Some(sequence) }
     }
 
-    /// Whether sending the event again under this sequence was a retry. A retry keeps the event's sequence,
-    /// and a resend gets a new one.
+    /// The event was sent again at `sequence`. Returns true if that was a retry, which keeps the event's
+    /// original sequence, and false if it was a resend, which gets a new sequence.
     fn is_retry(&self, sequence: Sequence) -> bool {
         sequence == self.event.sequence
     }
 
-    /// Whether a truncation or a failover has removed the event that was resent with this sequence.
+    /// Whether a truncation or a failover has removed the event that a resend published at `sequence`.
     fn is_resend_lost(&self, stream: &Stream, sequence: Sequence) -> bool {
         match stream.consumer(Start::At(sequence)).try_next() {
-            Ok(Some(event)) if event.id().is_some_and(|id| self.is_id_of_resend(id)) => false,
-            // The sequence is free, or belongs to another event.
-            Ok(_) => true,
-            // Retention has removed the event, which isn't a loss. Any other read error is treated the same.
+            Ok(Some(event)) => {
+                // After a loss, another event may have taken this sequence.
+                let is_the_resent_event = event.id().is_some_and(|id| self.is_id_of_resend(id));
+                !is_the_resent_event
+            }
+            // The stream now ends before this sequence.
+            Ok(None) => true,
+            // Retention has removed the event, or the read has failed. Neither counts as a loss.
             Err(_) => false,
         }
     }
 
-    /// Whether a resend of this event can have this id. Such an id begins with `dead/`, and ends with
-    /// `/event-SEQUENCE@TIME`, where the sequence is that of the original event. The ids of earlier releases
-    /// may lack the time, or that whole ending.
+    /// Whether a message with this `id` may be a resend of `self.event`. A resend's id begins with `dead/`,
+    /// and ends with `/event-SEQUENCE@TIME`, which names the original event. Earlier releases wrote ids
+    /// without the time, or without that whole ending.
     fn is_id_of_resend(&self, id: &str) -> bool {
         if !id.starts_with("dead/") {
             return false;
         }
         let Some((_, ending)) = id.rsplit_once("/event-") else {
-            // Such an old id doesn't name its event, so it may belong to this one.
+            // The id is from an earlier release and names no event, so it may belong to `self.event`.
             return true;
         };
         let sequence = ending.split_once('@').map_or(ending, |(sequence, _time)| sequence);
         sequence.parse::<Sequence>() == Ok(self.event.sequence)
     }
 
-    /// Records that the event was resent or dismissed. Each of the `scopes` covers either one dead letter of
-    /// the event, or all of them (`ALL_STAGES`).
+    /// Marks dead letters of the event as sent again or dismissed. `scopes` says which ones: `self.scope`
+    /// stands for this dead letter, and `ALL_STAGES` for every dead letter of the event.
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), ApiError> {
-        let saved = hosted.settled.settle(&self.letters, scopes, self.event, settlement);
+        let saved = hosted.settlements.settle(&self.letters, scopes, self.event, settlement);
         saved.map_err(|error| {
             ApiError::later(format!("cannot record that the dead letter was resent or dismissed: {error}"))
         })
@@ -490,20 +538,23 @@ pub(super) async fn resend(
     Path((pipeline, number)): Path<(String, Sequence)>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let hosted = find_led(&app, &pipeline)?;
-    // This refuses a resend to the outputs of a replicated service, whose replicas would then differ.
-    check_resend(&app, &hosted)?;
+    let hosted = find_as_leader(&app, &pipeline)?;
+    refuse_resend_in_replicated_service(&app, &hosted)?;
     let publish = move || {
-        let named = Named::find(&hosted, number)?;
-        if body.is_empty() { named.resend_unchanged(&hosted) } else { named.resend_corrected(&hosted, &body) }
+        let letter = RequestedLetter::find(&hosted, number)?;
+        if body.is_empty() {
+            letter.resend_unchanged(&hosted)
+        } else {
+            letter.resend_corrected(&hosted, &body)
+        }
     };
     Ok(json(StatusCode::OK, &blocking(publish).await??))
 }
 
 /// Publishes a dead letter's event again as it is. `event` identifies that event.
 fn publish_unchanged(stream: &Stream, letter: &DeadLetter<'_>, event: EventId) -> Result<Receipt, ApiError> {
-    // Several stages may have dead-lettered the same event. Derive the id from the event, so that it is
-    // published only once even if those dead letters are resent concurrently.
+    // Several stages may have a dead letter for this event, and those may be resent concurrently. The message
+    // id depends only on the event, so the stream drops all but the first resend as duplicates.
     let id = format!("dead/event-{}@{:x}", event.sequence, event.time);
     Ok(stream.publisher().publish(letter.event.message().id(&id))?)
 }
@@ -559,23 +610,24 @@ pub(super) async fn retry(
     Path((pipeline, number)): Path<(String, Sequence)>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let hosted = find_writable(&app, &pipeline)?;
+    let hosted = find_with_writable_groups(&app, &pipeline)?;
     expect_empty(&body, "no body, or resend the dead letter to change its data")?;
     let retry_once = move |hosted: &Hosted| {
-        let named = Named::find(hosted, number)?;
-        let response = named.retry_once(hosted.pipeline.stream())?;
-        Ok((named, response))
+        let letter = RequestedLetter::find(hosted, number)?;
+        let response = letter.retry_once(hosted.pipeline.stream())?;
+        Ok((letter, response))
     };
-    let (named, response) = change(&app, Arc::clone(&hosted), retry_once).await?;
-    // `change` has waited until the retry is replicated. If the dead letter were settled before that, a
-    // failover could keep the settlement and lose the retry.
+    // Replicate the retry before `settle` marks the dead letter as retried. In the opposite order, a failover
+    // could keep the mark and lose the retry.
+    let (letter, response) = change_and_replicate(&app, Arc::clone(&hosted), retry_once).await?;
     let Published { sequence, duplicate, .. } = response;
     let settle = move || {
-        // A duplicate is settled already, but that settlement might not be replicated yet. So always wait.
         if !duplicate {
-            named.settle(&hosted, &[&named.scope], Settlement::Sent(sequence))?;
+            letter.settle(&hosted, &[&letter.scope], Settlement::Sent(sequence))?;
         }
-        wait_for_notes(&hosted)
+        // The mark is stored in a note. Wait even if this request is a duplicate, because the earlier
+        // request's note might not be replicated yet.
+        wait_for_replicated_notes(&hosted)
     };
     blocking(settle).await??;
     Ok(json(StatusCode::OK, &response))
@@ -612,15 +664,16 @@ pub(super) async fn dismiss(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
 ) -> Result<StatusCode, ApiError> {
-    let hosted = find_led(&app, &pipeline)?;
+    let hosted = find_as_leader(&app, &pipeline)?;
     let dismiss = move || {
-        let named = Named::find(&hosted, number)?;
-        // A dead letter that is already settled stays as it is. Even then, the request waits until the
-        // settlement is replicated, because an earlier request may have ended before that.
-        if named.settlement.is_none() {
-            named.settle(&hosted, &[&named.scope], Settlement::Dismissed)?;
+        let letter = RequestedLetter::find(&hosted, number)?;
+        // If the dead letter was already sent again or dismissed, leave it as it is.
+        if letter.settlement.is_none() {
+            letter.settle(&hosted, &[&letter.scope], Settlement::Dismissed)?;
         }
-        wait_for_notes(&hosted)?;
+        // `settle` stores its change in a note. Wait even if this request has changed nothing, because an
+        // earlier request's note might not be replicated yet.
+        wait_for_replicated_notes(&hosted)?;
         Ok(StatusCode::NO_CONTENT)
     };
     blocking(dismiss).await?

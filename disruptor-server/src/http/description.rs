@@ -20,11 +20,10 @@ impl utoipa::Modify for Token {
             .description(Some("A ticket for this pipeline, in place of a token."))
             .schema(Some(<String as utoipa::PartialSchema>::schema()))
             .build();
-        // `LINES` is the table of all routes. A route's `reach` says, among other things, whether a ticket
-        // can replace the token.
+        // Add the parameter to each GET route that accepts a ticket. `LINES` is the table of all routes.
         let takes_ticket = |rule: &Rule| matches!(rule.reach, Reach::PipelineOrTicket | Reach::Service);
-        for line in LINES.iter().filter(|line| line.method == "get" && takes_ticket(&line.rule)) {
-            let operation = api.paths.paths.get_mut(line.path).and_then(|path| path.get.as_mut());
+        for route in LINES.iter().filter(|route| route.method == "get" && takes_ticket(&route.rule)) {
+            let operation = api.paths.paths.get_mut(route.path).and_then(|path| path.get.as_mut());
             operation
                 .expect("the route has this method")
                 .parameters
@@ -41,33 +40,40 @@ pub(super) struct RenamedKeys;
 impl utoipa::Modify for RenamedKeys {
     fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
         let schemas = &mut api.components.get_or_insert_default().schemas;
-        // `owner` names the type that has the key. A struct gets a second property, and an enum a second
-        // variant. The match returns the type's description, to which a note is added.
-        for &(owner, old, new) in disruptor_api::renamed::KEYS {
-            let description = match schemas.get_mut(owner) {
-                Some(RefOr::T(Schema::Object(object))) => {
-                    object.properties.insert(new.to_owned(), object.properties[old].clone());
-                    &mut object.description
-                }
-                Some(RefOr::T(Schema::OneOf(variants))) => {
-                    let renamed = variants.items.iter().find_map(|variant| rename_variant(variant, old, new));
-                    variants.items.extend(renamed);
-                    &mut variants.description
-                }
-                _ => continue,
-            };
-            let note = format!(" Requests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
-            description.get_or_insert_default().push_str(&note);
+        for &(type_name, old, new) in disruptor_api::renamed::KEYS {
+            if let Some(RefOr::T(schema)) = schemas.get_mut(type_name) {
+                add_new_name(schema, old, new);
+            }
         }
     }
 }
 
-/// Returns a copy of an enum's variant with the key `new` in place of `old`, or `None` if it lacks `old`.
+/// Makes a type's schema accept the key `new` as well as `old`, and says so in its description. A struct gets
+/// a second property, and an enum a second variant.
+fn add_new_name(schema: &mut Schema, old: &str, new: &str) {
+    let note = || format!(" Requests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
+    match schema {
+        Schema::Object(object) => {
+            object.properties.insert(new.to_owned(), object.properties[old].clone());
+            object.description.get_or_insert_default().push_str(&note());
+        }
+        Schema::OneOf(variants) => {
+            let renamed = variants.items.iter().find_map(|variant| rename_variant(variant, old, new));
+            if let Some(renamed) = renamed {
+                variants.items.push(renamed);
+            }
+            variants.description.get_or_insert_default().push_str(&note());
+        }
+        _ => {}
+    }
+}
+
+/// Copies the schema of an enum's variant, and renames the variant from `old` to `new`. Returns `None` for
+/// any other variant. In JSON, a variant is an object with its name as the only key, as in `{"old": ...}`.
 fn rename_variant(variant: &RefOr<Schema>, old: &str, new: &str) -> Option<RefOr<Schema>> {
     let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
     let value = object.properties.remove(old)?;
     object.properties.insert(new.to_owned(), value);
-    // A variant is an object with its name as the only key, as in `{"old": ...}`.
     object.required = vec![new.to_owned()];
     Some(RefOr::T(Schema::Object(object)))
 }
@@ -87,9 +93,11 @@ impl utoipa::Modify for AcceptJson {
             "schema": {"type": "string", "default": "application/json"},
         });
         for operation in api.paths.paths.values_mut().filter_map(|path| path.get.as_mut()) {
-            // Look up the media types of the 200 response in its JSON form, where a missing key gives `null`.
+            // `content` has a key for each media type of the 200 response. The responses are converted to
+            // JSON first, because indexing JSON with a missing key simply gives `null`.
             let content = &serde_json::json!(operation.responses)["200"]["content"];
-            if ["application/json", "application/x-ndjson"].iter().all(|media| content.get(media).is_some()) {
+            let offers = |media: &str| content.get(media).is_some();
+            if offers("application/json") && offers("application/x-ndjson") {
                 let header = serde_json::from_value(header.clone()).expect("a parameter");
                 operation.parameters.get_or_insert_default().push(header);
             }

@@ -24,9 +24,9 @@ fn coding(headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
     // The header may be repeated, and each value may list several codings. A value that isn't text becomes
     // "?", which is rejected below.
     let values = headers.get_all(CONTENT_ENCODING).iter().map(|value| value.to_str().unwrap_or("?"));
-    let values = values.collect::<Vec<_>>().join(",").to_ascii_lowercase();
-    let codings: Vec<_> =
-        values.split(',').map(str::trim).filter(|it| !matches!(*it, "" | "identity")).collect();
+    let list = values.collect::<Vec<_>>().join(",").to_ascii_lowercase();
+    let changes_body = |coding: &&str| !matches!(*coding, "" | "identity");
+    let codings: Vec<_> = list.split(',').map(str::trim).filter(changes_body).collect();
     match codings[..] {
         [] => Ok(None),
         ["gzip" | "x-gzip"] => Ok(Some("gzip")),
@@ -43,22 +43,23 @@ pub(super) fn is_unsupported(headers: &HeaderMap) -> bool {
     coding(headers).is_err()
 }
 
-/// The state of a compressed body.
-pub(super) struct Encoded {
+/// Decompresses one request body.
+pub(super) struct BodyDecompressor {
     name: &'static str,
     decompressor: Decompressor,
     compressed_bytes: u64,
     decompressed_bytes: u64,
 }
 
-/// The result of [`Encoded::step`].
+/// The result of [`BodyDecompressor::step`].
 pub(super) enum Step {
-    /// Decompressed bytes, which may be empty, or `None` at the end of the body.
-    Output(Option<Bytes>),
+    /// Decompressed bytes, which may be empty.
+    Output(Bytes),
+    End,
     NeedsInput,
 }
 
-impl Encoded {
+impl BodyDecompressor {
     /// Returns `None` if the body isn't compressed.
     pub(super) fn of(headers: &HeaderMap) -> Result<Option<Box<Self>>, ApiError> {
         let Some(name) = coding(headers)? else { return Ok(None) };
@@ -72,9 +73,9 @@ impl Encoded {
     }
 
     /// Supplies the next chunk of the body, or `None` at its end.
-    pub(super) fn push(&mut self, part: Option<Bytes>) {
-        self.compressed_bytes += part.as_ref().map_or(0, Bytes::len) as u64;
-        self.decompressor.push(part);
+    pub(super) fn push(&mut self, chunk: Option<Bytes>) {
+        self.compressed_bytes += chunk.as_ref().map_or(0, Bytes::len) as u64;
+        self.decompressor.push(chunk);
     }
 
     /// Decompresses the next chunk, or reports that more input is needed. Fails if the body is invalid, or
@@ -88,14 +89,14 @@ impl Encoded {
                 .help("divide the events among several requests, or send them uncompressed"));
         }
         match self.decompressor.next_chunk() {
-            Ok(part) => {
-                self.decompressed_bytes += part.as_ref().map_or(0, Bytes::len) as u64;
-                Ok(Step::Output(part))
+            Ok(Some(chunk)) => {
+                self.decompressed_bytes += chunk.len() as u64;
+                Ok(Step::Output(chunk))
             }
+            Ok(None) => Ok(Step::End),
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(Step::NeedsInput),
-            // Treat an empty body as valid, and report its end with `None`. Some clients set
-            // `Content-Encoding` on every request, even on requests without a body.
-            Err(_) if self.compressed_bytes == 0 => Ok(Step::Output(None)),
+            // An empty body is valid, because some clients set `Content-Encoding` on every request.
+            Err(_) if self.compressed_bytes == 0 => Ok(Step::End),
             Err(error) => Err(ApiError::bad_request(format!("the body isn't valid {}: {error}", self.name))
                 .help(
                     "send the complete body with curl's --data-binary; any stored lines may be damaged too",
@@ -116,10 +117,10 @@ mod tests {
         let frame = [&b"\x28\xb5\x2f\xfd\x00\x38"[..], &[2, 0, 16, 10].repeat(7), &[3, 0, 16, 10]].concat();
         let expand = |exempt_bytes| {
             let headers = HeaderMap::from_iter([(CONTENT_ENCODING, "zstd".parse().expect("ASCII"))]);
-            let mut encoded = Encoded::of(&headers)?.expect("it is compressed");
-            encoded.push(Some(frame.clone().into()));
-            while let Step::Output(_) = encoded.step(exempt_bytes)? {}
-            Ok::<_, ApiError>(encoded.decompressed_bytes)
+            let mut decompressor = BodyDecompressor::of(&headers)?.expect("it is compressed");
+            decompressor.push(Some(frame.clone().into()));
+            while let Step::Output(_) = decompressor.step(exempt_bytes)? {}
+            Ok::<_, ApiError>(decompressor.decompressed_bytes)
         };
         assert_eq!(expand(1 << 20).expect("within the free size"), 1 << 20);
         assert!(expand(1 << 19).expect_err("a bomb").has_code(Code::TooLarge));

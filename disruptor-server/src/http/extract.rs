@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::Shared;
 use super::body::BodyMemory;
-use super::encoding::Encoded;
+use super::encoding::BodyDecompressor;
 use super::problem::ApiError;
 
 /// The query of a request. Unknown parameters are errors, so that a misspelled one isn't silently ignored.
@@ -64,8 +64,8 @@ const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
 const NODE_MARKS: &[u8] = b"{[,.=:\n";
 const NODE_BYTES: usize = 1536;
 
-/// Whether a body for this path may be parsed into a syntax tree, which needs extra memory. The exceptions
-/// are requests to a group, and a dead letter's replacement data, which is an event.
+/// Whether the handler for this path may parse the body into a syntax tree, which needs extra memory. Only
+/// the routes of groups and of dead letters are exempt. The body for a dead letter is just event data.
 fn is_parsed_into_tree(path: &str) -> bool {
     // In `/api/v1/disruptor/PIPELINE/groups/...`, segment 5 is `groups`, because segment 0 is empty.
     let segment_after_pipeline = path.split('/').nth(5);
@@ -80,18 +80,18 @@ impl FromRequest<Shared> for Payload {
     async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
         let caller = *request.extensions().get().expect("the connection has added the caller");
         let is_parsed = is_parsed_into_tree(request.uri().path());
-        // The memory budget has an account for each pipeline name. These bodies share that of the empty name.
+        // `BodyMemory` charges the memory to a pipeline's account. All `Payload`s share the account named "".
         let no_pipeline = "";
         let mut memory =
-            BodyMemory::new(app, no_pipeline, caller).decompressing(Encoded::of(request.headers())?);
+            BodyMemory::new(app, no_pipeline, caller).decompressing(BodyDecompressor::of(request.headers())?);
         let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
         let body =
             body.ok_or_else(|| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;
         if is_parsed {
             // Also reserve memory for the syntax tree that the handler will build, which can be far larger
-            // than the body. `reserve` takes the new total.
+            // than the body. Each of the characters in `NODE_MARKS` can add a node to that tree.
             let nodes = body.iter().filter(|byte| NODE_MARKS.contains(byte)).count();
-            memory.reserve(memory.bytes() + nodes * NODE_BYTES).await?;
+            memory.reserve_total(memory.bytes() + nodes * NODE_BYTES).await?;
         }
         Ok(Self(memory.attach_to(body)))
     }

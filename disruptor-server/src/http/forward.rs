@@ -23,7 +23,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::client::legacy::ResponseFuture;
 
 use super::access::{Caller, ServedBy};
-use super::body::refuse;
+use super::body::refuse_for_memory;
 use super::connection::Connection;
 use super::headers::{
     ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID,
@@ -97,6 +97,10 @@ pub(super) struct Leader {
     url: String,
 }
 
+/// Completes, with the reason, when this server gives up on the leader, for example after a change of
+/// leadership. It cuts short the waits for a response's head, for its body, and for a WebSocket's end.
+type GiveUpSignal = BoxFuture<'static, &'static str>;
+
 /// What a standby does with a request that is for the leader.
 pub(super) enum Detour {
     Forward(Leader),
@@ -106,13 +110,13 @@ pub(super) enum Detour {
 /// Decides where a request goes. Returns `None` if this server serves it.
 pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &HeaderMap) -> Option<Detour> {
     let cluster = app.cluster.as_ref()?;
-    let (rule, name) = RULES.find(method, uri.path()).ok()?;
-    // `name` is the pipeline in the path. Any server serves a route without one.
-    let name = &*name?;
+    let (rule, pipeline_in_path) = RULES.find(method, uri.path()).ok()?;
+    // Any server serves a route without a pipeline.
+    let name = pipeline_in_path.as_deref()?;
     if !needs_leader(rule.served_by, cluster, name) {
         return None;
     }
-    // The stages of a service's outputs run on the service's leader, so requests about them go there.
+    // If the pipeline holds a service's outputs, requests about its stages go to that service's leader.
     let service = service_in_charge(rule.served_by, app, name);
     let led_pipeline = service.as_deref().unwrap_or(name);
     // A WebSocket to a service is opened with GET, but it can carry calls, so it doesn't count as a read.
@@ -120,7 +124,8 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let leader = match Leader::find(app, led_pipeline, headers).await {
         Ok(Some(leader)) => leader,
         Ok(None) => return None,
-        // No leader is known, or the request was forwarded once already. This server answers a read itself.
+        // `find` fails if no leader is known, or if the request was forwarded once already. This server then
+        // answers a read itself, and rejects any other request.
         Err(_) if is_read => return None,
         Err(failure) => return Some(Detour::Respond(failure.into_response())),
     };
@@ -134,14 +139,14 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
 fn needs_leader(served_by: ServedBy, cluster: &Cluster, pipeline: &str) -> bool {
     match served_by {
         ServedBy::Any => false,
-        // Any server serves such a route while it knows no leader that accepts events.
+        // If no leader that accepts events is known, this server serves the request itself.
         ServedBy::LeaderIfAny => cluster.is_available(pipeline),
         ServedBy::Leader | ServedBy::Connection | ServedBy::Stages | ServedBy::StagesWithoutRedirect => true,
     }
 }
 
-/// Returns the service whose leader serves a route of this pipeline, or `None` if the pipeline's own leader
-/// does. The stages of a service's outputs run on the service's leader.
+/// If a pipeline belongs to a service, its stages run on that service's leader. So for a route that concerns
+/// the stages, this returns the service's name. `None` means that the pipeline's own leader is in charge.
 fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<String> {
     match served_by {
         ServedBy::Stages | ServedBy::StagesWithoutRedirect => {
@@ -159,7 +164,8 @@ fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool
         ServedBy::Connection => !headers.contains_key(ORIGIN),
         // On the routes of a pipeline's stages and consumer groups, only writes are redirected.
         ServedBy::Stages => !is_read,
-        // The routes of dead letters, which each server may number differently.
+        // These are the routes of dead letters. They are always forwarded, because each server may number its
+        // dead letters differently.
         ServedBy::StagesWithoutRedirect => false,
     }
 }
@@ -222,16 +228,12 @@ impl Leader {
         if headers.contains_key(FORWARDED_FOR) {
             return Err(misdirected(&cluster, &node, pipeline));
         }
-        // If the leader's URL has a wildcard host, such as `0.0.0.0`, use the IP address of its gossip.
-        let url = reachable(&url, || {
-            let members = cluster.membership.members();
-            members.iter().find(|member| member.name == node).map(|member| member.address.ip())
-        });
+        let url = replace_wildcard_host(&url, || gossip_ip_of(&cluster, &node));
         Ok(Some(Self { cluster, pipeline: pipeline.to_owned(), node, url }))
     }
 
     /// Returns the URL of the same resource on the leader.
-    fn address(&self, target: &Uri) -> Result<Uri, ApiError> {
+    fn url_for(&self, target: &Uri) -> Result<Uri, ApiError> {
         let path = target.path_and_query().map_or("", |path| path.as_str());
         format!("{}{path}", self.url).parse().map_err(|error| {
             ApiError::later(format!("the URL of the leader `{}` is invalid: {error}", self.node))
@@ -242,7 +244,7 @@ impl Leader {
     /// Returns a 307 response that points to the same resource on the leader. Its body has the format of an
     /// error, for clients that don't follow redirects.
     fn redirect(&self, target: &Uri) -> Result<Response, ApiError> {
-        let address = HeaderValue::try_from(self.address(target)?.to_string()).expect("a URI is a value");
+        let address = HeaderValue::try_from(self.url_for(target)?.to_string()).expect("a URI is a value");
         let failure =
             ApiError::new(StatusCode::TEMPORARY_REDIRECT, format!("`{}` leads the pipeline", self.node))
                 .help("send the request to the URL in the Location header, with your token");
@@ -258,7 +260,7 @@ impl Leader {
         mut request: Request<Body>,
     ) -> Result<Response, ApiError> {
         let node = self.node.clone();
-        let address = self.address(request.uri())?;
+        let address = self.url_for(request.uri())?;
         let connection = take_connection(&mut request);
         let upgrade = take_upgrade(&mut request);
         self.readdress(app, caller, &mut request, address, upgrade.is_some())?;
@@ -267,13 +269,10 @@ impl Leader {
             .connections
             .pool(self.cluster.ca_file())
             .map_err(|detail| ApiError::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
-        let sent = pool.request(request);
+        let pending_response = pool.request(request);
         let leader = Arc::new(self);
-        // `abandoned` completes when the leader is no longer worth waiting for, as when it has lost the
-        // leadership. That ends the wait for the response's head, and later its body or the WebSocket relay.
-        let mut abandoned: BoxFuture<'static, &'static str> =
-            Box::pin(Arc::clone(&leader).abandoned(Arc::clone(app)));
-        let outcome = wait_for_response(sent, &node, &mut abandoned).await;
+        let mut give_up: GiveUpSignal = Box::pin(Arc::clone(&leader).wait_to_give_up(Arc::clone(app)));
+        let outcome = wait_for_response(pending_response, &node, &mut give_up).await;
         let response = match outcome {
             Ok(response) => response,
             // The leader may have crashed. Delay the error briefly, so that a retry can find a new leader.
@@ -288,9 +287,9 @@ impl Leader {
         if let Some(upgrade) = upgrade
             && response.status() == StatusCode::SWITCHING_PROTOCOLS
         {
-            return start_relay(app, caller, connection, upgrade, response, abandoned);
+            return start_relay(app, caller, connection, upgrade, response, give_up);
         }
-        pass_back(response, node, abandoned).await
+        pass_back(response, node, give_up).await
     }
 
     /// Turns a client's request into the request to the leader at `address`.
@@ -331,11 +330,16 @@ impl Leader {
         if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
     }
 
-    /// Whether the cluster runs on NATS, and the leader's heartbeats have stopped. On NATS, a standby's
-    /// status keeps naming a silent leader until another one is elected, which may never happen.
+    /// Whether the leader's heartbeats have stopped. Always false on Raft: only a cluster on NATS needs this
+    /// check. On NATS, a standby still reports a silent server as the leader until the next election, which
+    /// may never happen.
     fn is_silent(&self) -> bool {
         let heard_at = self.cluster.details(&self.pipeline).and_then(|details| details.leader_heard_at);
-        !self.cluster.is_raft() && heard_at.is_none_or(|time| time.elapsed() >= SILENCE_TIMEOUT)
+        if self.cluster.is_raft() {
+            return false;
+        }
+        let Some(heard_at) = heard_at else { return true };
+        heard_at.elapsed() >= SILENCE_TIMEOUT
     }
 
     /// Completes, with the reason, when the leader's response is no longer worth waiting for: this server
@@ -345,7 +349,7 @@ impl Leader {
     /// This polls the cluster's status. A timeout wouldn't work, because NDJSON streams may last forever.
     /// Waiting for the connection to close wouldn't work either, because a machine that loses power doesn't
     /// close its connections.
-    async fn abandoned(self: Arc<Self>, app: Shared) -> &'static str {
+    async fn wait_to_give_up(self: Arc<Self>, app: Shared) -> &'static str {
         let sent_at = Instant::now();
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -375,16 +379,16 @@ impl Leader {
     /// Gives the leader up to `DRAIN_TIMEOUT` to respond to the requests that it has accepted.
     async fn wait_for_last_responses(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        // Stop early if Raft has no connection to the leader. A leader that is gone won't respond, unlike one
-        // that has handed over.
-        while Instant::now() < deadline && !self.cluster.has_lost(&self.node) {
+        // A leader that has merely stepped down can still respond, but one that is gone can't. So stop early
+        // if this server has lost its Raft connection to the leader. On NATS, the wait never ends early.
+        while Instant::now() < deadline && !self.cluster.is_disconnected_from(&self.node) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Takes the handle of the client's connection out of a request. If the request is a consumer group's pull
-/// that may wait for events, this also makes it end when the client closes that connection.
+/// that may wait for events, also arranges for the request to end when the client closes the connection.
 fn take_connection(request: &mut Request<Body>) -> Option<Connection> {
     let connection = request.extensions_mut().remove::<Connection>()?;
     if is_waiting_pull(request.uri()) {
@@ -401,53 +405,54 @@ fn take_upgrade(request: &mut Request<Body>) -> Option<OnUpgrade> {
     if request.uri().path().ends_with("/connect") { Some(upgrade) } else { None }
 }
 
-/// Waits for the head of the response from the leader `node`. Fails if `abandoned` completes first.
+/// Waits for the head of the response from the leader `node`. Fails if `give_up` completes first.
 async fn wait_for_response(
-    sent: ResponseFuture,
+    pending_response: ResponseFuture,
     node: &str,
-    abandoned: &mut BoxFuture<'static, &'static str>,
+    give_up: &mut GiveUpSignal,
 ) -> Result<Response<Incoming>, ApiError> {
     tokio::select! {
         biased;
-        result = sent => match result {
+        result = pending_response => match result {
             Ok(response) => Ok(response),
-            Err(error) if error.is_connect() => Err(unreachable(node, &error)),
-            Err(error) => Err(unanswered(node, &cause(&error))),
+            Err(error) if error.is_connect() => Err(cannot_connect(node, &error)),
+            Err(error) => Err(unanswered(node, &root_cause(&error))),
         },
-        reason = abandoned => Err(unanswered(node, reason)),
+        reason = give_up => Err(unanswered(node, reason)),
     }
 }
 
-/// Spawns a task that relays a WebSocket between the client and the leader, until it closes or `abandoned`
+/// Spawns a task that relays a WebSocket between the client and the leader, until it closes or `give_up`
 /// completes. Returns the response that accepts the client's upgrade.
 fn start_relay(
     app: &Shared,
     caller: Caller,
     connection: Option<Connection>,
-    client: OnUpgrade,
-    accepted: Response<Incoming>,
-    abandoned: BoxFuture<'static, &'static str>,
+    client_upgrade: OnUpgrade,
+    leader_response: Response<Incoming>,
+    give_up: GiveUpSignal,
 ) -> Result<Response, ApiError> {
     let memory = app.memory.client(caller.address).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
-    let memory = memory.ok_or_else(|| refuse(app, "the server has no memory to relay a connection now"))?;
-    let headers = select_headers(accepted.headers(), &upgrade::HEADERS);
+    let memory =
+        memory.ok_or_else(|| refuse_for_memory(app, "the server has no memory to relay a connection now"))?;
+    let headers = select_headers(leader_response.headers(), &upgrade::HEADERS);
     tokio::spawn(async move {
-        // Keep both until the relay ends. The handle makes the client's connection count as open, so that a
-        // shutdown waits for it.
+        // Keep both until the relay ends. While `connection` exists, the client counts as connected, so a
+        // shutdown waits for the relay.
         let _held = (connection, memory);
         tokio::select! {
-            () = upgrade::relay(client, hyper::upgrade::on(accepted)) => {}
-            _ = abandoned => {}
+            () = upgrade::relay(client_upgrade, hyper::upgrade::on(leader_response)) => {}
+            _ = give_up => {}
         }
     });
     Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
 }
 
-/// Returns the response of the leader `node` as the client gets it. Its body ends when `abandoned` completes.
+/// Returns the response of the leader `node` as the client gets it. Its body ends when `give_up` completes.
 async fn pass_back(
     response: Response<Incoming>,
     node: String,
-    abandoned: BoxFuture<'static, &'static str>,
+    give_up: GiveUpSignal,
 ) -> Result<Response, ApiError> {
     let status = response.status();
     let headers = select_headers(response.headers(), &RESPONSE_HEADERS);
@@ -457,12 +462,12 @@ async fn pass_back(
         // Read it whole, so that the client gets an error status if the leader fails midway.
         let whole = tokio::select! {
             biased;
-            whole = body.collect() => whole.map_err(|error| unanswered(&node, &cause(&error)))?,
-            reason = abandoned => return Err(unanswered(&node, reason)),
+            whole = body.collect() => whole.map_err(|error| unanswered(&node, &root_cause(&error)))?,
+            reason = give_up => return Err(unanswered(&node, reason)),
         };
         Body::from(whole.to_bytes())
     } else {
-        Streamed { chunks: body.into_data_stream(), abandoned, node }.into_body()
+        Streamed { chunks: body.into_data_stream(), give_up, node }.into_body()
     };
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -473,44 +478,66 @@ async fn pass_back(
 /// A leader's response of unknown length, such as the acks for NDJSON.
 struct Streamed {
     chunks: BodyDataStream<Incoming>,
-    abandoned: BoxFuture<'static, &'static str>,
+    give_up: GiveUpSignal,
     node: String,
+}
+
+/// What comes next from a leader's streamed body.
+enum Received {
+    Chunk(Bytes),
+    /// The body has broken off, or is no longer worth waiting for.
+    Failure {
+        reason: String,
+    },
+    End,
 }
 
 impl Streamed {
     /// Passes the leader's body on, chunk by chunk. As on the leader, an error is reported as the last line.
     fn into_body(self) -> Body {
-        // The state becomes `None` after an error, so that the body ends.
-        Body::from_stream(futures_util::stream::unfold(Some(self), async |streamed| {
-            let mut streamed = streamed?;
-            let next = streamed.next_chunk().await?;
-            let (chunk, next_state) = match next {
-                Ok(chunk) => (chunk, Some(streamed)),
-                Err(reason) => (Bytes::from(unanswered(&streamed.node, &reason).to_line()), None),
+        // Each step yields some bytes and the next state. The state `None` ends the body after an error.
+        Body::from_stream(futures_util::stream::unfold(Some(self), async |state| {
+            let mut streamed = state?;
+            let received = streamed.receive().await;
+            let (bytes, next_state) = match received {
+                Received::Chunk(chunk) => (chunk, Some(streamed)),
+                Received::Failure { reason } => {
+                    let last_line = unanswered(&streamed.node, &reason).to_line();
+                    (Bytes::from(last_line), None)
+                }
+                Received::End => return None,
             };
-            Some((Ok::<_, Infallible>(chunk), next_state))
+            Some((Ok::<_, Infallible>(bytes), next_state))
         }))
     }
 
-    /// Waits for the next chunk of the leader's body, or for the reason why none will come. The chunk is
-    /// returned as it arrives, and isn't split into lines. Returns `None` at the regular end of the response.
-    async fn next_chunk(&mut self) -> Option<Result<Bytes, String>> {
+    /// Waits for the next chunk of the leader's body, or for the reason why none will come.
+    async fn receive(&mut self) -> Received {
         tokio::select! {
             biased;
-            reason = &mut self.abandoned => Some(Err(reason.to_owned())),
-            next = self.chunks.next() => next.map(|chunk| chunk.map_err(|error| cause(&error))),
+            reason = &mut self.give_up => Received::Failure { reason: reason.to_owned() },
+            next = self.chunks.next() => match next {
+                Some(Ok(chunk)) => Received::Chunk(chunk),
+                Some(Err(error)) => Received::Failure { reason: root_cause(&error) },
+                None => Received::End,
+            },
         }
     }
 }
 
-/// Returns the URL at which others can reach a server. A wildcard host is replaced with the server's gossip
-/// address.
-fn reachable(url: &str, gossip: impl FnOnce() -> Option<IpAddr>) -> String {
+fn gossip_ip_of(cluster: &Cluster, node: &str) -> Option<IpAddr> {
+    let members = cluster.membership.members();
+    members.iter().find(|member| member.name == node).map(|member| member.address.ip())
+}
+
+/// Returns the URL at which others can reach a server. A wildcard host in `url` is replaced with the result
+/// of `gossip_ip`, which is the server's IP address in the cluster's membership protocol, if that is known.
+fn replace_wildcard_host(url: &str, gossip_ip: impl FnOnce() -> Option<IpAddr>) -> String {
     let url = url.trim_end_matches('/');
     let Some(wildcard) = ["//0.0.0.0:", "//[::]:"].into_iter().find(|host| url.contains(host)) else {
         return url.to_owned();
     };
-    match gossip() {
+    match gossip_ip() {
         Some(IpAddr::V4(host)) => url.replacen(wildcard, &format!("//{host}:"), 1),
         Some(IpAddr::V6(host)) => url.replacen(wildcard, &format!("//[{host}]:"), 1),
         None => url.to_owned(),
@@ -526,7 +553,7 @@ fn select_headers(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
 }
 
 /// Returns the innermost error. The outer errors only name the layers of the HTTP client.
-fn cause(error: &(dyn Error + 'static)) -> String {
+fn root_cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
 
@@ -561,8 +588,8 @@ fn misdirected(cluster: &Cluster, node: &str, pipeline: &str) -> ApiError {
 
 /// Returns the error for a leader that this server can't connect to. The request wasn't sent, so the client
 /// can safely retry it.
-fn unreachable(node: &str, error: &(dyn Error + 'static)) -> ApiError {
-    let reason = cause(error);
+fn cannot_connect(node: &str, error: &(dyn Error + 'static)) -> ApiError {
+    let reason = root_cause(error);
     let help = if is_certificate_error(error) {
         "its certificate must name the host in its `server.cluster.url`, and a private CA must be in \
          `server.cluster.ca_file`"
@@ -573,7 +600,7 @@ fn unreachable(node: &str, error: &(dyn Error + 'static)) -> ApiError {
 }
 
 /// Returns the error for a forwarded request that got no response, and so may have taken effect. The status
-/// is 502, because clients retry a 503 even without an idempotency key.
+/// is 502 and not 503. Clients retry a 503 even without an idempotency key, which could repeat the effect.
 fn unanswered(node: &str, reason: &str) -> ApiError {
     ApiError::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
         .help("the request may have taken effect; retry it with the same Idempotency-Key")
@@ -586,7 +613,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_listens_everywhere_is_called_at_the_address_of_its_gossip() {
-        let at = |url, gossip: &str| reachable(url, || gossip.parse().ok());
+        let at = |url, gossip: &str| replace_wildcard_host(url, || gossip.parse().ok());
         assert_eq!(at("http://0.0.0.0:8080", "10.0.0.2"), "http://10.0.0.2:8080");
         assert_eq!(at("https://[::]:8080", "fd00::2"), "https://[fd00::2]:8080");
         assert_eq!(at("http://10.0.0.0:8080/", "10.0.0.2"), "http://10.0.0.0:8080");

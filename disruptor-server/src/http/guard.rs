@@ -40,7 +40,7 @@ use disruptor_service::Caller;
 use super::access::{Access, Reach, Rule, ServedBy};
 use super::connection::Connection;
 use super::problem::ApiError;
-use super::target::takes_conditions;
+use super::target::is_events_route;
 use super::{RULES, Shared, page, unknown_route, wrong_method};
 use crate::app::{App, Policy};
 use crate::auth::{Grant, Role};
@@ -57,11 +57,11 @@ pub(super) fn admit(policy: &Policy, client: &Client, now: Instant, requests: u3
     client.allow(now, policy.limits.requests, requests)
 }
 
-/// Admits a request, and checks its head. Returns warnings about the parts of the request that will have no
-/// effect, such as an unknown query parameter.
+/// Applies the rate limit of `client` to a request, and checks the request's head. Returns warnings about the
+/// parts of the request that will have no effect, such as an unknown query parameter.
 ///
-/// `client` is `None` if another server forwarded the request and has already admitted it. The token is stored
-/// in `access` even if the request is rejected, so that the log can name the token's holder.
+/// `client` is `None` for a forwarded request, because the first server has applied the limit already. The
+/// token is stored in `access` even if the request is rejected, so that the log can name the token's holder.
 pub(super) fn check<B>(
     app: &Shared,
     client: Option<&Client>,
@@ -70,10 +70,11 @@ pub(super) fn check<B>(
     access: &mut Access,
 ) -> Result<Vec<HeaderValue>, ApiError> {
     let settings = app.settings();
-    if let Some(client) = client
-        && admit(&settings, client, now, 1) == 0
-    {
-        return Err(too_many_requests(&settings, client));
+    if let Some(client) = client {
+        let admitted_requests = admit(&settings, client, now, 1);
+        if admitted_requests == 0 {
+            return Err(too_many_requests(&settings, client));
+        }
     }
     let method = request.method();
     let path = request.uri().path();
@@ -81,7 +82,7 @@ pub(super) fn check<B>(
     check_single_host(headers)?;
     // The dashboard's static files contain no data, so anyone may load them. The dashboard can then show the
     // user why its API requests are rejected.
-    if !page::has(path) {
+    if !page::is_static_file(path) {
         check_origin(&settings, headers)?;
         // No route serves OPTIONS, so such a request gets only an error, and needs no credential.
         if needs_check(&settings, credential(headers)) && *method != Method::OPTIONS {
@@ -95,7 +96,7 @@ pub(super) fn check<B>(
     if let Some(connection) = request.extensions().get::<Connection>()
         && let Some(revocation) = revocation(app, access, method, path)
     {
-        connection.close_after(revocation);
+        connection.close_on_revocation(revocation);
     }
     unused::check(request)
 }
@@ -134,10 +135,10 @@ fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Resu
     Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"))
 }
 
-/// Returns the name of a precondition in `headers` that a change at this path doesn't support. A few routes
-/// support `If-Match`, and none supports `If-None-Match`.
+/// Returns the conditional header in `headers` that the route doesn't support for a change, if there is one.
+/// Only the routes for events support `If-Match`, and no route supports `If-None-Match`.
 fn unsupported_precondition(path: &str, headers: &HeaderMap) -> Option<HeaderName> {
-    if headers.contains_key(IF_MATCH) && !takes_conditions(path) {
+    if headers.contains_key(IF_MATCH) && !is_events_route(path) {
         return Some(IF_MATCH);
     }
     if headers.contains_key(IF_NONE_MATCH) { Some(IF_NONE_MATCH) } else { None }
@@ -152,22 +153,24 @@ pub(super) struct Pass {
 }
 
 impl Pass {
-    /// Creates the pass for the head of a call that [`check`] has accepted. `credential` is the value of its
-    /// `Authorization` header. Returns `None` if the credential has become invalid since the check, as when a
-    /// ticket expires.
+    /// Records that [`check`] has accepted a call to `service`, so that further calls with the same request
+    /// head can skip the check. `credential` is the value of the call's `Authorization` header. Returns
+    /// `None` if the credential has become invalid since the check, as when a ticket expires.
     pub(super) fn new(policy: Arc<Policy>, credential: &str, service: &str) -> Option<Self> {
         let mut access = Access { grant: None };
         if needs_check(&policy, credential) {
-            // A call accepts a user's ticket for its service, but no ticket that names no user.
-            let tickets = Tickets { plain: None, of_users: Some(service) };
+            // A ticket is valid for a call only if it names a user, and is signed for this service.
+            let tickets = Tickets { plain_purpose: None, user_service: Some(service) };
             access.grant = Some(identify(&policy, credential, tickets).ok()?);
         }
-        // Only the grant of a user's ticket has a `user`, which includes the ticket's expiry.
-        let user = access.grant.as_ref().and_then(|grant| grant.user.as_ref());
-        Some(Self { ticket_expiry: user.map(|(_, expiry)| *expiry), caller: access.caller(), policy })
+        // Only the grant of a user's ticket has a `user`.
+        let user_and_expiry = access.grant.as_ref().and_then(|grant| grant.user.as_ref());
+        let ticket_expiry = user_and_expiry.map(|(_user, expiry)| *expiry);
+        Some(Self { ticket_expiry, caller: access.caller(), policy })
     }
 
-    /// Whether checking the head again would give the same result.
+    /// `self` records that [`check`] has accepted a request's head. Returns whether that result still holds:
+    /// the settings must be unchanged, and the request's ticket, if it has one, must not have expired.
     #[inline]
     pub(super) fn is_valid(&self, app: &App) -> bool {
         // A reload replaces the settings' `Arc`, so the same pointer means the same settings.
@@ -189,11 +192,11 @@ fn authorize(
     let (rule, pipeline) = match RULES.find(method, path) {
         Ok(found) => found,
         // `RULES` has no such route. Reject the request here instead of passing it to the router, so that a
-        // route that is missing from `RULES` can't be reached. An invalid credential is reported first.
-        // `methods` are those that the path accepts.
-        Err(methods) => {
+        // route that is missing from `RULES` can't be reached.
+        Err(methods_of_path) => {
+            // If the credential is invalid too, report that error.
             access.grant = Some(identify(policy, credential(headers), Tickets::default())?);
-            return Err(if methods.is_empty() { unknown_route() } else { wrong_method() });
+            return Err(if methods_of_path.is_empty() { unknown_route() } else { wrong_method() });
         }
     };
     let pipeline = pipeline.as_deref();
@@ -206,9 +209,8 @@ fn authorize(
     require_scope(app, access, rule.reach, pipeline)
 }
 
-/// Returns the grant of a request's token or ticket. The route decides which tickets it accepts. A plain
-/// ticket names no user, and must be signed for the route's *purpose*: reading this pipeline, or connecting
-/// to this service. A user's ticket must be signed for the route's service.
+/// Returns what the holder of a request's token or ticket may do. The route's `reach` decides which tickets
+/// are accepted.
 fn identify_for_route(
     policy: &Policy,
     headers: &HeaderMap,
@@ -216,9 +218,12 @@ fn identify_for_route(
     method: &Method,
     pipeline: Option<&str>,
 ) -> Result<Arc<Grant>, ApiError> {
-    let purpose = pipeline.and_then(|name| plain_ticket_purpose(reach, method, name));
-    let service = if reach == Reach::Service { pipeline } else { None };
-    let tickets = Tickets { plain: purpose.as_deref(), of_users: service };
+    // A plain ticket names no user. It must be signed for reading this pipeline, or for connecting to this
+    // service. `None` means that the route accepts no plain ticket.
+    let plain_purpose = pipeline.and_then(|name| plain_ticket_purpose(reach, method, name));
+    // Only a service's routes accept a ticket that names a user. It must be signed for that service.
+    let user_service = if reach == Reach::Service { pipeline } else { None };
+    let tickets = Tickets { plain_purpose: plain_purpose.as_deref(), user_service };
     identify(policy, credential(headers), tickets)
 }
 
@@ -245,9 +250,11 @@ fn plain_ticket_purpose(reach: Reach, method: &Method, pipeline: &str) -> Option
 /// Returns the value of the `Allow` header for a path.
 pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
     // No route has the method OPTIONS, so the search fails with the methods that the path accepts.
-    let methods = RULES.find(&Method::OPTIONS, path).err()?.iter();
+    let Err(accepted) = RULES.find(&Method::OPTIONS, path) else { return None };
+    let methods = accepted.iter().map(|(method, _rule)| method);
+    // The route for GET also serves HEAD.
     let names: Vec<_> =
-        methods.map(|(it, _)| if it == Method::GET { "GET,HEAD" } else { it.as_str() }).collect();
+        methods.map(|method| if method == Method::GET { "GET,HEAD" } else { method.as_str() }).collect();
     names.join(",").try_into().ok()
 }
 
@@ -268,8 +275,8 @@ fn revocation(
 /// Returns the role that a request's token must keep for as long as the request lasts.
 fn role_to_keep(access: &Access, rule: Rule) -> Role {
     if rule.served_by == ServedBy::Connection {
-        // Opening a service's connection needs only `read`. But the connection can also make calls if its
-        // token may write, and the token must then keep `write`.
+        // A WebSocket to a service can be opened with the role `Read`, but can make calls only with `Write`.
+        // So a token that may write now must keep `Write`, and any other token must keep its current role.
         return access.role().min(Role::Write);
     }
     rule.role
@@ -286,7 +293,8 @@ fn loss_of_role(
     let mut reloads = app.reloads();
     async move {
         while still_has_role(&app, &grant, role, &pipeline) {
-            // Wait for the next reload, and then check again.
+            // Wait for the next reload of the configuration, and then check again. An error would mean that
+            // the channel is closed, so that no reload can follow.
             if reloads.changed().await.is_err() {
                 break;
             }
@@ -294,7 +302,8 @@ fn loss_of_role(
     }
 }
 
-/// Whether the current settings give this role for a pipeline to the holder of an earlier grant.
+/// Whether the holder of `grant` still has `role` for `pipeline`. The settings may have been reloaded since
+/// `grant` was looked up.
 fn still_has_role(app: &App, grant: &Grant, role: Role, pipeline: &str) -> bool {
     let policy = app.settings();
     // A server without tokens allows everything.
@@ -303,7 +312,7 @@ fn still_has_role(app: &App, grant: &Grant, role: Role, pipeline: &str) -> bool 
     }
     // Find the token by its hash in the current settings. For a ticket, this is the token that has issued it.
     let Some(token) = policy.grant(&grant.sha256) else { return false };
-    // A user's ticket is valid only while its token may issue such tickets.
+    // A ticket that names a user is valid only while `token` is still allowed to issue tickets for users.
     if grant.user.is_some() && !token.is_issuer() {
         return false;
     }

@@ -44,9 +44,18 @@ fn ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, f32)> {
     values.flat_map(|value| value.split(',')).map(|range| {
         let mut parts = range.split(';').map(str::trim);
         let media = parts.next().unwrap_or_default();
-        let weight = parts.find_map(|it| it.strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse().ok());
-        (media, weight.filter(|weight| (0.0..=1.0).contains(weight)).unwrap_or(1.0))
+        let weight = match parts.find_map(parse_weight) {
+            Some(weight) if (0.0..=1.0).contains(&weight) => weight,
+            _ => 1.0,
+        };
+        (media, weight)
     })
+}
+
+/// Returns the number in a parameter such as `q=0.5`, or `None` for any other parameter.
+fn parse_weight(parameter: &str) -> Option<f32> {
+    let number = parameter.strip_prefix(['q', 'Q'])?.strip_prefix('=')?;
+    number.parse().ok()
 }
 
 /// Returns the `q` value that `Accept` gives to exactly this media range, or `None` if the range isn't
@@ -63,10 +72,12 @@ fn weight(headers: &HeaderMap, media: &str) -> f32 {
 
 /// Whether the `Accept` header lists NDJSON by name, with a weight above 0 and at least that of JSON. A
 /// wildcard such as `*/*` doesn't ask for NDJSON, because its sender expects one JSON value.
-pub(super) fn wants_lines(headers: &HeaderMap) -> bool {
-    let is_lines =
-        |media: &str| [NDJSON, "application/ndjson"].iter().any(|it| media.eq_ignore_ascii_case(it));
-    ranges(headers).any(|(media, own)| is_lines(media) && own > 0.0 && own >= weight(headers, JSON))
+pub(super) fn prefers_ndjson(headers: &HeaderMap) -> bool {
+    ranges(headers).any(|(media, media_weight)| {
+        let is_ndjson =
+            media.eq_ignore_ascii_case(NDJSON) || media.eq_ignore_ascii_case("application/ndjson");
+        is_ndjson && media_weight > 0.0 && media_weight >= weight(headers, JSON)
+    })
 }
 
 /// Whether a request ranks JSON above NDJSON. A tie doesn't count, because libraries such as axios send
@@ -75,8 +86,9 @@ pub(super) fn prefers_json(headers: &HeaderMap) -> bool {
     weight(headers, JSON) > weight(headers, NDJSON)
 }
 
-/// Whether a request names server-sent events, and ranks nothing above them. A wildcard doesn't count:
-/// its sender expects a response that ends. `offers_json` says whether a page of JSON is an alternative.
+/// Whether `Accept` lists server-sent events by name, and ranks them at least as high as the route's other
+/// formats: NDJSON, and JSON if the route `offers_json`. A wildcard such as `*/*` doesn't ask for server-sent
+/// events, because its sender expects a response that ends.
 pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bool {
     let ndjson_weight = weight(headers, NDJSON);
     let json_weight = if offers_json { weight(headers, JSON) } else { 0.0 };

@@ -36,8 +36,8 @@ use crate::observe::{CLUSTER, HttpMetrics};
 )]
 pub(super) async fn health(State(app): State<Shared>, access: Access) -> Response {
     let policy = app.settings();
-    // If tokens have scopes, a caller without a token sees no names. Otherwise, the holder of a scoped token
-    // could learn other names by omitting the token.
+    // A scoped token sees only the names of its own pipelines. Its holder must not learn other names by
+    // omitting the token. So if any token is scoped, a caller without a token sees no names.
     let has_token = access.grant.is_some();
     let hides_all_names = !has_token && policy.has_scopes();
     let may_see = |name: &str| !hides_all_names && access.allows(&app, name);
@@ -48,15 +48,15 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
             if policy.grants.is_empty() { (name, outage.reason) } else { redact_outage(name, may_see) };
         problems.insert(name, text);
     }
-    // Without an outage, the status is the level of the worst alert. With `None`, all alerts count.
-    let status = if problems.is_empty() { app.observer.status(None) } else { HealthStatus::Critical };
+    let status = if problems.is_empty() { app.observer.worst_alert_level() } else { HealthStatus::Critical };
     respond(problems, status)
 }
 
-/// Returns the name and the text with which an outage is shown without its reason. The text says where to
-/// find more. A pipeline's name is hidden too, unless the caller `may_see` it.
+/// Returns a name and a text to show for the outage of the pipeline `name`. The text omits the reason, and
+/// only says where to find out more. The name is hidden too, unless the caller `may_see` it.
 fn redact_outage(name: String, may_see: impl Fn(&str) -> bool) -> (String, String) {
-    // `CLUSTER` is no pipeline's name. It stands for all replicated pipelines while their names are unknown.
+    // `CLUSTER` is a placeholder for all replicated pipelines while their names are unknown, so it reveals
+    // no name.
     if name == CLUSTER {
         (name, "see the alerts".to_owned())
     } else if may_see(&name) {
@@ -110,7 +110,7 @@ pub(super) async fn pipeline_health(
     let (state, problem) = state_and_problem(&app, &pipeline)?;
     // The alerts are evaluated only periodically, so raise the status if the current state is worse than they
     // show.
-    let status = match (state, app.observer.status(Some(&pipeline))) {
+    let status = match (state, app.observer.worst_alert_level_of(&pipeline)) {
         (PipelineState::Unavailable, _) => HealthStatus::Critical,
         (PipelineState::Stopped, HealthStatus::Ok) => HealthStatus::Warning,
         (_, status) => status,
@@ -124,9 +124,10 @@ pub(super) async fn pipeline_health(
     Ok(respond(problems, status))
 }
 
-/// Returns the state of a served or an embedded pipeline, and its problem if it has one. If both have the
-/// name, the served one counts.
+/// Returns the state of a pipeline, and its problem if it has one. A pipeline is either served by this
+/// server, or run by the program that embeds the server. If one of each has this name, the served one counts.
 fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<String>), ApiError> {
+    // `outages` returns a new map, so `remove` changes no shared state.
     let outage = app.outages().0.remove(name);
     let embedded = app.observer.embedded_status(name);
     let served = find(app, name);
@@ -180,7 +181,7 @@ pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Respon
         refused_connections: counters.refused_connections.load(Ordering::Relaxed),
         memory: crate::memory::status(&app.memory),
         refused_for_memory: counters.refused_for_memory.load(Ordering::Relaxed),
-        responses: std::array::from_fn(|digit| counters.answers[digit].load(Ordering::Relaxed)),
+        responses: std::array::from_fn(|class| counters.responses_by_class[class].load(Ordering::Relaxed)),
     }))
 }
 

@@ -15,8 +15,9 @@ const MAX_KEY_BYTES: usize = 1000;
 /// invalid, or if the request has several different ones.
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
+    let Some(first) = keys.next() else { return Ok(None) };
     // A value that isn't ASCII text becomes the empty key, which is refused below.
-    let Some(key) = keys.next().map(|key| key.to_str().unwrap_or_default()) else { return Ok(None) };
+    let key = first.to_str().unwrap_or_default();
     if keys.any(|other| other != key) {
         return Err(ApiError::invalid_parameter("the request has several Idempotency-Keys").help("send one"));
     }
@@ -28,9 +29,14 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiEr
 pub(super) fn check_key(key: &str) -> Result<&str, ApiError> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms. An empty pair of quotes isn't stripped, so it counts as a key of two characters.
-    let quoted = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
-    let key = quoted.filter(|key| !key.is_empty()).unwrap_or(key);
-    if !(1..=MAX_KEY_BYTES).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+    let between_quotes = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
+    let key = match between_quotes {
+        Some("") | None => key,
+        Some(unquoted) => unquoted,
+    };
+    let has_valid_length = (1..=MAX_KEY_BYTES).contains(&key.len());
+    let is_valid = has_valid_length && key.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_valid {
         let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
         return Err(ApiError::invalid_parameter(detail));
     }

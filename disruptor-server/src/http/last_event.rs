@@ -57,7 +57,8 @@ impl fmt::Display for LastEvent {
         write!(f, "{}", self.sequence)?;
         let Some(time) = self.time else { return Ok(()) };
         write!(f, "@{}", humantime::format_rfc3339_nanos(time))?;
-        self.instance.map_or(Ok(()), |instance| write!(f, "~{instance}"))
+        let Some(instance) = self.instance else { return Ok(()) };
+        write!(f, "~{instance}")
     }
 }
 
@@ -67,9 +68,8 @@ impl LastEvent {
         Self { sequence, time: hosted.time_of(sequence), instance: hosted.instance }
     }
 
-    /// Returns the whole id as an `ETag` header. The tag includes the time and the instance if they are
-    /// known, so it doesn't match another event with the same sequence. (`entity_tag` makes a tag of only the
-    /// sequence.)
+    /// Returns this event id as an `ETag` header. Besides the sequence, the tag has `time` and `instance` if
+    /// they are known, so that it doesn't match another event with the same sequence.
     pub(super) fn to_tag(self) -> (HeaderName, HeaderValue) {
         (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
     }
@@ -82,8 +82,9 @@ impl LastEvent {
         if self.sequence >= hosted.pipeline.stream().committed() {
             return true;
         }
-        // The event may come from another pipeline, such as a deleted one of the same name.
-        if self.instance.is_some_and(|instance| hosted.lacks(instance, self.sequence)) {
+        // The id's `instance` may show that the event is from another pipeline, such as a deleted one of the
+        // same name.
+        if self.instance.is_some_and(|instance| hosted.lacks_event_of(instance, self.sequence)) {
             return true;
         }
         // If the event at that sequence has another time, it is another event. If retention has removed that

@@ -60,7 +60,7 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
-            _ = stops.wait_for(|stops| *stops) => break,
+            _ = stops.wait_for(|is_stopping| *is_stopping) => break,
         };
         match accepted {
             Ok((stream, peer)) => {
@@ -78,10 +78,10 @@ pub(crate) async fn serve(listener: TcpListener, app: Shared, router: Router) {
     while connections.join_next().await.is_some() {}
 }
 
-/// Logs a warning if an OS limit has caused `error`, unless the last one was logged less than `LOG_INTERVAL`
-/// ago.
+/// Logs a warning if an OS limit has caused `error`, but at most once per `LOG_INTERVAL`. `logged_at` is the
+/// time of the last warning.
 fn log_os_limit(error: &std::io::Error, logged_at: &mut Option<Instant>) {
-    // There is advice only for errors that a limit causes.
+    // `advice_for` returns `None` unless an OS limit has caused the error.
     let Some(advice) = disruptor_engine::system::advice_for(&error.to_string()) else { return };
     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         crate::util::log(format_args!("warning: cannot accept a connection, because {advice}"));
@@ -127,8 +127,8 @@ struct Admitted {
     memory: Reservation,
 }
 
-/// Admits one more connection beside the `open` ones, or returns why a limit or the memory budget forbids
-/// that. `max_sockets` is how many connections the limit of open files allows.
+/// Reserves the memory for a new connection. Fails if there is no memory, or if too many connections are
+/// `open` already. `max_sockets` is how many connections the OS's limit of open files allows.
 fn admit_connection(
     app: &Shared,
     peer: SocketAddr,
@@ -148,7 +148,7 @@ fn admit_connection(
     let acceptor = app.acceptor();
     let bytes = CONNECTION_BYTES + if matches!(acceptor, Acceptor::Plain) { 0 } else { TLS_BYTES };
     let Some(memory) = app.memory.client(peer.ip()).try_reserve(Use::Connections, bytes) else {
-        return Err(body::refuse(app, "the server has no memory for another connection now"));
+        return Err(body::refuse_for_memory(app, "the server has no memory for another connection now"));
     };
     Ok(Admitted { acceptor, memory })
 }
@@ -227,7 +227,7 @@ where
     // which checks `is_stopping`. Polling the receiver on every wake-up would be slower, because all
     // connections contend for the same channel.
     let mut stops = app.stops();
-    let mut stopped = pin!(stops.wait_for(|stops| *stops));
+    let mut stopped = pin!(stops.wait_for(|is_stopping| *is_stopping));
     poll_fn(|context| {
         let _ = stopped.as_mut().poll(context);
         Poll::Ready(())
@@ -237,21 +237,20 @@ where
     // The fast path, `quick::serve`, answers small publishes and calls without hyper, for as long as the
     // requests suit it. Its future is boxed, so that its memory is freed when a connection switches to hyper.
     let rest = Box::pin(quick::serve(&mut stream, &app, &client)).await;
-    let begun = match rest {
-        // A request needs hyper. `begun` is the part of it that the fast path has already read.
-        quick::Rest::Request(begun) => begun,
+    let already_read = match rest {
+        quick::Rest::RequestForHyper(bytes) => bytes,
         // The server is stopping, and the client may have sent more. Discard that input, because closing a
         // socket with unread input resets the connection, and the client may then miss its last response.
-        quick::Rest::Unread => return Box::pin(linger::discard_input(socket, &app)).await,
+        quick::Rest::InputToDiscard => return Box::pin(linger::discard_input(socket, &app)).await,
         quick::Rest::Nothing => return,
     };
-    let (connection, ended) = Connection::new(socket.clone());
-    let has_unread_input = serve_with_hyper(begun, stream, &app, &client, router, connection).await;
+    let (connection, all_clones_dropped) = Connection::new(socket.clone());
+    let has_unread_input = serve_with_hyper(already_read, stream, &app, &client, router, connection).await;
     if has_unread_input {
         // Box this future, so that the task of every other connection stays small.
         Box::pin(linger::discard_input(socket, &app)).await;
     }
-    // A WebSocket may still hold a clone of `connection`. `ended` completes when the last clone is dropped,
-    // so this task counts as an open connection until then. A WebSocket closes itself when the server stops.
-    let _ = ended.await;
+    // A WebSocket may still hold a clone of `connection`. Wait for it, so that this task counts as an open
+    // connection until then. A WebSocket closes itself when the server stops.
+    let _ = all_clones_dropped.await;
 }

@@ -26,10 +26,9 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
 
 /// Returns the error that says why no pipeline with this name is open.
 fn explain_absence(app: &App, name: &str) -> ApiError {
-    // Ask `may_have` first, although its result is used last. When this server gets a replica,
-    // `is_replicated` turns true, and `may_have` can turn false. In the other order, the replica could appear
-    // between the two questions. Both results could then be false, and an existing pipeline would get a 404.
-    let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_have(name));
+    // Call `may_await_replica` before `is_replicated`. In the opposite order, both could return false if the
+    // replica appeared between the two calls, and an existing pipeline would get a 404.
+    let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_await_replica(name));
     // The pipeline exists, but has failed to open.
     if let Some(mut problems) = app.pipelines.failure(name) {
         add_problem_of_replica(app, name, &mut problems);
@@ -53,8 +52,8 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
     no_such_pipeline(name)
 }
 
-/// Adds the reason why this server's replica doesn't work, such as the servers that a migration from NATS
-/// still waits for. Adds nothing if that reason repeats one of `problems`.
+/// If this server's replica of the pipeline reports a problem, adds it to `problems`, unless it repeats one
+/// of them. For example, the replica may report that a migration from NATS still waits for some servers.
 fn add_problem_of_replica(app: &App, name: &str, problems: &mut Vec<Problem>) {
     let status = app.cluster.as_ref().and_then(|cluster| cluster.status(name));
     let Some(cause) = status.and_then(|status| status.problem) else { return };
@@ -70,8 +69,8 @@ fn no_such_pipeline(name: &str) -> ApiError {
         .help(CREATE_HELP)
 }
 
-/// Adds the names of the pipelines that the caller may see to the error for an unknown pipeline. Adds nothing
-/// if there are too many to list.
+/// Extends `failure`, the error for an unknown pipeline, with the names of the pipelines that the caller may
+/// see. Adds nothing if there are none, or too many to list.
 pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -> ApiError {
     let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
     // Take one name more than the limit, to find out whether there are too many.
@@ -84,9 +83,8 @@ pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -
 
 /// Returns a pipeline for a change that only its leader may make, and fails on a standby.
 ///
-/// A standby normally forwards such a request. It gets here only if the leader has just changed, or if the
-/// name is percent-encoded in the URL.
-pub(super) fn find_led(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+/// A standby forwards most such requests before they reach a handler, but the leader may have just changed.
+pub(super) fn find_as_leader(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find(app, name)?;
     match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
         Some(status) if status.role != Role::Leader => Err(PublishError::Standby.into()),

@@ -19,10 +19,10 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
 use super::access::Access;
-use super::blocking::{blocking, wait_for_notes};
+use super::blocking::{blocking, wait_for_replicated_notes};
 use super::extract::{Path, Payload, Query};
-use super::lookup::{find, find_led};
-use super::ownership::{check_deletion, check_switch};
+use super::lookup::{find, find_as_leader};
+use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};
 use super::problem::{ApiError, OtherResponses, json};
 use crate::app::App;
 use crate::observe::closed_status;
@@ -31,6 +31,8 @@ use crate::pipelines::{Created, Hosted};
 
 /// How long a request waits for stages to finish their current events.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+const REVISION_HEX_DIGITS: usize = 16;
 
 fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
     let first = hosted.pipeline.stream().first_sequence()?;
@@ -41,8 +43,8 @@ fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
 /// client would take an error to mean that nothing has changed.
 pub(super) fn details_after_change(hosted: &Hosted) -> PipelineDetails {
     let pipeline = &hosted.pipeline;
-    // Finding the oldest retained event fails if the process has no file descriptor left. Then report the one
-    // that was the oldest when the pipeline was opened.
+    // `first_sequence` finds the oldest retained event, but fails if the process has no file descriptor left.
+    // In that case, report the event that was the oldest when the pipeline was opened.
     let first = pipeline.stream().first_sequence().unwrap_or(pipeline.first_at_opening);
     details_from(hosted, first)
 }
@@ -69,23 +71,26 @@ fn shown_definition(hosted: &Hosted) -> serde_json::Value {
 pub(super) fn revision(hosted: &Hosted) -> String {
     // The instance is a random id that a pipeline gets when it is created. Secrets serialize as `***`.
     let instance = hosted.instance.map(|instance| instance.to_string()).unwrap_or_default();
-    crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes())[..16].to_owned()
+    let hash = crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes());
+    hash[..REVISION_HEX_DIGITS].to_owned()
 }
 
 /// Parses a definition, checks that the token's scope allows it, adds the server's defaults, and validates
-/// it. `place_all` gives each problem its line in `body`.
+/// it. On failure, returns the problems with their lines in `body`, which `place_all` adds.
 ///
-/// `original` is the definition that this one replaces. A secret that is written as `***` takes its value
-/// from there.
+/// `original` is the definition that this one replaces, if any.
 pub(super) fn read_definition(
     app: &App,
     access: &Access,
     body: &Bytes,
     original: Option<&Definition>,
 ) -> Result<Definition, Vec<Problem>> {
-    let document = Document::parse("", body).map_err(ConfigError::into_syntax_problems)?;
+    // Without a file name, the parser detects the format from the content.
+    let no_file_name = "";
+    let document = Document::parse(no_file_name, body).map_err(ConfigError::into_syntax_problems)?;
     let mut definition = document.read()?;
     if let Some(original) = original {
+        // A secret that is written as `***` takes its value from `original`.
         definition = crate::stages::unmask(&definition, original).unwrap_or(definition);
     }
     // The scope is checked first, because other errors may describe pipelines outside the scope.
@@ -161,8 +166,8 @@ pub(super) async fn create(
     let created = blocking(move || pipelines.create(definition)).await??;
     let (status, hosted) = match created {
         Created::New(hosted) => (StatusCode::CREATED, hosted),
-        Created::Known(hosted) => (StatusCode::OK, hosted),
-        Created::Other(hosted) => {
+        Created::SameExists(hosted) => (StatusCode::OK, hosted),
+        Created::OtherExists(hosted) => {
             let name = &hosted.pipeline.spec().name;
             let detail = format!("there is a pipeline `{name}` with another definition");
             let help = format!("choose another name, or change it with PUT /api/v1/disruptor/{name}");
@@ -188,12 +193,12 @@ pub(super) async fn create(
     ),
 )]
 pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response {
-    // After a start, wait until the server has tried to open every pipeline, so that the list is complete.
-    app.pipelines.opened().await;
+    // A starting server has opened only some of its pipelines, so the list would be incomplete.
+    app.pipelines.wait_while_opening().await;
     let outages = app.outages();
     let mut by_name = BTreeMap::new();
-    // A replica is listed even while it is closed, as during a handover, and then shows its outage. So give
-    // every replica a placeholder status, which the next loop overwrites for those that are open.
+    // A replica must be listed even while it is closed, as during a change of leader. So give every replica a
+    // placeholder status first. The next loop overwrites the placeholders of the replicas that are open.
     let replicas = app.cluster.as_ref().map(|cluster| cluster.replica_names()).unwrap_or_default();
     for name in replicas.into_iter().filter(|name| access.allows(&app, name)) {
         by_name.insert(name.clone(), closed_status(name));
@@ -204,7 +209,7 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
             by_name.insert(name.clone(), hosted.pipeline.report());
         }
     }
-    let list: Vec<_> = by_name.into_values().map(|status| outages.apply(status)).collect();
+    let list: Vec<_> = by_name.into_values().map(|status| outages.mark_if_unavailable(status)).collect();
     json(StatusCode::OK, &list)
 }
 
@@ -224,10 +229,10 @@ pub(super) async fn get(
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
-    // A service's outputs are synced with a delay. Sync them now, so that the response counts them.
+    // Events that a service writes are synced with a delay. Sync them now, so that the response counts them.
     hosted.flush().await;
     let mut details = details(&hosted)?;
-    details.status = app.outages().apply(details.status);
+    details.status = app.outages().mark_if_unavailable(details.status);
     Ok(json(StatusCode::OK, &details))
 }
 
@@ -248,8 +253,7 @@ pub(super) async fn delete(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    // This refuses to delete the log or the outputs of a service that this program runs.
-    check_deletion(&app, &pipeline)?;
+    refuse_deletion_if_service_runs(&app, &pipeline)?;
     let shared = Arc::clone(&app);
     let name = pipeline.clone();
     let is_deleted = blocking(move || shared.pipelines.delete(&name)).await??;
@@ -284,17 +288,16 @@ pub(super) async fn start(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
-    // `find_led` fails on a standby. `check_switch` fails for a service's log, whose stages only the service
-    // controls.
-    let hosted = find_led(&app, &pipeline)?;
-    check_switch(&hosted)?;
+    let hosted = find_as_leader(&app, &pipeline)?;
+    refuse_start_or_stop_of_service(&hosted)?;
     let status = blocking(move || {
         hosted
             .pipeline
             .start_and_save()
             .map_err(|error| ApiError::later(format!("cannot store the stages' started state: {error}")))?;
-        // The start is saved in a note. Wait until that is replicated, so that it survives a failover.
-        wait_for_notes(&hosted)?;
+        // `start_and_save` records the start in a note, a small value that is stored with the pipeline. Wait
+        // until the note is replicated, so that the start survives a failover.
+        wait_for_replicated_notes(&hosted)?;
         Ok::<_, ApiError>(hosted.pipeline.report())
     });
     Ok(json(StatusCode::OK, &status.await??))
@@ -319,18 +322,17 @@ pub(super) async fn stop(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response, ApiError> {
-    // `find_led` fails on a standby. `check_switch` fails for a service's log, whose stages only the service
-    // controls.
-    let hosted = find_led(&app, &pipeline)?;
-    check_switch(&hosted)?;
+    let hosted = find_as_leader(&app, &pipeline)?;
+    refuse_start_or_stop_of_service(&hosted)?;
     let stopped = blocking(move || {
         let busy_stages = hosted.pipeline.stop_and_save(STOP_TIMEOUT).map_err(|error| {
             ApiError::later(format!(
                 "the stages are stopped, but a restart or a failover would start them again: {error}"
             ))
         })?;
-        // The stop is saved in a note. Wait until that is replicated, so that it survives a failover.
-        wait_for_notes(&hosted)?;
+        // `stop_and_save` records the stop in a note, a small value that is stored with the pipeline. Wait
+        // until the note is replicated, so that the stop survives a failover.
+        wait_for_replicated_notes(&hosted)?;
         Ok::<_, ApiError>((busy_stages, hosted.pipeline.report()))
     });
     let (busy_stages, status) = stopped.await??;

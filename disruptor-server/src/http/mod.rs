@@ -77,6 +77,9 @@ type Shared = Arc<App>;
 /// Tells a connection that its request has its place in the log, so that the next request may start.
 type OnLogged<'a> = &'a (dyn Fn() + Sync);
 
+/// The callback for requests outside the fast path. Only that path needs to know when a request is logged.
+const IGNORE_LOGGED: OnLogged<'static> = &|| ();
+
 /// The OpenAPI description, which is generated from the routes.
 const DESCRIPTION: &str = include_str!("../../openapi.json");
 

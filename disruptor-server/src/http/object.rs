@@ -5,11 +5,11 @@ use serde::de::DeserializeOwned;
 
 use super::problem::ApiError;
 
-/// Parses an object, or an empty body or `null` as `{}`. The error tells the client to send `example`.
+/// Parses a JSON object. An empty body or `null` counts as `{}`. An error suggests sending `example`.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
     // Skip a byte order mark, which `serde_json` would reject.
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
-    // Serde would accept an array as the list of a struct's fields.
+    // Reject an array here, because serde would accept it as the list of a struct's fields.
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(ApiError::bad_request("the body is an array").help(format!("send {example}")));
     }

@@ -15,44 +15,45 @@ use crate::services::write_protection;
 pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find(app, name)?;
     match write_protection(hosted.pipeline.spec()) {
-        Some(problem) => Err(owned(problem.text).help(problem.help.unwrap_or_default())),
+        Some(problem) => Err(owned_by_service(problem.text).help(problem.help.unwrap_or_default())),
         None => Ok(hosted),
     }
 }
 
 /// Refuses to delete a pipeline that one of this program's services needs.
-pub(super) fn check_deletion(app: &App, name: &str) -> Result<(), ApiError> {
+pub(super) fn refuse_deletion_if_service_runs(app: &App, name: &str) -> Result<(), ApiError> {
     let kinds = app.pipelines.kinds();
     let Some(service) = kinds.services.owner_of(name) else { return Ok(()) };
     let help =
         "stop the program, and delete the pipeline through `disruptor serve` on the same data directory";
-    Err(owned(format!("the running service `{}` needs the pipeline `{name}`", service.name)).help(help))
+    let detail = format!("the running service `{}` needs the pipeline `{name}`", service.name);
+    Err(owned_by_service(detail).help(help))
 }
 
 /// Refuses to start or stop the stages of a service's log, because only the service controls them.
-pub(super) fn check_switch(hosted: &Hosted) -> Result<(), ApiError> {
+pub(super) fn refuse_start_or_stop_of_service(hosted: &Hosted) -> Result<(), ApiError> {
     let Some(service) = hosted.pipeline.service() else { return Ok(()) };
     let detail =
         format!("the stages of the service `{}` can't be started or stopped separately", service.name);
-    Err(owned(detail).help(format!("restart the service with `disruptor service restart {}`", service.name)))
+    let help = format!("restart the service with `disruptor service restart {}`", service.name);
+    Err(owned_by_service(detail).help(help))
 }
 
 /// Refuses to resend a dead letter if the pipeline belongs to a replicated service. Each replica computes the
 /// service's outputs itself, so the resent event would exist only on this server.
-pub(super) fn check_resend(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
+pub(super) fn refuse_resend_in_replicated_service(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
     if let Some(service) = &hosted.pipeline.spec().service
         && let Some(cluster) = &app.cluster
-        && cluster.has(service)
+        && cluster.has_replica(service)
     {
         let detail = "a resent output would make the sequences on this server differ from the other replicas";
-        return Err(
-            owned(detail.to_owned()).help("deliver the event yourself, and then dismiss the dead letter")
-        );
+        let help = "deliver the event yourself, and then dismiss the dead letter";
+        return Err(owned_by_service(detail.to_owned()).help(help));
     }
     Ok(())
 }
 
 /// Returns the 409 for a change that only the pipeline's service may make.
-fn owned(detail: String) -> ApiError {
+fn owned_by_service(detail: String) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
 }

@@ -55,7 +55,7 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
     require-trusted-types-for 'script'; trusted-types 'none'";
 
 /// Whether a path is one of the page's files. They contain no data, so they need no token.
-pub(super) fn has(path: &str) -> bool {
+pub(super) fn is_static_file(path: &str) -> bool {
     FILES.iter().any(|file| file.path == path)
 }
 

@@ -75,7 +75,8 @@ impl ApiError {
         if blames_definition {
             failure.0.code = Code::InvalidDefinition;
         } else {
-            // The server or the caller's token is at fault, so each problem gets the code for the status.
+            // The server or the caller's token is at fault. So the failure keeps the generic code that `new`
+            // has derived from `status`, and each problem gets that code too.
             for problem in &mut problems {
                 problem.code = failure.0.code;
             }
@@ -142,7 +143,7 @@ impl ApiError {
 
     /// Adds `events` to the number of events that the request stored before it failed. The response has no
     /// such number if there were none.
-    pub(crate) fn stored_before(mut self, events: u64) -> Self {
+    pub(crate) fn add_stored_events(mut self, events: u64) -> Self {
         if events > 0 {
             *self.0.stored.get_or_insert(0) += events;
         }
@@ -170,8 +171,9 @@ impl IntoResponse for ApiError {
             headers.insert(axum::http::header::WWW_AUTHENTICATE, realm);
         }
         if self.has_code(Code::PipelineNotFound) {
-            // Attach the error to the response. `answer`, which knows the caller's token, then builds the
-            // response again, with the names of the pipelines that the caller may see.
+            // The response should list the pipelines that the caller may see, but the caller isn't known
+            // here. So attach the error to the response. The function `answer` then rebuilds the response
+            // with that list.
             response.extensions_mut().insert(self);
         }
         response
@@ -284,14 +286,18 @@ impl From<pipelines::Refusal> for ApiError {
     fn from(refusal: pipelines::Refusal) -> Self {
         match refusal {
             pipelines::Refusal::Wrong(problems) => Self::problems(StatusCode::UNPROCESSABLE_ENTITY, problems),
-            pipelines::Refusal::Conflict(it) => Self::new(StatusCode::CONFLICT, it.text).help_if_any(it.help),
+            pipelines::Refusal::Conflict(problem) => {
+                Self::new(StatusCode::CONFLICT, problem.text).help_if_any(problem.help)
+            }
             pipelines::Refusal::Outdated => Self::new(StatusCode::PRECONDITION_FAILED, OUTDATED)
                 .help("read it again, and repeat your edit"),
-            pipelines::Refusal::Later(it) => Self::later(it.text).help_if_any(it.help),
-            pipelines::Refusal::NoRoom(it) => {
-                Self::new(StatusCode::INSUFFICIENT_STORAGE, it.text).help_if_any(it.help)
+            pipelines::Refusal::Later(problem) => Self::later(problem.text).help_if_any(problem.help),
+            pipelines::Refusal::NoRoom(problem) => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, problem.text).help_if_any(problem.help)
             }
-            pipelines::Refusal::Failed(it) => Self::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![it]),
+            pipelines::Refusal::Failed(problem) => {
+                Self::problems(StatusCode::INTERNAL_SERVER_ERROR, vec![problem])
+            }
         }
     }
 }
@@ -303,8 +309,8 @@ impl From<CommitError> for ApiError {
                 Self::later("the journal failed before the events were on the disk").help("send them again")
             }
             CommitError::Closed => closed(),
-            // Without replication, `Timeout` means a broken journal (see `Receipt::committed_unless_broken`).
-            // `explain_failed_commit` reports a replicated pipeline's timeout itself.
+            // Here, `Timeout` means a broken journal (see `Receipt::committed_unless_broken`). It can also
+            // mean that replication is slow, but `explain_failed_commit` handles that case itself.
             CommitError::Timeout => {
                 Self::later("the journal has failed, and it is unknown whether the events are on the disk")
                     .help("send them again with the same Idempotency-Key")

@@ -36,12 +36,12 @@ use tokio::time::Sleep;
 use super::access::{Access, Caller};
 use super::answer::answer;
 use super::publish::{self, PublishQuery};
-use super::target::{Route, Target, find_pipeline, find_route};
+use super::target::{Route, Target, parse_publish_target, parse_service_target};
 use super::{OnLogged, Shared, service};
 use crate::clients::Client;
 use gather::Gather;
 use input::Input;
-use output::{Answer, Output, collect};
+use output::{Answer, Output, collect_body};
 use queue::{Logged, Queue};
 use repeat::{Repeated, Repeats};
 
@@ -52,9 +52,9 @@ const MAX_INCOMPLETE_TIME: Duration = Duration::from_millis(250);
 /// What the fast path leaves behind.
 pub(super) enum Rest {
     /// The bytes that were already read of a request that the fast path can't handle.
-    Request(Bytes),
+    RequestForHyper(Bytes),
     /// The server stops, and the client may have sent further requests.
-    Unread,
+    InputToDiscard,
     Nothing,
 }
 
@@ -64,45 +64,48 @@ pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> R
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    // A request's handler calls `on_logged` once the request is logged, which lets the next request start.
-    let logged = Logged::default();
-    let on_logged = || logged.set(true);
-    let pause = app.settings().limits.pause.0;
-    let timer = pin!(tokio::time::sleep(pause));
+    // A request is "logged" once its events have their sequences, even if they aren't on the disk yet. The
+    // request's handler then calls `on_logged`, which lets the next request start.
+    let is_newest_logged = Logged::default();
+    let on_logged = || is_newest_logged.set(true);
+    let max_pause = app.settings().limits.pause.0;
+    let timer = pin!(tokio::time::sleep(max_pause));
     let mut path = FastPath {
         stream,
         app,
         client,
-        logged: &logged,
+        is_newest_logged: &is_newest_logged,
         on_logged: &on_logged,
         repeats: Repeats::default(),
         output: Output::default(),
         input: Input::new(),
-        queue: Queue::new(&logged),
-        pause,
+        queue: Queue::new(&is_newest_logged),
+        max_pause,
         timer,
         last_request: Instant::now(),
         incomplete_since: None,
     };
     let mut gather = Gather::default();
     let mut advance = |gather: &mut Gather, context: &mut Context<'_>| path.advance(gather, context);
-    // `gather` calls `advance`, but may first yield, so that other connections can add events to a sync.
+    // `gather` calls `advance`. It may first yield, so that the events of several connections share one sync
+    // to the disk.
     let ending = poll_fn(|context| gather.poll(context, &mut advance)).await;
     match ending {
         // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and the
         // bytes are usually much smaller than the buffer.
-        Ending::HandOver if !path.input.read.is_empty() => {
-            return Rest::Request(Bytes::copy_from_slice(&path.input.read));
+        Ending::AllAnswered if !path.input.buffer.is_empty() => {
+            return Rest::RequestForHyper(Bytes::copy_from_slice(&path.input.buffer));
         }
         // There are no bytes for hyper: the client has closed or is idle, or the server stops.
-        Ending::HandOver => {}
+        Ending::AllAnswered => {}
         // Ignore an error of `shutdown`, which means that the client has disconnected.
         Ending::Close => drop(path.stream.shutdown().await),
-        Ending::Drop => return Rest::Nothing,
+        Ending::ClientNotReading => return Rest::Nothing,
     }
-    // A client that has had several requests in flight may have sent more. The caller must discard those,
-    // because closing a socket with unread input resets the connection, which can destroy the responses.
-    if app.is_stopping() && path.queue.has_overlapped() { Rest::Unread } else { Rest::Nothing }
+    // A client that has overlapped its requests may have sent more, which a stopping server hasn't read.
+    // Closing a socket with unread input would reset the connection, which can destroy the responses.
+    let may_have_unread_input = app.is_stopping() && path.queue.has_overlapped();
+    if may_have_unread_input { Rest::InputToDiscard } else { Rest::Nothing }
 }
 
 /// A connection while it is on the fast path.
@@ -110,15 +113,15 @@ struct FastPath<'a, S> {
     stream: &'a mut S,
     app: &'a Shared,
     client: &'a Client,
-    logged: &'a Logged,
-    /// Sets `logged`.
+    is_newest_logged: &'a Logged,
+    /// Sets `is_newest_logged`.
     on_logged: OnLogged<'a>,
     repeats: Repeats,
     output: Output,
     input: Input,
     queue: Queue<'a>,
     /// For how long after its last request a client may be silent, or leave its responses unread.
-    pause: Duration,
+    max_pause: Duration,
     timer: Pin<&'a mut Sleep>,
     last_request: Instant,
     /// Since when the input has held only a part of a request.
@@ -131,112 +134,165 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         loop {
             self.start_requests(gather, context);
             let has_responses = self.collect_responses(context);
-            // If other connections are active, let them build their responses before this one sends.
-            // `gives_way` then schedules this task's wake-up.
             let has_answered_all = has_responses && self.queue.is_empty();
-            if has_answered_all && !self.output.is_last && gather.gives_way(context) {
+            let is_closing = self.output.is_closing;
+            // If other connections are active, let them build their responses before this one sends.
+            if has_answered_all && !is_closing && gather.yield_if_others_active(context) {
                 return Poll::Pending;
             }
             let was_full = !self.output.has_room();
             let is_output_empty = match self.output.poll_send(self.stream, context) {
-                Poll::Ready(Ok(())) if !self.output.is_last => true,
+                // The client has disconnected.
+                Poll::Ready(Err(_)) => return Poll::Ready(Ending::Close),
+                // The last response before a shutdown is sent.
+                Poll::Ready(Ok(())) if is_closing => return Poll::Ready(Ending::Close),
+                Poll::Ready(Ok(())) => true,
                 // The socket is full.
                 Poll::Pending => false,
-                // The last response before a shutdown is sent, or a write error shows that the client has
-                // disconnected.
-                Poll::Ready(_) => return Poll::Ready(Ending::Close),
             };
-            // Further requests may start after a response, and further responses may fit after a write.
             let has_made_room = was_full && is_output_empty;
+            // Once a request has finished, another may start. Once `output` has room, more responses fit.
             if has_responses || has_made_room {
                 continue;
             }
+            return self.poll_ending(is_output_empty, context);
+        }
+    }
+
+    /// Decides whether the fast path ends or waits, now that no request can start and nothing can be sent.
+    /// `is_output_empty` is false if the socket is full, so that some responses are still unsent.
+    #[inline]
+    fn poll_ending(&mut self, is_output_empty: bool, context: &mut Context<'_>) -> Poll<Ending> {
+        if is_output_empty {
             // If requests are still in flight, the client is waiting for the server, so no deadline applies.
-            // The oldest request wakes this task.
-            if is_output_empty && !self.queue.is_empty() {
+            // This task is woken when the oldest request can continue.
+            if !self.queue.is_empty() {
                 return Poll::Pending;
             }
             // `has_ended` means that the client has closed, or that its next request needs hyper.
-            if is_output_empty && (self.input.has_ended || self.app.is_stopping()) {
-                return Poll::Ready(Ending::HandOver);
+            if self.input.has_ended || self.app.is_stopping() {
+                return Poll::Ready(Ending::AllAnswered);
             }
-            return self.poll_deadline(is_output_empty, context);
         }
+        self.poll_deadline(is_output_empty, context)
     }
 
     /// Starts the requests that have arrived, as far as the requests in flight allow.
     #[inline]
     fn start_requests(&mut self, gather: &mut Gather, context: &mut Context<'_>) {
-        let Self { app, client, .. } = *self;
-        let account = || app.memory.client(client.address);
-        // `poll_turn` polls the newest request until it is logged, and returns whether another may start.
-        // During a shutdown, a request starts only if no other is in flight.
-        while !self.output.is_last
-            && self.queue.poll_turn(context)
-            && (self.queue.is_empty() || !app.is_stopping())
-        {
-            // `input.next` holds a parsed request that had to wait. Without one, get a request from the
-            // input.
-            if self.input.next.is_none() {
-                // Each parsed request has started, so `logged` is about the last one. If that is logged, it
-                // has passed all checks, and later calls with the same head may skip them.
-                if self.logged.get() {
-                    self.repeats.confirm();
+        while self.poll_may_start(context) {
+            if self.input.parsed.is_none() {
+                // If the newest request is in the pipeline's log, it has passed all checks. Later calls to a
+                // service with the same HTTP head may then skip the checks.
+                if self.is_newest_logged.get() {
+                    self.repeats.mark_head_as_checked();
                 }
-                if self.input.needs_more
-                    && !self.input.poll_read(self.stream, self.queue.is_empty(), account, context)
-                {
+                let has_input = self.poll_input(context);
+                if !has_input {
                     break;
                 }
-                let now = Instant::now();
-                // Try the shortcut for a repeated head: `try_call` appends the call to the service's log at
-                // once. `may_overlap` tries to reserve the memory for having several requests in flight.
-                if (self.queue.is_empty() || self.queue.may_overlap(account))
-                    && let Some(Repeated { answer, bytes }) =
-                        self.repeats.try_call(app, client, &self.input.read, now)
-                {
-                    self.last_request = now;
-                    self.input.skip(bytes);
-                    let is_logged = true;
-                    self.queue.push(answer, bytes, is_logged);
+                let has_started = self.try_start_repeated_call();
+                if has_started {
                     gather.count_request();
                     continue;
                 }
-                // Propose this request's head for the shortcut. A later pass confirms the head, once the
-                // request is logged. Copy the head first, because `parse` removes it from the buffer.
-                let head = Repeats::head_of(app, &self.input.read);
-                self.input.parse();
-                self.repeats.propose(if self.input.next.is_some() { head } else { None });
+                self.parse_next_request();
             }
-            // If the parser has found no request for the fast path, the next pass reads more, or ends the
-            // loop.
-            let Some(next) = self.input.next.take() else { continue };
-            let must_wait = !self.queue.is_empty()
-                && (needs_earlier_results(&next.request) || !self.queue.may_overlap(account));
-            if must_wait {
-                self.input.next = Some(next);
+            // If the parser has found no request, the next iteration reads more, or ends the loop.
+            let Some(next) = self.input.parsed.take() else { continue };
+            if self.must_wait(&next.request) {
+                self.input.parsed = Some(next);
                 break;
             }
             self.last_request = Instant::now();
-            // This only creates the future. The next `poll_turn` runs it.
-            let answer = self.start(next.request, self.last_request);
-            let is_logged = false;
-            self.queue.push(answer, next.bytes, is_logged);
+            let answer = self.answer_future(next.request, self.last_request);
+            // The loop's condition polls this future for the first time.
+            self.queue.push_unpolled(answer, next.bytes);
             gather.count_request();
         }
     }
 
+    /// Returns whether another request may start. Requests must reach the pipeline's log in order, so this
+    /// first polls the newest request in flight, unless that request is in the log already.
+    #[inline]
+    fn poll_may_start(&mut self, context: &mut Context<'_>) -> bool {
+        if self.output.is_closing {
+            return false;
+        }
+        let is_ready = self.queue.poll_ready_for_next(context);
+        // During a shutdown, a request starts only if no other is in flight.
+        is_ready && (self.queue.is_empty() || !self.app.is_stopping())
+    }
+
+    /// Returns whether there are bytes that are worth parsing. Reads from the socket if the buffer has no
+    /// complete request.
+    #[inline]
+    fn poll_input(&mut self, context: &mut Context<'_>) -> bool {
+        if !self.input.needs_more_bytes {
+            return true;
+        }
+        let Self { app, client, .. } = *self;
+        let account = || app.memory.client(client.address);
+        let is_idle = self.queue.is_empty();
+        self.input.poll_read(self.stream, is_idle, account, context)
+    }
+
+    /// Tries a shortcut for a call to a service. If an earlier call with the same HTTP head has passed the
+    /// checks, this appends the new call to the service's log without parsing it. Returns whether it did.
+    #[inline]
+    fn try_start_repeated_call(&mut self) -> bool {
+        let now = Instant::now();
+        // A call needs extra memory if it overlaps with requests that are still in flight.
+        let has_memory = self.queue.is_empty() || self.reserve_for_overlap();
+        if !has_memory {
+            return false;
+        }
+        let call = self.repeats.try_call(self.app, self.client, &self.input.buffer, now);
+        let Some(Repeated { answer, bytes }) = call else { return false };
+        self.last_request = now;
+        self.input.skip(bytes);
+        self.queue.push_logged(answer, bytes);
+        true
+    }
+
+    /// Parses the next request into `input.parsed`. If it is a call to a service, this also remembers its
+    /// HTTP head. Once the call has passed the access checks, later calls with the same head can skip them.
+    #[inline]
+    fn parse_next_request(&mut self) {
+        // Copy the head first, because `parse` removes it from the buffer.
+        let head = Repeats::head_of(self.app, &self.input.buffer);
+        self.input.parse();
+        let is_parsed = self.input.parsed.is_some();
+        self.repeats.set_unchecked_head(if is_parsed { head } else { None });
+    }
+
+    /// Whether a request can't start until the requests in flight have their responses.
+    #[inline]
+    fn must_wait(&mut self, request: &Request<Bytes>) -> bool {
+        if self.queue.is_empty() {
+            return false;
+        }
+        needs_earlier_results(request) || !self.reserve_for_overlap()
+    }
+
+    /// Reserves the memory for having several requests in flight, unless it is reserved already. Returns
+    /// false if the budget has no room.
+    #[inline]
+    fn reserve_for_overlap(&mut self) -> bool {
+        let Self { app, client, .. } = *self;
+        self.queue.reserve_for_overlap(|| app.memory.client(client.address))
+    }
+
     /// Returns the future that checks and serves a request.
     #[inline]
-    fn start(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Answer> {
+    fn answer_future(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Answer> {
         let Self { app, client, on_logged, .. } = *self;
-        let route = move |request, caller, access| route(app, caller, access, request, on_logged);
-        // `answer` checks the token and the limits, and then calls `route`. `collect` reads the response's
-        // body.
-        let answer = async move { collect(answer(app, client, request, now, route).await).await };
+        let handler = move |request, caller, access| route(app, caller, access, request, on_logged);
+        // `answer` checks the token and the limits, and then calls `handler`.
+        let future = async move { collect_body(answer(app, client, request, now, handler).await).await };
         // The future has several KiB. Allocating the box first lets it be built there, instead of being
         // copied.
-        let boxed = Box::write(Box::new_uninit(), answer);
+        let boxed = Box::write(Box::new_uninit(), future);
         Box::into_pin(boxed) as _
     }
 
@@ -249,7 +305,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         {
             // During a shutdown, the last outstanding response says `connection: close`, and ends the
             // connection.
-            self.output.is_last = self.queue.is_empty() && self.app.is_stopping();
+            self.output.is_closing = self.queue.is_empty() && self.app.is_stopping();
             // `last_request` stands in for the current time, which `push` needs only to decide whether to
             // renew the cached `date` header.
             self.output.push(response, self.last_request);
@@ -258,53 +314,65 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         has_responses
     }
 
-    /// Ends the fast path if the client takes too long to send its next request or, while the output isn't
-    /// empty, to read its responses.
+    /// Ends the fast path if the server has waited too long for the client. If `is_output_empty`, the server
+    /// is waiting for a request. Otherwise it is waiting for the client to read its responses.
     #[inline]
     fn poll_deadline(&mut self, is_output_empty: bool, context: &mut Context<'_>) -> Poll<Ending> {
-        let mut deadline = self.last_request + self.pause;
-        // If a part of a request has arrived, wait only `MAX_INCOMPLETE_TIME` for the rest. Hyper then takes
-        // over.
-        if is_output_empty && !self.input.read.is_empty() {
-            // Discard `incomplete_since` if it is left over from a request that has started by now.
-            self.incomplete_since.take_if(|since| *since < self.last_request);
-            deadline = *self.incomplete_since.get_or_insert_with(Instant::now) + MAX_INCOMPLETE_TIME;
-            // The loop below can only postpone the timer, so bring it forward here.
+        let mut deadline = self.last_request + self.max_pause;
+        let awaits_rest_of_request = is_output_empty && !self.input.buffer.is_empty();
+        if awaits_rest_of_request {
+            deadline = self.begin_wait_for_rest() + MAX_INCOMPLETE_TIME;
+            // The timer may still be set to a later deadline, and would then fire too late.
             if self.timer.deadline().into_std() > deadline {
                 self.timer.as_mut().reset(deadline.into());
             }
         }
-        // The timer may still be set to an earlier deadline, because resetting it for each request would cost
-        // more. So check the current deadline when the timer fires, and set the timer again if there is time
-        // left.
+        // To save work, the timer isn't reset for each request, so it may fire before `deadline`. In that
+        // case, set it again.
         while self.timer.as_mut().poll(context).is_ready() {
             if Instant::now() >= deadline {
-                return Poll::Ready(if is_output_empty { Ending::HandOver } else { Ending::Drop });
+                let ending = if is_output_empty { Ending::AllAnswered } else { Ending::ClientNotReading };
+                return Poll::Ready(ending);
             }
             self.timer.as_mut().reset(deadline.into());
         }
         Poll::Pending
+    }
+
+    /// Returns the time since which the server has been waiting for the rest of an incomplete request. The
+    /// first call for each such request records the current time.
+    #[inline]
+    fn begin_wait_for_rest(&mut self) -> Instant {
+        let since = match self.incomplete_since {
+            Some(since) if since >= self.last_request => since,
+            // No time is recorded, or the time belongs to an earlier request, which has started by now.
+            _ => Instant::now(),
+        };
+        self.incomplete_since = Some(since);
+        since
     }
 }
 
 /// Why the fast path ends.
 enum Ending {
     /// All responses are sent. Hyper responds to any remaining bytes, even to an incomplete request.
-    HandOver,
+    AllAnswered,
+    /// The client has disconnected, or the last response before a shutdown is sent.
     Close,
-    /// The client doesn't read.
-    Drop,
+    ClientNotReading,
 }
 
 /// Whether a request reads what the requests before it have written, and so must wait for their responses.
 fn needs_earlier_results(request: &Request<Bytes>) -> bool {
-    let is_query = matches!(find_route(request.uri().path()), Some(Target { route: Route::Query(_), .. }));
+    let service_target = parse_service_target(request.uri().path());
+    let is_query = matches!(service_target, Some(Target { route: Route::Query(_), .. }));
     // The condition in `If-Match` is about the last event.
     let is_conditional = || request.headers().contains_key(IF_MATCH);
     // A request without events must wait, because its response names the last committed event. A body might
     // have no events if it is compressed, or has only white space and brackets, such as `[]`.
     let is_compressed = || request.headers().contains_key(CONTENT_ENCODING);
-    let looks_empty = !request.body().iter().any(|byte| byte.is_ascii_graphic() && !b"[]".contains(byte));
+    let is_blank_or_bracket = |byte: &u8| !byte.is_ascii_graphic() || b"[]".contains(byte);
+    let looks_empty = request.body().iter().all(is_blank_or_bracket);
     is_query || looks_empty || is_conditional() || is_compressed()
 }
 
@@ -321,13 +389,13 @@ async fn route(
     let headers = &parts.headers;
     // The fast path's parser accepts only two kinds of paths, both without a query string: a service's call
     // or query, and a pipeline's events.
-    if let Some(target) = find_route(path) {
+    if let Some(target) = parse_service_target(path) {
         let request = service::Request { target, options: Default::default(), caller, access, headers };
         return service::respond(app, request, body.into(), on_logged)
             .await
             .unwrap_or_else(IntoResponse::into_response);
     }
-    let pipeline = find_pipeline(path).unwrap_or_default();
+    let pipeline = parse_publish_target(path).unwrap_or_default();
     publish::publish_to(app, pipeline, caller, PublishQuery::default(), headers, body.into(), on_logged)
         .await
         .unwrap_or_else(IntoResponse::into_response)

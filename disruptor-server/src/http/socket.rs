@@ -40,8 +40,9 @@ impl Socket {
         ready!(poll_writable(&stream, context));
         // Linux reports a socket as writable when at least a third of its send buffer is free. Assume only a
         // quarter, because the kernel's own bookkeeping uses part of that space.
-        let room = SockRef::from(&*stream).send_buffer_size().map_or(0, |bytes| bytes / 4);
-        Poll::Ready(room.min(max_bytes).max(MIN_ROOM_BYTES))
+        let send_buffer_bytes = SockRef::from(&*stream).send_buffer_size().unwrap_or(0);
+        let free_bytes = send_buffer_bytes / 4;
+        Poll::Ready(free_bytes.min(max_bytes).max(MIN_ROOM_BYTES))
     }
 }
 

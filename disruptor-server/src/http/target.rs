@@ -6,7 +6,7 @@
 use crate::services::is_plain_name;
 
 /// Returns `NAME` if the target is `/api/v1/disruptor/NAME/events`, with a plain name and no query string.
-pub(super) fn find_pipeline(target: &str) -> Option<&str> {
+pub(super) fn parse_publish_target(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
     if is_plain && !name.is_empty() { Some(name) } else { None }
@@ -14,7 +14,7 @@ pub(super) fn find_pipeline(target: &str) -> Option<&str> {
 
 /// Whether `path` is one of the two routes for a pipeline's events, which support `If-Match`. The method
 /// isn't checked here, because the router rejects a method that the route lacks.
-pub(super) fn takes_conditions(path: &str) -> bool {
+pub(super) fn is_events_route(path: &str) -> bool {
     let route = path.strip_prefix("/api/v1/disruptor/").and_then(|rest| rest.split_once('/'));
     matches!(route, Some((_, "events" | "events/batch")))
 }
@@ -36,7 +36,7 @@ pub(super) struct Target<'a> {
 
 /// Returns the service and the route from the target of a request, or `None` if the target isn't a plain call
 /// or query.
-pub(super) fn find_route(target: &str) -> Option<Target<'_>> {
+pub(super) fn parse_service_target(target: &str) -> Option<Target<'_>> {
     let (service, rest) = target.strip_prefix("/api/v1/disruptor/")?.split_once('/')?;
     let route = match rest {
         "call" => Route::Call,

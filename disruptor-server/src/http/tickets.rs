@@ -74,18 +74,19 @@ pub(super) async fn create_ticket(
         );
     }
     let ttl_seconds = checked_ttl_seconds(&query)?;
-    // Choose the token for which the ticket is signed. A user's ticket needs one that may issue such tickets.
-    // Any other ticket uses the request's token, which is `None` on a server without tokens.
+    // A ticket stands in for the request's token, which `grant` describes. A ticket for an end user
+    // (`subject`) needs a token that may issue such tickets. `access.grant` is `None` if the server has no
+    // tokens.
     let grant = match &query.subject {
-        Some(subject) => Some(issuer(access, subject)?),
+        Some(subject) => Some(checked_issuer(access, subject)?),
         None => access.grant,
     };
     check_pipeline(&app, &pipeline, &query)?;
-    // Round up, so that the ticket is valid for at least `ttl`.
+    // `as_secs` rounds down, so `+ 1` keeps the ticket valid for at least `ttl_seconds`.
     let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl_seconds + 1;
     let ticket = match grant {
         Some(grant) => sign_ticket(app, grant, &pipeline, query, expiry).await?,
-        // A server without tokens ignores tickets, so the same page works with and without tokens.
+        // A server without tokens ignores tickets, so the same web page works with and without tokens.
         None => "unused".to_owned(),
     };
     let expires = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry)).to_string();
@@ -103,10 +104,11 @@ fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64, ApiError> {
     Ok(ttl_seconds)
 }
 
-/// Fails if the pipeline isn't open, or if the query asks for a user's ticket and the pipeline isn't a
-/// service. A replicated pipeline always passes.
+/// Checks that the pipeline is open. If the ticket is for an end user (`query.subject`), the pipeline must
+/// also be a service.
 fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result<(), ApiError> {
-    // A replica is closed for a moment during a failover, which is when browsers need new tickets.
+    // Skip both checks for a replicated pipeline. It is closed for a moment during a failover, which is just
+    // when browsers need new tickets.
     if is_replicated(app, pipeline) {
         return Ok(());
     }
@@ -117,7 +119,7 @@ fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result<(
     Ok(())
 }
 
-/// Returns a signed ticket for the token `grant`. `expiry` is in seconds since 1970.
+/// Returns a signed ticket that stands in for the token that `grant` describes. `expiry` is in Unix seconds.
 async fn sign_ticket(
     app: Shared,
     grant: Arc<Grant>,
@@ -125,8 +127,8 @@ async fn sign_ticket(
     query: TicketQuery,
     expiry: u64,
 ) -> Result<String, ApiError> {
-    // `connect` limits a ticket to opening a service's connection. A user's ticket, which has a `subject`,
-    // ignores `connect`: it is always signed for the whole service, which includes connecting.
+    // With `query.connect`, the ticket can only open a connection to the service. That option is ignored if
+    // the ticket is for an end user (`query.subject`): such a ticket always covers the whole service.
     let only_connects = query.connect == Some(true) && query.subject.is_none();
     let purpose = ticket_purpose(pipeline, only_connects);
     let issue = move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
@@ -135,11 +137,11 @@ async fn sign_ticket(
     issued.map_err(|error| ApiError::later(format!("cannot store the secret that signs tickets: {error}")))
 }
 
-/// Returns the token that signs a user's ticket. Fails if that token may not issue such tickets, or if
-/// `subject`, the user's name, is invalid.
-fn issuer(access: Access, subject: &str) -> Result<Arc<Grant>, ApiError> {
-    // A server without tokens uses `Grant::open`, which allows everything. It signs these tickets too, so
-    // that a service can tell its users apart during development.
+/// Checks that the request's token may issue tickets for end users, and that `subject` is a valid user name.
+/// Returns the token's `Grant`, which says what the token may do.
+fn checked_issuer(access: Access, subject: &str) -> Result<Arc<Grant>, ApiError> {
+    // Even a server without tokens issues these tickets, so that a service can tell its users apart during
+    // development. Such a server uses `Grant::open`, which allows everything.
     let grant = access.grant.unwrap_or_else(|| Arc::new(Grant::open()));
     if !grant.is_issuer() {
         let detail = format!("the token of `{}` may not create tickets for users", grant.name);

@@ -54,7 +54,8 @@ pub(super) fn check(
     }
     // axum checks only that the key is present. RFC 6455 also requires it to be 16 bytes in base64.
     let key = headers.get(SEC_WEBSOCKET_KEY).and_then(|key| STANDARD.decode(key).ok());
-    if key.is_none_or(|key| key.len() != KEY_BYTES) {
+    let is_key_valid = key.is_some_and(|key| key.len() == KEY_BYTES);
+    if !is_key_valid {
         return Err(ApiError::bad_request("cannot open a WebSocket: `Sec-WebSocket-Key` is invalid")
             .help(format!("send {KEY_BYTES} random bytes in base64")));
     }

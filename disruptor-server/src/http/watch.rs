@@ -28,7 +28,7 @@ use crate::util::lock;
     ),
 )]
 pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
-    app.pipelines.opened().await;
+    app.pipelines.wait_while_opening().await;
     let overview = blocking(move || evaluate(&app, &access, &AlertOverrides::default())).await?;
     Ok(json(StatusCode::OK, &overview.alerts))
 }
@@ -52,8 +52,8 @@ pub(super) async fn overview(
     Query(overrides): Query<AlertOverrides>,
     access: Access,
 ) -> Result<Response, ApiError> {
-    // A starting server lists only some of its pipelines, so wait until it has tried to open them all.
-    app.pipelines.opened().await;
+    // A starting server lists only some of its pipelines.
+    app.pipelines.wait_while_opening().await;
     // A server without tokens checks no access, so the caller has no role to show.
     let role = if app.settings().tokens.is_empty() { None } else { Some(access.role().to_string()) };
     let mut overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
@@ -146,8 +146,8 @@ pub(super) async fn pipeline_history(
     Path(pipeline): Path<String>,
     Query(query): Query<HistoryQuery>,
 ) -> Result<Response, ApiError> {
-    // An agent or a `disruptor!` pipeline of a program that embeds the server has a history too. `find` would
-    // refuse its name, because `find` knows only served pipelines.
+    // A program that embeds the server may have its own agents and `disruptor!` pipelines. They have a
+    // history too, but `find` would refuse their names, because it knows only served pipelines.
     let is_embedded = app.observer.embedded_status(&pipeline).is_some();
     if !is_embedded {
         // This only checks that the server has such a pipeline.

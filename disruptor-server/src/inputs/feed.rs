@@ -53,9 +53,9 @@ impl Progress {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Forbids further writes to the pipeline's directory through `unless_fenced`. If such a write is in
-    /// progress, this waits for it. A stopping pipeline calls this, because it waits only briefly for the
-    /// input's thread, which may therefore outlive it.
+    /// Stops the input from writing to the pipeline's directory: `unless_fenced` refuses all later writes. If
+    /// a write is in progress, this waits for it. A stopping pipeline needs this, because it waits only
+    /// briefly for the input's thread, so the thread may outlive the pipeline.
     pub(super) fn fence(&self) {
         *lock(&self.is_fenced) = true;
     }
@@ -75,12 +75,12 @@ impl Progress {
     }
 
     /// Records the address on which the input listens.
-    pub(super) fn listens(&self, address: String) {
+    pub(super) fn show_address(&self, address: String) {
         self.shown().address = Some(address);
     }
 
     /// Counts a line, row or file that won't be published.
-    pub(super) fn skip(&self, reason: String) {
+    pub(super) fn count_skipped(&self, reason: String) {
         let mut shown = self.shown();
         shown.skipped += 1;
         shown.last_error = Some(reason);
@@ -101,27 +101,25 @@ impl Progress {
         self.shown().last_error = Some(error);
     }
 
-    /// Shows the input as waiting, because of an error that blocks it until it is fixed. This only changes
-    /// the status, and returns at once.
-    pub(super) fn wait(&self, error: String) {
+    /// Shows the input as waiting, because of an error that blocks it until it is fixed.
+    pub(super) fn show_waiting(&self, error: String) {
         let mut shown = self.shown();
         shown.state = InputState::Waiting;
         shown.last_error = Some(error);
     }
 
-    /// Records that the input is working again.
-    pub(super) fn resume(&self) {
+    pub(super) fn show_running(&self) {
         self.shown().state = InputState::Running;
     }
 
-    pub(super) fn fail(&self, error: String) {
+    pub(super) fn show_failed(&self, error: String) {
         let mut shown = self.shown();
         shown.state = InputState::Failed;
         shown.last_error = Some(error);
     }
 
     /// Shows that the input has ended without an error. Its thread may still run until `finish`.
-    pub(super) fn end(&self) {
+    pub(super) fn show_ended(&self) {
         self.shown().state = InputState::Ended;
     }
 
@@ -163,11 +161,11 @@ pub(super) enum Stop {
 pub(super) enum Outcome {
     /// The events are on disk, with consecutive sequences.
     Published { events: usize, last: Sequence },
-    /// The pipeline rejects this event.
+    /// The pipeline refuses this event.
     Refused(String),
 }
 
-fn ends_with_rejection(outcomes: &[Outcome]) -> bool {
+fn ends_with_refusal(outcomes: &[Outcome]) -> bool {
     matches!(outcomes.last(), Some(Outcome::Refused(_)))
 }
 
@@ -191,24 +189,24 @@ pub(super) struct Feed {
     inlet: Inlet,
     max_batch_events: usize,
     /// The sequence after the last event that this feed published.
-    next: Sequence,
+    next_sequence: Sequence,
     pub(super) progress: Arc<Progress>,
 }
 
 impl Feed {
     /// `ring_size` is the number of events that the stream's queue holds. A batch takes at most a quarter of
-    /// it.
+    /// the queue, but may always have one event.
     pub(super) fn new(inlet: Inlet, ring_size: usize, progress: Arc<Progress>) -> Self {
-        Self { inlet, max_batch_events: (ring_size / 4).max(1), next: 0, progress }
+        Self { inlet, max_batch_events: (ring_size / 4).max(1), next_sequence: 0, progress }
     }
 
     /// Returns the sequence after the last event that this feed published.
     pub(super) fn next_sequence(&self) -> Sequence {
-        self.next
+        self.next_sequence
     }
 
     /// Publishes events in batches, and returns when they are on disk. The result has, in order, an outcome
-    /// for each published batch and for each rejected event. After a rejected event, the following events are
+    /// for each published batch and for each refused event. After a refused event, the following events are
     /// published only if `skips_errors` is set. Without `ids`, the events get no ids.
     pub(super) fn publish(
         &mut self,
@@ -218,7 +216,10 @@ impl Feed {
     ) -> Result<Vec<Outcome>, Stop> {
         let mut outcomes = Vec::new();
         for batch in events.parts(self.max_batch_events) {
-            let event_ids = ids.map(|ids| ids.of_next(batch.len())).unwrap_or_default();
+            let event_ids = match ids {
+                Some(ids) => ids.of_next(batch.len()),
+                None => Vec::new(),
+            };
             match self.send(batch, &event_ids)? {
                 // One bad event makes the pipeline refuse the whole batch. Send the events one by one to find
                 // it.
@@ -227,7 +228,7 @@ impl Feed {
                 }
                 outcome => outcomes.push(outcome),
             }
-            if ends_with_rejection(&outcomes) && !skips_errors {
+            if ends_with_refusal(&outcomes) && !skips_errors {
                 break;
             }
             if let Some(ids) = &mut ids {
@@ -237,7 +238,7 @@ impl Feed {
         Ok(outcomes)
     }
 
-    /// Publishes the events of a batch one by one, and adds each outcome to `outcomes`. Stops at a rejected
+    /// Publishes the events of a batch one by one, and adds each outcome to `outcomes`. Stops at a refused
     /// event, unless `skips_errors` is set. `ids` has one id for each event, or is empty.
     fn send_singly(
         &mut self,
@@ -250,7 +251,7 @@ impl Feed {
             // `send` takes a slice of ids: here one id, or none if `ids` is empty.
             let own_id: &[String] = ids.get(index..=index).unwrap_or_default();
             outcomes.push(self.send(event, own_id)?);
-            if ends_with_rejection(outcomes) && !skips_errors {
+            if ends_with_refusal(outcomes) && !skips_errors {
                 break;
             }
         }
@@ -268,19 +269,19 @@ impl Feed {
             });
             match self.inlet.publish(messages) {
                 Ok(last) => {
-                    self.next = self.next.max(last + 1);
+                    self.next_sequence = self.next_sequence.max(last + 1);
                     self.progress.events.fetch_add(part.len() as u64, Ordering::Relaxed);
                     return Ok(Outcome::Published { events: part.len(), last });
                 }
                 Err(InletError::Refused(PublishError::Closed)) => return Err(Stop::Asked),
                 Err(error) if error.is_lasting() => return Ok(Outcome::Refused(error.to_string())),
                 Err(error) => {
-                    self.progress.wait(error.to_string());
+                    self.progress.show_waiting(error.to_string());
                     let should_stop = self.progress.sleep(RETRY_INTERVAL);
                     if should_stop {
                         return Err(Stop::Asked);
                     }
-                    self.progress.resume();
+                    self.progress.show_running();
                 }
             }
         }

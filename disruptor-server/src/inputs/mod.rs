@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::{InputDefinition, InputStatus, Problem};
 use disruptor_engine::Stream;
 use feed::{Feed, Progress};
-pub(crate) use file::{POSITIONS_NOTE_PREFIX, export_positions, import_positions, share_positions};
+pub(crate) use file::{POSITIONS_NOTE_PREFIX, copy_positions_to_notes, export_positions, import_positions};
 pub(crate) use sources::Sources;
 
 use crate::inlet::Inlet;
@@ -97,7 +97,7 @@ fn run_to_end(run: impl FnOnce(), progress: &Progress) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
         let text = panic.downcast_ref::<&str>().copied();
         let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        progress.fail(format!("panic: {}", text.unwrap_or("no message")));
+        progress.show_failed(format!("panic: {}", text.unwrap_or("no message")));
     }
     progress.finish();
 }
@@ -111,11 +111,11 @@ pub(crate) struct Inputs {
     sources: Sources,
     inlet: Inlet,
     /// In the order of the definitions.
-    running: OnceLock<Vec<Arc<Progress>>>,
+    started: OnceLock<Vec<Arc<Progress>>>,
 }
 
-/// An input that has been started.
-struct Running<'a> {
+/// An input that has been started. It may have finished since.
+struct Started<'a> {
     name: &'a str,
     definition: &'a InputDefinition,
     progress: &'a Progress,
@@ -130,13 +130,13 @@ impl Inputs {
         inlet: Inlet,
     ) -> Self {
         let directory = directory.to_owned();
-        Self { directory, definitions, is_replicated, sources, inlet, running: OnceLock::new() }
+        Self { directory, definitions, is_replicated, sources, inlet, started: OnceLock::new() }
     }
 
     /// Starts the inputs, unless they were started before.
     pub(crate) fn start(&self, stream: &Stream) {
         let start = |(name, input): (&String, _)| self.start_one(name, input, stream);
-        self.running.get_or_init(|| self.definitions.iter().map(start).collect());
+        self.started.get_or_init(|| self.definitions.iter().map(start).collect());
     }
 
     /// Starts an input on a new thread. Returns its `Progress`, through which other threads read its status
@@ -156,28 +156,32 @@ impl Inputs {
             run_to_end(run, &thread_progress);
         });
         if let Err(error) = started {
-            progress.fail(format!("cannot start a thread: {error}"));
+            progress.show_failed(format!("cannot start a thread: {error}"));
             progress.finish();
         }
         progress
     }
 
     /// Returns the inputs that were started, including those that have finished. Returns none before `start`.
-    fn running(&self) -> impl Iterator<Item = Running<'_>> {
-        let pairs = self.definitions.iter().zip(self.running.get().into_iter().flatten());
-        pairs.map(|((name, definition), progress)| Running { name, definition, progress })
+    fn started(&self) -> impl Iterator<Item = Started<'_>> {
+        let started: &[Arc<Progress>] = match self.started.get() {
+            Some(in_definition_order) => in_definition_order.as_slice(),
+            None => &[],
+        };
+        let pairs = self.definitions.iter().zip(started);
+        pairs.map(|((name, definition), progress)| Started { name, definition, progress })
     }
 
     /// Tells all inputs to stop. No input writes to the pipeline's directory after this returns, even if its
     /// thread still runs.
     pub(crate) fn stop(&self) {
-        for input in self.running() {
+        for input in self.started() {
             input.progress.stop();
         }
         // Give the inputs a limited time to store their positions, and then forbid further writes. `fence`
         // waits without a timeout for a write in progress.
         self.wait_for_positions();
-        for input in self.running() {
+        for input in self.started() {
             input.progress.fence();
         }
     }
@@ -185,15 +189,15 @@ impl Inputs {
     /// Waits up to [`STOP_TIMEOUT`] until the inputs that store their positions have finished.
     fn wait_for_positions(&self) {
         let deadline = Instant::now() + STOP_TIMEOUT;
-        let may_write =
-            |it: Running<'_>| kind(it.definition).stores_position() && !it.progress.has_finished();
-        while self.running().any(may_write) && Instant::now() < deadline {
+        let may_still_store =
+            |input: Started<'_>| kind(input.definition).stores_position() && !input.progress.has_finished();
+        while self.started().any(may_still_store) && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
     }
 
     pub(crate) fn status(&self) -> Vec<InputStatus> {
-        self.running().map(|it| it.progress.status(it.name, it.definition.kind())).collect()
+        self.started().map(|it| it.progress.status(it.name, it.definition.kind())).collect()
     }
 }
 

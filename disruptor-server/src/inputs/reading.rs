@@ -75,7 +75,7 @@ pub(super) fn check(csv: &api::CsvOptions) -> Option<Problem> {
 }
 
 /// Adds a hint about the formats for input that isn't JSON.
-pub(super) fn with_formats(error: Error) -> Error {
+pub(super) fn with_format_hint(error: Error) -> Error {
     if error.kind != ErrorKind::NotJson {
         return error;
     }
@@ -95,13 +95,12 @@ pub(super) struct Reading {
     pub(super) decoder: Decoder,
     skips_errors: bool,
     /// The prefix of the event ids. If `None`, the events have no ids.
-    pub(super) id: Option<String>,
-    /// The number of events that have been processed.
-    pub(super) events: u64,
+    pub(super) id_prefix: Option<String>,
+    pub(super) processed_events: u64,
     /// The checksum of the processed events. It identifies a file after the file was edited.
     pub(super) checksum: u32,
     /// Events with a lower index were published in an earlier pass, and are skipped.
-    pub(super) published: u64,
+    pub(super) published_events: u64,
     buffers: Buffers,
 }
 
@@ -111,22 +110,24 @@ impl Reading {
             name,
             decoder,
             skips_errors,
-            id: None,
-            events: 0,
+            id_prefix: None,
+            processed_events: 0,
             checksum: 0,
-            published: 0,
+            published_events: 0,
             buffers: Buffers::default(),
         }
     }
 
-    /// Publishes the events that are complete.
+    /// Publishes the decoder's complete events. It also reserves memory from the server's budget, as a
+    /// multiple of the bytes in the decoder, and may wait for that memory.
     pub(super) fn publish(&mut self, feed: &mut Feed) -> Result<(), Stop> {
-        // Reserve memory from the server's budget, which may wait. It takes three times the buffered bytes:
-        // twice for the decoder's buffer, which may be half empty, and once for the journal's copy.
-        self.buffers.resize(3 * self.decoder.buffered_bytes());
+        // The decoder's buffer may be half empty, so it counts twice.
+        const DECODER_FACTOR: usize = 2;
+        // While the events are published, the journal has a copy too.
+        const PUBLISHING_FACTOR: usize = DECODER_FACTOR + 1;
+        self.buffers.resize(PUBLISHING_FACTOR * self.decoder.buffered_bytes());
         let result = self.publish_complete(feed);
-        // Now only the decoder's buffer counts.
-        self.buffers.resize(2 * self.decoder.buffered_bytes());
+        self.buffers.resize(DECODER_FACTOR * self.decoder.buffered_bytes());
         result
     }
 
@@ -145,56 +146,60 @@ impl Reading {
         Ok(())
     }
 
-    /// Gets past a line that can't be decoded, or fails if that isn't allowed.
+    /// Gets past a line that can't be decoded, or fails if that isn't allowed. A source may be read more than
+    /// once, so an earlier pass over it may have handled the line already.
     fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
-        // An earlier pass has got past this line if it has published events beyond it. Don't report the error
-        // then, unless it is fatal, which means that the decoder can't continue.
-        let was_passed_before = self.events < self.published;
-        if !was_passed_before || error.is_fatal {
-            return self.skip_or_stop(error.is_fatal, with_formats(error).to_string(), feed);
+        let has_caught_up_with_earlier_pass = self.processed_events >= self.published_events;
+        // The decoder can't continue after a fatal error, so every pass reports such an error.
+        if has_caught_up_with_earlier_pass || error.is_fatal {
+            return self.skip_or_stop(error.is_fatal, with_format_hint(error).to_string(), feed);
         }
-        // If errors aren't skipped, the earlier pass can't have skipped this line. It must have decoded the
-        // line with other options and published it, so the line counts as an event.
+        // An earlier pass got past this line. If the input doesn't skip errors, that pass must have decoded
+        // the line with other options, and published it. So the line counts as an event.
         if !self.skips_errors {
-            self.events += 1;
+            self.processed_events += 1;
         }
         Ok(())
     }
 
-    /// Removes from the start of `events` those that an earlier pass has published, and only counts them.
-    fn pass_over_published(&mut self, events: &mut Events) {
-        let repeated = self.published.saturating_sub(self.events).min(events.len() as u64);
-        self.checksum = checksum(self.checksum, events.iter().take(repeated as usize));
-        events.skip(repeated as usize);
-        self.events += repeated;
+    /// Removes from the front of `decoded` the events that an earlier pass over the source has published.
+    /// They still count as processed, and go into the checksum.
+    fn pass_over_published(&mut self, decoded: &mut Events) {
+        let left_to_skip = self.published_events.saturating_sub(self.processed_events);
+        let repeated = left_to_skip.min(decoded.len() as u64);
+        self.checksum = checksum(self.checksum, decoded.iter().take(repeated as usize));
+        decoded.skip(repeated as usize);
+        self.processed_events += repeated;
     }
 
-    /// Publishes events, and adds them to the counts and the checksum. An event that the pipeline rejects is
-    /// added too if the input skips errors. Otherwise this fails at that event.
-    fn publish_new(&mut self, events: &Events, feed: &mut Feed) -> Result<(), Stop> {
+    /// Publishes the `decoded` events, and adds them to the count and the checksum of the processed events.
+    /// Fails at the first event that the pipeline refuses, unless the input skips errors. A skipped event
+    /// counts as processed and published too.
+    fn publish_new(&mut self, decoded: &Events, feed: &mut Feed) -> Result<(), Stop> {
         // An event's id is `PREFIX/NUMBER`, where the number is the event's index in the source.
-        let ids = self.id.as_deref().map(|prefix| Ids { prefix, next: self.events });
-        let mut payloads = events.iter();
+        let ids = self.id_prefix.as_deref().map(|prefix| Ids { prefix, next: self.processed_events });
+        let mut payloads = decoded.iter();
         // `publish` waits until the events are on disk. It returns, in order, one outcome for each published
-        // batch and one for each rejected event.
-        for outcome in feed.publish(events, ids, self.skips_errors)? {
+        // batch and one for each refused event.
+        for outcome in feed.publish(decoded, ids, self.skips_errors)? {
             let count = match outcome {
-                Outcome::Published { events: count, .. } => count,
+                Outcome::Published { events, .. } => events,
                 Outcome::Refused(reason) => {
                     let is_fatal = false;
-                    self.skip_or_stop(is_fatal, format!("event {}: {reason}", self.events + 1), feed)?;
+                    let number_from_one = self.processed_events + 1;
+                    self.skip_or_stop(is_fatal, format!("event {number_from_one}: {reason}"), feed)?;
                     1
                 }
             };
             self.checksum = checksum(self.checksum, payloads.by_ref().take(count));
-            self.events += count as u64;
-            self.published = self.events;
+            self.processed_events += count as u64;
+            self.published_events = self.processed_events;
         }
         Ok(())
     }
 
-    /// Drops the decoder's complete events and invalid lines, to bring it back to the position that an
-    /// earlier pass has reached. This updates the checksum, but not `events`, which the caller restores.
+    /// Drains the decoder without publishing, for data that an earlier pass over the source has handled. The
+    /// events go into `self.checksum`. They aren't counted, because the caller restores the count.
     pub(super) fn discard(&mut self) -> Result<(), Stop> {
         for found in &mut self.decoder {
             match found {
@@ -218,7 +223,7 @@ impl Reading {
                 "{reason} (this can't be skipped, because the rest of the data depends on it)"
             )));
         }
-        feed.progress.skip(reason);
+        feed.progress.count_skipped(reason);
         Ok(())
     }
 }

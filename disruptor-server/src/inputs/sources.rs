@@ -14,7 +14,7 @@ pub(crate) struct Sources {
     addresses: Vec<SocketAddr>,
     /// True under `disruptor run`, where the allowlists don't apply and inputs stop at the end of their
     /// files.
-    pub(crate) is_local: bool,
+    pub(crate) is_run_command: bool,
 }
 
 impl Sources {
@@ -37,12 +37,12 @@ impl Sources {
         if !problems.is_empty() {
             return Err(problems);
         }
-        Ok(Self { directories: directories.to_vec(), addresses: found, is_local: false })
+        Ok(Self { directories: directories.to_vec(), addresses: found, is_run_command: false })
     }
 
-    /// Returns the sources for `disruptor run`, with `is_local` set.
-    pub(crate) fn local(self) -> Self {
-        Self { is_local: true, ..self }
+    /// Returns the sources for `disruptor run`.
+    pub(crate) fn for_run_command(self) -> Self {
+        Self { is_run_command: true, ..self }
     }
 
     /// Returns the directories that the operator allows.
@@ -50,12 +50,13 @@ impl Sources {
         &self.directories
     }
 
-    /// Whether inputs may read a file or a pattern. The file itself may be a symlink, whose target
-    /// `may_read_real` must check.
+    /// Whether inputs may read `path`, which names a file or a glob pattern. This doesn't notice if the file
+    /// itself is a symlink, so the caller must check the link's target with `may_read_real`.
     pub(super) fn may_read(&self, path: &Path) -> bool {
-        // `is_below_any` resolves the symlinks of the first of these ancestors that exists, so that no linked
-        // directory leads out of the allowed ones. `skip(1)` leaves out the file itself.
-        self.is_local || is_below_any(path, path.ancestors().skip(1), &self.directories)
+        // A parent directory could be a symlink that leads out of the allowed `directories`. So
+        // `is_below_any` also checks the real path of the nearest parent that exists.
+        let parents = path.ancestors().skip(1);
+        self.is_run_command || is_below_any(path, parents, &self.directories)
     }
 
     /// Whether inputs may read a file, given its path with symlinks resolved.
@@ -64,11 +65,11 @@ impl Sources {
         let is_below = |allowed: &PathBuf| {
             path.starts_with(allowed) || allowed.canonicalize().is_ok_and(|allowed| path.starts_with(allowed))
         };
-        self.is_local || self.directories.iter().any(is_below)
+        self.is_run_command || self.directories.iter().any(is_below)
     }
 
     /// Whether inputs may listen on an address.
     pub(super) fn may_listen(&self, address: SocketAddr) -> bool {
-        self.is_local || address.ip().is_loopback() || self.addresses.contains(&address)
+        self.is_run_command || address.ip().is_loopback() || self.addresses.contains(&address)
     }
 }

@@ -15,8 +15,7 @@ const NAME: &str = "standard input";
 impl Kind for StdinInput {
     fn check(&self, sources: &Sources) -> Vec<Problem> {
         let mut problems = Vec::new();
-        // `is_local` is true under `disruptor run`, and false on a server.
-        if !sources.is_local {
+        if !sources.is_run_command {
             let help = "use `disruptor run`, or publish with `disruptor event publish`";
             problems.push(Problem::new("a server has no standard input").at("").help(help));
         }
@@ -30,8 +29,8 @@ impl Kind for StdinInput {
         let decoder = Decoder::new(reading::options(Some(self.form), &self.csv, ""));
         let reading = Reading::new(NAME.to_owned(), decoder, self.skip_mistakes);
         Box::new(move || match read(reading, &mut feed) {
-            Ok(()) | Err(Stop::Asked) => feed.progress.end(),
-            Err(Stop::Error(error)) => feed.progress.fail(error),
+            Ok(()) | Err(Stop::Asked) => feed.progress.show_ended(),
+            Err(Stop::Error(error)) => feed.progress.show_failed(error),
         })
     }
 

@@ -102,16 +102,16 @@ fn address(input: &TcpInput, sources: &Sources) -> Result<SocketAddr, Problem> {
 /// Runs the input's thread: listens, and accepts clients until the input is told to stop.
 fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, account: &Account) {
     let progress = &feed.progress;
-    let Some(listener) = bind(input, &address, progress) else { return progress.end() };
+    let Some(listener) = bind(input, &address, progress) else { return progress.show_ended() };
     // Show the input as running, in case a failed attempt to listen has shown it as waiting.
-    progress.resume();
+    progress.show_running();
     if let Ok(address) = listener.local_addr() {
-        progress.listens(address.to_string());
+        progress.show_address(address.to_string());
     }
     // Each connection holds a clone of this `Arc`, so its reference count gives the number of connections.
     let connections = Arc::new(());
     while !progress.is_stopped() {
-        if !is_ready(&listener) {
+        if !poll_for_client(&listener) {
             continue;
         }
         let (stream, peer) = match listener.accept() {
@@ -125,7 +125,7 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, acco
         };
         admit(stream, peer.ip(), input, feed, account, &connections);
     }
-    progress.end();
+    progress.show_ended();
 }
 
 /// Tries to listen until that succeeds, and shows each failure in the input's status. Returns `None` if the
@@ -136,14 +136,13 @@ fn bind(input: &TcpInput, address: &Result<SocketAddr, Problem>, progress: &Prog
             Ok(address) => TcpListener::bind(address).map_err(|error| error.to_string()),
             Err(problem) => Err(problem.text.clone()),
         };
-        match bound {
+        let error = match bound {
             Ok(listener) => return Some(listener),
-            Err(error) => {
-                // This only sets the status to waiting. The pause comes below.
-                progress.wait(format!("cannot listen on {}: {error}; choose another address", input.bind))
-            }
-        }
-        let should_stop = progress.sleep(5 * POLL_INTERVAL);
+            Err(error) => error,
+        };
+        progress.show_waiting(format!("cannot listen on {}: {error}; choose another address", input.bind));
+        let retry_delay = 5 * POLL_INTERVAL;
+        let should_stop = progress.sleep(retry_delay);
         if should_stop {
             return None;
         }
@@ -160,7 +159,7 @@ fn admit(
     connections: &Arc<()>,
 ) {
     let progress = &feed.progress;
-    // One reference belongs to the listener.
+    // Each connection holds a clone of `connections`, and the listener holds one more.
     let open_connections = Arc::strong_count(connections) - 1;
     if open_connections >= input.connections as usize {
         let text =
@@ -198,7 +197,7 @@ fn admit(
 
 /// Whether a client is waiting to be accepted. Waits up to `POLL_INTERVAL` for one, so that the caller can
 /// check in between whether the input should stop.
-fn is_ready(listener: &TcpListener) -> bool {
+fn poll_for_client(listener: &TcpListener) -> bool {
     let limit = Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL.subsec_nanos().into() };
     poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
 }
@@ -256,15 +255,16 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
     set_socket_options(&stream).map_err(lost)?;
     let mut decoder = new_decoder(input);
     let mut chunk = vec![0; CHUNK_BYTES];
-    let mut line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
+    // A line that is longer than `chunk` needs extra memory from the budget, which `long_line` reserves.
+    let mut long_line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
     while !feed.progress.is_stopped() {
-        if line.is_too_slow(decoder.buffered_bytes()) {
+        if long_line.is_too_slow(decoder.buffered_bytes()) {
             let text = "a long line arrives too slowly, and other connections need its memory";
             turn_away(stream, input, text);
-            feed.progress.skip(format!("{client}: {text}"));
+            feed.progress.count_skipped(format!("{client}: {text}"));
             break;
         }
-        line.adjust_memory(decoder.buffered_bytes(), &feed.progress);
+        long_line.adjust_memory(decoder.buffered_bytes(), &feed.progress);
 
         let received = receive(&mut stream, &mut chunk, &mut decoder).map_err(lost)?;
         if received == Received::Nothing {
@@ -279,9 +279,8 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
         };
         // The client gets the responses so far even if publishing has stopped.
         stream.write_all(&responses).map_err(lost)?;
-        // `skip` counts the failure as a skipped line in the input's status, and records the reason.
         if let Err(Stop::Error(reason)) = &published {
-            feed.progress.skip(format!("{client}: {reason}"));
+            feed.progress.count_skipped(format!("{client}: {reason}"));
         }
         if published.is_err() || received == Received::End {
             break;
@@ -327,8 +326,7 @@ fn receive(stream: &mut TcpStream, chunk: &mut [u8], decoder: &mut Decoder) -> i
 fn publish_without_responses(decoder: &mut Decoder, feed: &mut Feed) -> Result<(), Stop> {
     let skips_errors = false;
     for found in decoder {
-        // If the data isn't JSON, `with_formats` adds a hint about the other formats to the error.
-        let events = found.map_err(|error| Stop::Error(reading::with_formats(error).to_string()))?;
+        let events = found.map_err(|error| Stop::Error(reading::with_format_hint(error).to_string()))?;
         for outcome in feed.publish(&events, None, skips_errors)? {
             if let Outcome::Refused(reason) = outcome {
                 return Err(Stop::Error(reason));
@@ -347,7 +345,7 @@ fn publish_with_responses(
 ) -> Result<(), Stop> {
     let skips_errors = true;
     for found in decoder {
-        match found.map_err(reading::with_formats) {
+        match found.map_err(reading::with_format_hint) {
             Ok(events) => {
                 for outcome in feed.publish(&events, None, skips_errors)? {
                     append_outcome(responses, outcome);

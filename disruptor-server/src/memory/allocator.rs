@@ -26,11 +26,11 @@ mod platform {
     pub(in crate::memory) fn configure(limit_bytes: usize) {
         // Never exceed glibc's default limit of eight arenas per CPU.
         let max_arenas = 8 * std::thread::available_parallelism().map_or(1, usize::from);
-        let arenas = c_int::try_from((limit_bytes / ARENA_BYTES).clamp(1, max_arenas)).unwrap_or(c_int::MAX);
+        let arenas = (limit_bytes / ARENA_BYTES).clamp(1, max_arenas);
         let settings = [
             (M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES),
             (M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
-            (M_ARENA_MAX, arenas),
+            (M_ARENA_MAX, c_int::try_from(arenas).unwrap_or(c_int::MAX)),
         ];
         for (parameter, value) in settings {
             // SAFETY: `mallopt` takes no pointers. These parameters only select how later calls obtain memory,

@@ -37,11 +37,16 @@ pub(crate) fn check(setting: Option<ByteSize>) -> Option<Problem> {
 /// Returns the size of the budget. The default leaves half of the available memory for what the budget
 /// doesn't count, such as thread stacks, socket buffers and the allocator's fragmentation.
 pub(crate) fn limit(setting: Option<ByteSize>) -> ByteSize {
-    setting.unwrap_or_else(|| {
-        let bytes = system::available_bytes().map_or(FALLBACK_LIMIT_BYTES, |bytes| bytes / 2);
-        let whole_mib = bytes.max(MIN_LIMIT_BYTES) >> 20;
-        ByteSize(whole_mib << 20)
-    })
+    const MIB: u64 = 1 << 20;
+    if let Some(configured) = setting {
+        return configured;
+    }
+    let bytes = match system::available_bytes() {
+        Some(available) => available / 2,
+        None => FALLBACK_LIMIT_BYTES,
+    };
+    let whole_mib = bytes.max(MIN_LIMIT_BYTES) / MIB;
+    ByteSize(whole_mib * MIB)
 }
 
 /// Applies the setting `server.memory`.
@@ -54,12 +59,13 @@ pub(crate) fn set_limit(budget: &Budget, setting: Option<ByteSize>) {
 
 /// Returns the options with `account` set, so that the stream's memory counts against it.
 ///
-/// If the queue would exceed the budget's share for pipelines, a new pipeline is refused, and an existing one
-/// gets a smaller queue. `existing_name` is `None` for a new pipeline.
-pub(crate) fn attach(
+/// If the queue would exceed the budget's share for pipelines, the pipeline `name` is refused, unless
+/// `may_shrink_queue` allows a smaller queue.
+pub(crate) fn fit_into_budget(
     options: Options,
     account: Account,
-    existing_name: Option<&str>,
+    name: &str,
+    may_shrink_queue: bool,
 ) -> Result<Options, Problem> {
     let needed = options.running_bytes();
     let share = account.share(Use::Pipelines);
@@ -69,10 +75,10 @@ pub(crate) fn attach(
     let needed_mib = needed >> 20;
     let share_mib = share >> 20;
     let help = "choose a smaller `size`, or raise `server.memory`";
-    let Some(name) = existing_name else {
+    if !may_shrink_queue {
         let text = format!("the queue needs {needed_mib} MiB, and the memory budget allows {share_mib} MiB");
         return Err(Problem::new(text).at("/size").help(help).code(Code::InvalidValue));
-    };
+    }
     // An existing pipeline's events must stay available, so shrink its queue instead of failing.
     let slots = largest_queue_within(&options, share);
     log(format_args!(
@@ -93,9 +99,10 @@ fn largest_queue_within(options: &Options, max_bytes: usize) -> usize {
 /// Returns how much of the budget is in use.
 pub(crate) fn status(budget: &Budget) -> MemoryStatus {
     let usage = budget.usage();
+    let used = usage.used_bytes.iter().map(|(purpose, bytes)| (purpose.name().to_owned(), *bytes as u64));
     build!(MemoryStatus {
         limit: usage.limit_bytes as u64,
-        used: usage.used_bytes.iter().map(|(it, bytes)| (it.name().to_owned(), *bytes as u64)).collect(),
+        used: used.collect(),
         waiting: usage.waiting as u64,
         resident: system::resident_bytes(),
     })

@@ -12,21 +12,23 @@ pub(super) fn available_bytes() -> Option<u64> {
         getrlimit(Resource::Data).current,
         getrlimit(Resource::As).current,
         cgroup_limit(Path::new("/sys/fs/cgroup"), &groups),
-        read_kib("/proc/meminfo", "MemTotal:"),
+        read_size_in_bytes("/proc/meminfo", "MemTotal:"),
     ];
     limits.into_iter().flatten().min()
 }
 
 /// Returns the resident memory of the process.
 pub(super) fn resident_bytes() -> Option<u64> {
-    read_kib("/proc/self/status", "VmRSS:")
+    read_size_in_bytes("/proc/self/status", "VmRSS:")
 }
 
 /// Returns the size in a line such as `MemTotal: 1024 kB`, in bytes.
-fn read_kib(file: &str, key: &str) -> Option<u64> {
+fn read_size_in_bytes(file: &str, key: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;
-    Some(value.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+    let number = value.split_whitespace().next()?;
+    let kib: u64 = number.parse().ok()?;
+    Some(kib << 10)
 }
 
 /// Returns the lowest memory limit of the control groups in `groups`, which is the text of
@@ -49,7 +51,8 @@ fn limit_of_line(root: &Path, line: &str) -> Option<u64> {
     }
 }
 
-/// Returns the lowest limit in these `files` of a group and of its parents, whose limits apply too.
+/// Returns the lowest memory limit of a control group and of its parents, whose limits apply too. `files`
+/// names the files in a group's directory that hold limits.
 fn lowest_limit(mount: &Path, group: &str, files: &[&str]) -> Option<u64> {
     // In a container, `group` may be a path of the host, such as `/docker/1234`, while the group's files are
     // directly in `mount`. So missing directories are skipped, and the last ancestor is `mount` itself.

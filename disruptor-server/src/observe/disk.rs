@@ -29,7 +29,7 @@ pub(super) struct DiskUse {
 pub(super) struct Began {
     pub(super) last: Instant,
     /// The last measurement that included the idle sources.
-    pub(super) complete: Instant,
+    pub(super) last_with_idle: Instant,
 }
 
 impl DiskUse {
@@ -58,6 +58,7 @@ pub(super) fn used_bytes(directory: &Path) -> u64 {
         Ok(metadata) => metadata.blocks() * 512,
         Err(_) => 0,
     };
-    // The two `flatten`s skip an unreadable directory and unreadable entries.
-    fs::read_dir(directory).into_iter().flatten().flatten().map(bytes).sum()
+    let Ok(entries) = fs::read_dir(directory) else { return 0 };
+    let readable_entries = entries.flatten();
+    readable_entries.map(bytes).sum()
 }

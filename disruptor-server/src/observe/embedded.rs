@@ -39,12 +39,19 @@ pub(crate) struct Embedded {
 
 impl Embedded {
     pub(crate) fn add_engine<M: MessageType>(&mut self, name: Option<String>, engine: Arc<Engine<M>>) {
-        let name = name.unwrap_or_else(|| {
-            let numbered = (2..).map(|number| format!("{ENGINE_NAME}-{number}"));
-            let mut names = std::iter::once(ENGINE_NAME.to_owned()).chain(numbered);
-            names.find(|name| self.names().all(|taken| taken != name)).expect("the names never end")
-        });
+        let name = name.unwrap_or_else(|| self.unused_engine_name());
         self.engines.push((name, engine));
+    }
+
+    /// Returns the first of `agents`, `agents-2`, `agents-3` and so on that no embedded source has.
+    fn unused_engine_name(&self) -> String {
+        let mut name = ENGINE_NAME.to_owned();
+        let mut number = 1;
+        while self.names().any(|taken| *taken == name) {
+            number += 1;
+            name = format!("{ENGINE_NAME}-{number}");
+        }
+        name
     }
 
     pub(crate) fn add_monitor(&mut self, name: String, monitor: Monitor) {
@@ -60,11 +67,12 @@ impl Embedded {
     }
 
     /// Checks that the names are valid and differ from each other.
-    pub(crate) fn check(&self) -> Result<(), ConfigError> {
+    pub(crate) fn check_names(&self) -> Result<(), ConfigError> {
         let mut problems = Vec::new();
         for (index, name) in self.names().enumerate() {
             let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            if !(1..=100).contains(&name.len()) || !name.bytes().all(is_plain) {
+            let is_valid = (1..=100).contains(&name.len()) && name.bytes().all(is_plain);
+            if !is_valid {
                 let text = format!("`{}` can't be the name of a monitor or an engine", name.escape_debug());
                 problems.push(Problem::new(text).help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
             } else if self.names().take(index).any(|earlier| earlier == name) {
@@ -75,8 +83,9 @@ impl Embedded {
         if problems.is_empty() { Ok(()) } else { Err(ConfigError { problems }) }
     }
 
-    /// Returns the sources, renamed where necessary so that they don't clash with a served pipeline. Clients
-    /// and other servers can create pipelines at any time, so a clash must not be an error.
+    /// Returns the engines and monitors with their names. A name gets a suffix if one of the server's own
+    /// pipelines has it too (`is_served`). Such a clash must not be an error, because clients and other
+    /// servers can create pipelines at any time.
     pub(super) fn sources(&self, is_served: impl Fn(&str) -> bool) -> Vec<(String, Arc<dyn Source>)> {
         let engines = self.engines.iter().map(|(_, engine)| Arc::clone(engine) as Arc<dyn Source>);
         let monitors = self.monitors.iter().map(|(_, monitor)| Arc::clone(monitor) as Arc<dyn Source>);
@@ -91,15 +100,14 @@ impl Embedded {
 
     /// Restarts the named agent in the first engine that has such an agent.
     pub(crate) fn restart(&self, agent: &str) -> Result<(), ControlError> {
-        // The names of all engines' agents, which the error lists if no engine has `agent`.
-        let mut all = Vec::new();
+        let mut known_agents = Vec::new();
         for (_, engine) in &self.engines {
             match engine.restart(agent) {
-                Err(ControlError::Unknown { known, .. }) => all.extend(known),
+                Err(ControlError::Unknown { known, .. }) => known_agents.extend(known),
                 result => return result,
             }
         }
-        Err(ControlError::Unknown { agent: agent.to_owned(), known: all })
+        Err(ControlError::Unknown { agent: agent.to_owned(), known: known_agents })
     }
 }
 
@@ -121,6 +129,7 @@ impl<M: MessageType> Agents for Engine<M> {
 }
 
 impl<M: MessageType> Source for Engine<M> {
+    /// Returns the engine's current state, in the form of a pipeline that has one stage for each agent.
     fn sample(&self, name: &str) -> Sample {
         // For each agent: its status, its reading, and the names of its upstream agents (`after`).
         let agents = self.readings();
@@ -130,7 +139,8 @@ impl<M: MessageType> Source for Engine<M> {
         };
         let has_ended = !agents.is_empty() && agents.iter().all(has_stopped_cleanly);
         let problem = self.stream().and_then(|stream| stream.unavailable());
-        sample.status = status(name, SourceKind::Agents, self.published().unsigned_abs(), problem, has_ended);
+        let events = self.published().unsigned_abs();
+        sample.status = pipeline_status(name, SourceKind::Agents, events, problem, has_ended);
         sample.limits = self.alert_limits();
         // The metrics show the counts by outcome only for a durable engine, which is one with a stream.
         sample.has_counts = self.stream().is_some();
@@ -145,7 +155,8 @@ impl<M: MessageType> Source for Engine<M> {
                 latency: agent.last_latency.map(|latency| latency.as_secs_f64()),
                 ..stage_status(&agent.name, "agent", after, &reading)
             }));
-            sample.stages.push(StageSample { reading, supervised: Some(agent), ..StageSample::default() });
+            let supervisor_status = Some(agent);
+            sample.stages.push(StageSample { reading, supervisor_status, ..StageSample::default() });
         }
         sample
     }
@@ -156,15 +167,17 @@ impl<M: MessageType> Source for Engine<M> {
 }
 
 impl Source for Monitor {
+    /// Returns the current state of the monitored pipeline. Each stage gets a status, which clients see, and
+    /// a reading, from which alerts are raised.
     fn sample(&self, name: &str) -> Sample {
         let snapshot = self.snapshot();
-        let rows = self.topology().stages;
+        let topology_rows = self.topology().stages;
         let problem = snapshot.failure.as_ref().map(ToString::to_string);
         let has_ended = snapshot.state == StateSnapshot::Ended;
         let events = snapshot.published.unsigned_abs();
-        let mut sample = Sample::new(status(name, SourceKind::Monitor, events, problem, has_ended));
+        let mut sample = Sample::new(pipeline_status(name, SourceKind::Monitor, events, problem, has_ended));
         for stage in &snapshot.stages {
-            let after = upstream_names(rows, &stage.stage);
+            let after = upstream_names(topology_rows, &stage.stage);
             let reading = stage_reading(stage, &after, &snapshot.stages);
             let failure = snapshot.failure.as_ref().filter(|failure| failure.stage == stage.stage);
             sample.status.stages.push(build!(StageStatus {
@@ -192,7 +205,8 @@ fn upstream_names(rows: &[StageRow], stage: &str) -> Vec<String> {
     upstream_indexes.map(|index| rows[*index].name.to_owned()).collect()
 }
 
-/// Returns the reading of one of `all` stages of a pipeline. `after` names its upstream stages.
+/// Returns the figures from which a stage's health is judged. `after` names the stages that `stage` waits
+/// for, and `all` has every stage of the pipeline.
 fn stage_reading(stage: &StageSnapshot, after: &[String], all: &[StageSnapshot]) -> Reading {
     let upstream = all.iter().filter(|other| after.contains(&other.stage));
     let upstream_backlog = upstream.map(|other| other.backlog).max().unwrap_or(0);
@@ -209,7 +223,7 @@ fn stage_reading(stage: &StageSnapshot, after: &[String], all: &[StageSnapshot])
     }
 }
 
-fn status(
+fn pipeline_status(
     name: &str,
     source: SourceKind,
     events: u64,

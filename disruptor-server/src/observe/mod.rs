@@ -49,7 +49,7 @@ use outages::Detector;
 pub(crate) use outages::{CLUSTER, Outages};
 use scrub::{Record, Scrubs};
 use source::{Sample, Source};
-pub(crate) use watch::Watch;
+pub(crate) use watch::MonitoringThreads;
 
 /// The file with the history, in the data directory. No pipeline can have this name.
 const HISTORY_FILE: &str = "history.json";
@@ -64,7 +64,7 @@ pub(crate) struct Observer {
     detector: Detector,
     pub(crate) scrubs: Scrubs,
     /// Held while sources are sampled and judged, so that the rules get their readings in order.
-    alerts: Mutex<Alerts>,
+    alert_rules: Mutex<Alerts>,
     /// The result of the last evaluation. Probes and scrapes use it, so that they never wait for a disk.
     last_alerts: Mutex<Vec<Alert>>,
     disk: Mutex<DiskUse>,
@@ -101,7 +101,7 @@ impl Observer {
             history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
             detector: Detector::default(),
             scrubs: Scrubs::default(),
-            alerts: Mutex::default(),
+            alert_rules: Mutex::default(),
             last_alerts: Mutex::default(),
             disk: Mutex::default(),
             limits: Mutex::default(),
@@ -110,24 +110,24 @@ impl Observer {
 
     /// Returns the served pipelines that take no events.
     pub(crate) fn outages(&self) -> Outages {
-        self.detector.look(&self.pipelines, self.cluster.as_deref())
+        self.detector.check(&self.pipelines, self.cluster.as_deref())
     }
 
     pub(crate) fn embedded(&self) -> Embedded {
         lock(&self.embedded).clone()
     }
 
-    /// Adds the monitor of a declared pipeline, replacing any monitor with the same name. Fails, and changes
-    /// nothing, if the name is invalid or belongs to an engine of agents.
+    /// Registers `monitor`, a handle that observes a `disruptor!` pipeline of the embedding program. It
+    /// replaces any monitor with the same name. Fails, and changes nothing, if `name` is invalid or is
+    /// already an engine's name.
     pub(crate) fn replace_monitor(&self, name: String, monitor: Monitor) -> Result<(), ConfigError> {
         let mut embedded = lock(&self.embedded);
         let mut changed = embedded.clone();
         changed.remove_monitor(&name);
         changed.add_monitor(name, monitor);
-        changed.check()?;
-        // Release the lock before dropping the old monitor, so that no code of the embedding program runs
-        // under the lock. The monitor may be the last owner of its ring, and dropping the ring runs the
-        // destructors of its events.
+        changed.check_names()?;
+        // The old monitor may be the last owner of its pipeline's ring buffer. Dropping the monitor then runs
+        // the events' destructors, which are code of the embedding program. So release the lock first.
         let old = std::mem::replace(&mut *embedded, changed);
         drop(embedded);
         drop(old);
@@ -137,14 +137,14 @@ impl Observer {
     /// Returns all sources with their unique names, the served pipelines first.
     fn sources(&self) -> Vec<(String, Arc<dyn Source>)> {
         let served = self.pipelines.list().into_iter();
-        let mut sources: Vec<(_, Arc<dyn Source>)> =
-            served.map(|hosted| (hosted.pipeline.spec().name.clone(), hosted as _)).collect();
+        let named = served.map(|hosted| (hosted.pipeline.spec().name.clone(), hosted as Arc<dyn Source>));
+        let mut sources: Vec<_> = named.collect();
         sources.extend(self.embedded_sources());
         sources
     }
 
-    /// Returns the embedded sources with their names. A name gets a suffix if a served pipeline has it too,
-    /// even one that couldn't be opened.
+    /// Returns the embedding program's engines and `disruptor!` pipelines, with their names. A name gets a
+    /// suffix if the server has a pipeline of the same name, even one that couldn't be opened.
     fn embedded_sources(&self) -> Vec<(String, Arc<dyn Source>)> {
         let is_served =
             |name: &str| self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
@@ -169,7 +169,7 @@ impl Observer {
             }
         }
         for sample in &mut samples {
-            sample.status = outages.apply(std::mem::take(&mut sample.status));
+            sample.status = outages.mark_if_unavailable(std::mem::take(&mut sample.status));
         }
         samples
     }
@@ -181,13 +181,13 @@ impl Observer {
     /// use the default limits: `overrides` changes the limits only for the returned overview.
     pub(crate) fn evaluate(&self, overrides: &AlertOverrides) -> Overview {
         // Lock before sampling, so that concurrent evaluations give the rules their readings in order.
-        let mut rules = lock(&self.alerts);
+        let mut rules = lock(&self.alert_rules);
         let observed = self.observe();
         let now = SystemTime::now();
         let mut alerts = rules.update(&observed, Instant::now(), now);
         lock(&self.last_alerts).clone_from(&alerts);
         if *overrides != AlertOverrides::default() {
-            alerts = rules.judge(&observed, overrides, now);
+            alerts = rules.alerts_for_client(&observed, overrides, now);
         }
         self.overview(observed, alerts)
     }
@@ -214,27 +214,27 @@ impl Observer {
             warnings: cluster.warnings,
             moved_aside: cluster.moved_aside,
             down: cluster.down,
-            cluster: cluster.problem,
+            cluster_problem: cluster.problem,
             scrubs: self.scrubs.records(),
         }
     }
 
-    /// Returns a summary of each pipeline's open dead letters, which are those that nobody has settled yet,
-    /// or why they can't be read.
+    /// Returns for each pipeline a summary of the dead letters that nobody has resent or dismissed yet. If
+    /// reading them fails, the result has the error instead.
     fn observe_letters(&self) -> ObservedLetters {
         let mut observed = ObservedLetters::default();
         for hosted in self.pipelines.list() {
             let name = hosted.pipeline.spec().name.clone();
-            match hosted.settled.open_letters() {
+            match hosted.settlements.open_letters() {
                 Ok(Some(letters)) => {
                     observed.open.insert(name, letters);
                 }
                 Ok(None) => {}
                 Err(error) => {
                     // Reading also fails if the pipeline has just been closed. So report the error only if
-                    // this same pipeline is still open.
-                    let is_open = self.pipelines.get(&name).is_some_and(|it| Arc::ptr_eq(&it, &hosted));
-                    if is_open {
+                    // this same pipeline is still hosted.
+                    let is_hosted = self.pipelines.get(&name).is_some_and(|now| Arc::ptr_eq(&now, &hosted));
+                    if is_hosted {
                         observed.unreadable.insert(name, error.to_string());
                     }
                 }
@@ -245,9 +245,13 @@ impl Observer {
 
     /// Combines an observation and its alerts with the last measurement of the disk.
     fn overview(&self, mut observed: Observed, alerts: Vec<Alert>) -> Overview {
-        // A closed pipeline without an outage is a replica that is closed only for a handover. Omit it,
-        // because it has no status to show.
-        observed.samples.retain(|it| !it.is_closed || it.status.state == PipelineState::Unavailable);
+        // A closed pipeline without an outage is a replica in a handover, that is, a change of leader. Omit
+        // it, because it has no status to show.
+        observed.samples.retain(|sample| {
+            let has_outage = sample.status.state == PipelineState::Unavailable;
+            let is_in_handover = sample.is_closed && !has_outage;
+            !is_in_handover
+        });
         let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();
         for pipeline in &mut pipelines {
             pipeline.scrub = observed.scrubs.get(&pipeline.name).map(Record::status);
@@ -258,32 +262,39 @@ impl Observer {
         overview
     }
 
-    /// Returns the level of the most severe alert at the last evaluation. If `pipeline` is given, only that
-    /// pipeline's alerts count.
-    pub(crate) fn status(&self, pipeline: Option<&str>) -> HealthStatus {
-        HealthStatus::of(&self.last_alerts(pipeline))
+    /// Returns the level of the most severe alert at the last evaluation.
+    pub(crate) fn worst_alert_level(&self) -> HealthStatus {
+        HealthStatus::of(&self.last_alerts())
     }
 
-    fn last_alerts(&self, pipeline: Option<&str>) -> Vec<Alert> {
-        let is_wanted = |alert: &&Alert| pipeline.is_none() || alert.pipeline.as_deref() == pipeline;
-        lock(&self.last_alerts).iter().filter(is_wanted).cloned().collect()
+    /// Returns the level of one pipeline's most severe alert at the last evaluation.
+    pub(crate) fn worst_alert_level_of(&self, pipeline: &str) -> HealthStatus {
+        let is_about_pipeline = |alert: &&Alert| alert.pipeline.as_deref() == Some(pipeline);
+        let alerts: Vec<_> = lock(&self.last_alerts).iter().filter(is_about_pipeline).cloned().collect();
+        HealthStatus::of(&alerts)
+    }
+
+    /// Returns the alerts of the last evaluation.
+    fn last_alerts(&self) -> Vec<Alert> {
+        lock(&self.last_alerts).clone()
     }
 }
 
-/// Returns a placeholder status for a pipeline that isn't open. Its state is `Running`, which
-/// `Outages::apply` changes to `Unavailable` if the pipeline has an outage. A closed pipeline without an
-/// outage is just a replica that is closed for a handover.
+/// Returns a placeholder status for a pipeline that isn't open. The state is `Running`, because a replica is
+/// also closed during a normal change of leader. If the pipeline has an outage,
+/// `Outages::mark_if_unavailable` corrects the state later.
 pub(crate) fn closed_status(name: String) -> PipelineStatus {
     build!(PipelineStatus { name, state: PipelineState::Running })
 }
 
-/// Returns what the cluster knows: its problems, and which pipelines other servers lead.
+/// Returns the cluster's problems, and the `standbys`: the pipelines that this server doesn't lead.
 fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
     let members = cluster.membership.members();
     let down = members.iter().filter(|member| member.state == membership::State::Down);
+    let membership_problem = || cluster.membership.problem().map(|error| error.to_string());
     let mut observed = ObservedCluster {
         down: down.map(|member| (member.name.clone(), member.since)).collect(),
-        problem: cluster.problem().or_else(|| Some(cluster.membership.problem()?.to_string())),
+        problem: cluster.problem().or_else(membership_problem),
         warnings: cluster.warnings().into_iter().map(|text| (None, text)).collect(),
         moved_aside: cluster.moved_aside(),
         standbys: BTreeSet::new(),
@@ -293,7 +304,7 @@ fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
             observed.warnings.push((Some(name.clone()), text));
         }
         if status.role != Role::Leader {
-            // A service is two pipelines, `NAME` and `NAME-outputs`, and is a standby for both.
+            // A service has a second pipeline, `NAME-outputs`, which is on standby whenever `NAME` is.
             if cluster.has_service(&name) {
                 observed.standbys.insert(outputs_name(&name));
             }

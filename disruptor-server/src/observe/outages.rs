@@ -42,7 +42,7 @@ pub(crate) struct Outages(pub(crate) BTreeMap<String, Outage>);
 
 impl Outages {
     /// Adds the outage information, which only the server has, to a pipeline's status.
-    pub(crate) fn apply(&self, status: PipelineStatus) -> PipelineStatus {
+    pub(crate) fn mark_if_unavailable(&self, status: PipelineStatus) -> PipelineStatus {
         let Some(outage) = self.0.get(&status.name) else { return status };
         build!(PipelineStatus {
             state: PipelineState::Unavailable,
@@ -65,8 +65,8 @@ struct Grace {
 }
 
 impl Grace {
-    /// Returns the grace period that is left at `now`. The time since the last check uses it up if that check
-    /// found a problem, and otherwise restores it, up to `GRACE_TIME`.
+    /// Returns the grace period that is left at `now`. Time with a problem uses the period up, and time
+    /// without one restores it.
     fn left_at(&self, now: Instant) -> Duration {
         let elapsed = now.saturating_duration_since(self.checked_at);
         if self.has_problem { self.left.saturating_sub(elapsed) } else { GRACE_TIME.min(self.left + elapsed) }
@@ -75,15 +75,15 @@ impl Grace {
 
 /// Whether a replicated pipeline has a grace period.
 #[derive(Clone, Copy, Debug)]
-enum Standing {
+enum GraceState {
     /// It hasn't worked since the server started. It gets no grace period, so that the server receives no
     /// requests until it is ready.
     Starting,
     Running(Grace),
 }
 
-impl Standing {
-    /// Returns the standing after a check at `now`, which has found a problem or none.
+impl GraceState {
+    /// Returns the state after a check at `now`, which has found a problem or none.
     fn after_check(self, has_problem: bool, now: Instant) -> Self {
         let left = match self {
             Self::Starting if has_problem => return Self::Starting,
@@ -98,25 +98,49 @@ impl Standing {
     }
 }
 
-/// The standing of each replicated pipeline at the last check, or `None` before the first check.
+/// The grace state of each replicated pipeline at the last check, or `None` before the first check.
 #[derive(Debug, Default)]
-struct LastCheck(Option<BTreeMap<String, Standing>>);
+struct LastCheck(Option<BTreeMap<String, GraceState>>);
 
 impl LastCheck {
     fn has_replica(&self, name: &str) -> bool {
-        self.0.as_ref().is_some_and(|standings| standings.contains_key(name))
+        self.0.as_ref().is_some_and(|grace_states| grace_states.contains_key(name))
     }
 
-    /// Returns a replica's standing (its grace period, if it has one) as the last check left it.
-    fn standing_of(&self, name: &str, now: Instant) -> Standing {
-        let Some(standings) = &self.0 else { return Standing::Starting };
-        // A new replica inherits the standing of `CLUSTER`, the placeholder for replicas that weren't known
-        // yet. With a fresh grace period, a replica that opens during the cluster's outage would hide it.
-        match standings.get(name).or(standings.get(CLUSTER)) {
-            Some(standing) => *standing,
-            // The replica is new, and the last check had no placeholder.
-            None => Standing::Running(Grace { left: GRACE_TIME, has_problem: false, checked_at: now }),
+    /// Returns the state of a replica's grace period as of the last check. Before the first check, every
+    /// replica is `Starting`, which means that it has no grace period.
+    fn grace_state_of(&self, name: &str, now: Instant) -> GraceState {
+        let Some(grace_states) = &self.0 else { return GraceState::Starting };
+        // A new replica has no entry yet, and inherits the state of `CLUSTER`, the placeholder for all
+        // unknown replicas. With a fresh grace period, the new replica would hide an ongoing outage of the
+        // cluster.
+        match grace_states.get(name).or(grace_states.get(CLUSTER)) {
+            Some(grace_state) => *grace_state,
+            // The replica is new, and there is no entry `CLUSTER`, so it gets a full grace period.
+            None => GraceState::Running(Grace { left: GRACE_TIME, has_problem: false, checked_at: now }),
         }
+    }
+
+    /// Updates the grace period of each replica, given its current problem or `None` if it works. Adds an
+    /// outage for each replica that has a problem and no grace period left.
+    fn update(
+        &mut self,
+        problems: BTreeMap<String, Option<String>>,
+        now: Instant,
+        outages: &mut BTreeMap<String, Outage>,
+    ) {
+        // Build the map anew, so that it loses the replicas that no longer exist.
+        let mut grace_states = BTreeMap::new();
+        for (name, problem) in problems {
+            let grace_state = self.grace_state_of(&name, now).after_check(problem.is_some(), now);
+            if let Some(reason) = problem
+                && !grace_state.has_grace_left()
+            {
+                outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
+            }
+            grace_states.insert(name, grace_state);
+        }
+        self.0 = Some(grace_states);
     }
 }
 
@@ -130,28 +154,32 @@ impl Detector {
     /// Returns the current outages. A replicated pipeline's problem counts only after a grace period. That
     /// period starts at the first call that sees the problem. To start it on time, a clustered server calls
     /// this method frequently.
-    pub(crate) fn look(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
+    pub(crate) fn check(&self, pipelines: &Pipelines, cluster: Option<&Cluster>) -> Outages {
         let replicated = cluster.map(replica_problems).unwrap_or_default();
-        // The pipelines that aren't open, each with its reasons in one line.
-        let unopened = pipelines.failures().into_iter().map(|(name, problems)| {
-            (name, problems.iter().map(|problem| problem.text.as_str()).collect::<Vec<_>>().join("; "))
-        });
-        let mut outages = self.judge(replicated, unopened.collect(), Instant::now());
-        // Leaving the cluster counts as an outage at once, because the grace period is meant for handovers.
+        let mut unopened = BTreeMap::new();
+        for (name, problems) in pipelines.failures() {
+            let reasons: Vec<_> = problems.iter().map(|problem| problem.text.as_str()).collect();
+            unopened.insert(name, reasons.join("; "));
+        }
+        let mut outages = self.apply_grace(replicated, unopened, Instant::now());
+        // If this server has left the cluster, report an outage at once. The grace period is meant for
+        // brief interruptions, such as a change of leader.
         if let Some(cluster) = cluster
-            && cluster.has_left()
+            && cluster.has_begun_leaving()
             && let Some(reason) = cluster.problem()
         {
             outages.0.insert(CLUSTER.to_owned(), Outage { cause: Cause::Replication, reason });
         }
-        add_open_pipelines(&mut outages, pipelines, cluster);
+        add_outages_of_open_pipelines(&mut outages, pipelines, cluster);
         outages
     }
 
-    /// Returns the outages, without those of replicated pipelines that are still within their grace period.
-    /// `replicated` has each replica's problem, or `None` if it works, and `unopened` says why pipelines are
-    /// closed. This also updates the grace periods.
-    fn judge(
+    /// Decides which problems count as outages, and updates the replicas' grace periods. A replica's problem
+    /// counts only once its grace period is used up.
+    ///
+    /// `replicated` has each running replica's problem, or `None` if the replica works. `unopened` has the
+    /// reason for each pipeline that couldn't be opened.
+    fn apply_grace(
         &self,
         mut replicated: BTreeMap<String, Option<String>>,
         unopened: BTreeMap<String, String>,
@@ -160,37 +188,25 @@ impl Detector {
         let mut last_check = lock(&self.last_check);
         let mut outages = BTreeMap::new();
         for (name, reason) in unopened {
-            // `replicated` has only the running replicas, so also ask whether the last check knew this one.
+            // A replica that isn't running is missing from `replicated`, but the last check may have seen it.
             let is_replica = replicated.contains_key(&name) || last_check.has_replica(&name);
             if is_replica {
-                // An unopened replica gets the grace period too, because a replica is briefly closed whenever
-                // its leader or its definition changes.
-                // If the replica already reports a problem, keep that one.
+                // A replica is briefly closed whenever its leader or its definition changes, so it gets a
+                // grace period for this too. `reason` becomes its problem, unless it already has one.
                 let problem = replicated.entry(name).or_default();
                 problem.get_or_insert(reason);
             } else {
                 outages.insert(name, Outage { cause: Cause::Unopened, reason });
             }
         }
-        // Update each replica's grace period. A new map leaves out the pipelines that no longer exist.
-        let mut standings = BTreeMap::new();
-        for (name, problem) in replicated {
-            let standing = last_check.standing_of(&name, now).after_check(problem.is_some(), now);
-            if let Some(reason) = problem
-                && !standing.has_grace_left()
-            {
-                outages.insert(name.clone(), Outage { cause: Cause::Replication, reason });
-            }
-            standings.insert(name, standing);
-        }
-        *last_check = LastCheck(Some(standings));
+        last_check.update(replicated, now, &mut outages);
         Outages(outages)
     }
 }
 
-/// Adds the open pipelines whose journal or service takes no events. A journal's outage replaces any other
-/// outage of its pipeline, and a service's outage doesn't.
-fn add_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Option<&Cluster>) {
+/// Adds an outage for each open pipeline whose journal or service takes no events. If the pipeline is in
+/// `outages` already, a journal's problem replaces that entry, but a service's problem leaves it as it is.
+fn add_outages_of_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Option<&Cluster>) {
     // A cluster watches the server's disk. A problem with it affects every pipeline, replicated or not.
     let disk_problem = cluster.and_then(Cluster::disk_problem);
     for hosted in pipelines.list() {
@@ -199,7 +215,7 @@ fn add_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Opt
             let name = hosted.pipeline.spec().name.clone();
             outages.0.insert(name, Outage { cause: Cause::Journal, reason });
         } else if let Some(service) = hosted.pipeline.service()
-            && let Some(reason) = service.outage()
+            && let Some(reason) = service.outage_reason()
         {
             outages.0.entry(service.name.clone()).or_insert(Outage { cause: Cause::Service, reason });
         }
@@ -207,21 +223,21 @@ fn add_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Opt
 }
 
 /// Returns for each replicated pipeline why it takes no events, or `None` if it works. While the server is
-/// opening its replicas, or if it has none, the entry `CLUSTER` says the same about the cluster as a whole.
+/// opening its replicas, or if it has none, the result has an entry `CLUSTER` for the cluster as a whole.
 fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     let mut replicated = BTreeMap::new();
-    // `has_reconciled` says that the server has tried to open all its replicas. Check it before reading the
-    // statuses. In the other order, the statuses could lack a replica that was opened in between, and no
-    // placeholder would stand for it.
-    if !cluster.has_reconciled() {
+    // Check this before `statuses`. In the other order, a replica could open between the two calls. The
+    // result would then have neither an entry for that replica nor the entry `CLUSTER`.
+    let is_opening_replicas = !cluster.has_tried_to_reconcile();
+    if is_opening_replicas {
         replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
     }
     for (name, status) in cluster.statuses() {
         let reason = why_unavailable(status);
         // `is_available` decides, and the status only supplies the reason. A leader may report a problem and
         // still accept events.
-        let is_available = cluster.is_available(&name);
-        replicated.insert(name, (!is_available).then_some(reason));
+        let problem = if cluster.is_available(&name) { None } else { Some(reason) };
+        replicated.insert(name, problem);
     }
     if replicated.is_empty() {
         replicated.insert(CLUSTER.to_owned(), cluster.problem());
@@ -252,7 +268,7 @@ mod tests {
         let now = Instant::now();
         for name in [CLUSTER, "orders"] {
             let replicated = BTreeMap::from([(name.to_owned(), Some("not yet".to_owned()))]);
-            assert!(detector.judge(replicated, BTreeMap::new(), now).0.contains_key(name));
+            assert!(detector.apply_grace(replicated, BTreeMap::new(), now).0.contains_key(name));
         }
     }
 
@@ -262,7 +278,8 @@ mod tests {
         let start = Instant::now();
         let is_out = |millis, problem: Option<&str>| {
             let replicated = BTreeMap::from([("orders".to_owned(), problem.map(str::to_owned))]);
-            !detector.judge(replicated, BTreeMap::new(), start + Duration::from_millis(millis)).0.is_empty()
+            let now = start + Duration::from_millis(millis);
+            !detector.apply_grace(replicated, BTreeMap::new(), now).0.is_empty()
         };
         // In each second, the replica works for the first 100 ms.
         let mut outages = Vec::new();
@@ -284,7 +301,7 @@ mod tests {
         let look = |seconds, problem: Option<&str>, unopened: &[&str]| {
             let replicated = BTreeMap::from([("orders".to_owned(), problem.map(str::to_owned))]);
             let unopened = unopened.iter().map(|name| ((*name).to_owned(), "closed".to_owned())).collect();
-            let outages = detector.judge(replicated, unopened, start + Duration::from_secs(seconds));
+            let outages = detector.apply_grace(replicated, unopened, start + Duration::from_secs(seconds));
             outages
                 .0
                 .into_iter()

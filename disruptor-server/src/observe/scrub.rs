@@ -53,7 +53,7 @@ pub(super) struct Record {
     /// Damage in a file beside the stream, or why the stream can't be checked.
     other_damage: Option<String>,
     /// The passes in a row that have ended with an error that the stream doesn't count as damage.
-    failures: u32,
+    failed_passes: u32,
     pub(super) difference: Option<String>,
     pub(super) repairs: u64,
     last_repair: Option<(SystemTime, String)>,
@@ -65,37 +65,41 @@ pub(super) struct Record {
 const MAX_FAILED_PASSES: u32 = 3;
 
 impl Record {
-    /// Records that a pass has ended with an error, so that the next pass follows soon. After
-    /// `MAX_FAILED_PASSES` errors in a row, the error is reported as damage. Two kinds of error don't count:
-    /// damage, which the stream reports itself, and `Fenced`, which only means that the stream was closed.
-    fn add_failure(&mut self, error: &Error) {
+    fn make_next_pass_due(&mut self) {
         self.interval_start = None;
+    }
+
+    /// Records that a pass has ended with an error, and makes the next pass due at once. After
+    /// `MAX_FAILED_PASSES` errors in a row, the error is reported as damage.
+    fn add_stream_error(&mut self, error: &Error) {
+        self.make_next_pass_due();
+        // Don't count damage, which the stream reports itself, or `Fenced`, which only means that the stream
+        // was closed.
         if error.damage().is_some() || matches!(error, Error::Fenced) {
             return;
         }
-        self.count_failure(&error.to_string());
+        self.count_failed_pass(&error.to_string());
     }
 
     /// Counts a failed pass. From `MAX_FAILED_PASSES` in a row on, the error is reported as damage.
-    fn count_failure(&mut self, error: &str) {
-        self.failures += 1;
-        if self.failures >= MAX_FAILED_PASSES {
+    fn count_failed_pass(&mut self, error: &str) {
+        self.failed_passes += 1;
+        if self.failed_passes >= MAX_FAILED_PASSES {
             self.other_damage = Some(format!("the scrub cannot read its files: {error}"));
         }
     }
 
-    /// Counts `count` more repairs, of which `last` describes the latest, and makes the next pass follow
-    /// soon.
+    /// Records `count` more repairs. `last` describes the latest one.
     fn add_repairs(&mut self, count: u64, last: String) {
         self.repairs += count;
         self.last_repair = Some((SystemTime::now(), last));
-        // Make the next pass due at once, because where one block was bad, others often are too.
-        self.interval_start = None;
+        // Where one block was bad, others often are too.
+        self.make_next_pass_due();
     }
 
     /// Records the damage and the repairs that a stream and its replica report, and logs those that are new.
     fn add_found(&mut self, name: &str, found: Found) {
-        let replica = found.details.unwrap_or_default();
+        let replica = found.replica.unwrap_or_default();
         // Only one damage is shown: the stream's, or else the replica's, or else what a pass has found.
         let damage = found.damage.or(replica.damage).or(self.other_damage.clone());
         self.set_damage(name, damage);
@@ -119,14 +123,16 @@ impl Record {
     /// Records the repairs that a replica has made since its last report. `total` is the replica's own count,
     /// and `last` describes its latest repair.
     fn add_replica_repairs(&mut self, name: &str, total: u64, last: Option<String>) {
-        let earlier_total = std::mem::replace(&mut self.replica_repairs, total);
+        let earlier_total = self.replica_repairs;
+        self.replica_repairs = total;
         // The replica's count begins again at 0 with each change of the pipeline's definition. So a lower
         // total means that all its repairs are new.
         let added = if total < earlier_total { total } else { total - earlier_total };
         if added > 0
             && let Some(repair) = last
         {
-            // Log only a repair of the cluster's list. A pipeline's replica has logged its repair already.
+            // A pipeline's replica has already logged its repair. So log only for `CLUSTER`, the stream that
+            // stores the cluster's list of pipelines.
             if name == CLUSTER {
                 log(format_args!("{}: {repair}", subject(name)));
             }
@@ -137,35 +143,37 @@ impl Record {
     /// Records the result of a pass that has read the whole stream, and decides when the next one is due.
     /// `other_files` is the result for the files beside the stream, such as the definition and Raft's files.
     fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
-        // Every result but `Unreadable` ends a series of failed passes.
+        // `failed_passes` counts failures in a row, and only `Unreadable` is such a failure.
         if !matches!(other_files, OtherFiles::Unreadable(_)) {
-            self.failures = 0;
+            self.failed_passes = 0;
         }
         self.add_comparison(pass.difference, pass.uncompared_events);
-        // The next pass is due at once if the replicas differ, or if the other files couldn't be checked.
-        // Damage makes it due too, but `is_due` checks that.
         let is_incomplete = matches!(other_files, OtherFiles::Unchecked | OtherFiles::Unreadable(_));
-        let needs_early_pass = self.difference.is_some() || is_incomplete;
-        self.interval_start = if needs_early_pass { None } else { Some(pass.began) };
+        // Damage also makes the next pass due at once, but `is_due` checks for damage itself.
+        if self.difference.is_some() || is_incomplete {
+            self.make_next_pass_due();
+        } else {
+            self.interval_start = Some(pass.began);
+        }
         match other_files {
             OtherFiles::Intact => {
                 self.checked_at = Some(pass.began_at);
                 self.other_damage = None;
             }
             OtherFiles::Damaged(damage) => self.other_damage = Some(damage),
-            OtherFiles::Unreadable(error) => self.count_failure(&error),
+            OtherFiles::Unreadable(error) => self.count_failed_pass(&error),
             // Earlier damage stays reported.
             OtherFiles::Unchecked => {}
         }
     }
 
-    /// Records what a pass has found by comparing the events with another replica.
+    /// Records what a pass has found by comparing the events with another replica. An earlier difference is
+    /// cleared only if this pass has compared all events, because an uncompared event could still differ.
     fn add_comparison(&mut self, difference: Option<String>, uncompared_events: u64) {
         self.uncompared_events = uncompared_events;
         if difference.is_some() {
             self.difference = difference;
         } else if uncompared_events == 0 {
-            // Only a full comparison clears an earlier difference, which may lie among any skipped events.
             self.difference = None;
         }
     }
@@ -195,11 +203,13 @@ impl Record {
     /// Combines the records of all pipelines into one for the server. Its `checked_at` is the oldest of
     /// theirs, or `None` if any record has none.
     pub(super) fn total(all: &BTreeMap<String, Self>) -> Self {
+        // `None` sorts before any time, so a record that was never checked is the minimum.
+        let oldest_check = all.values().map(|record| record.checked_at).min();
         Self {
-            checked_at: all.values().map(|it| it.checked_at).min().flatten(),
-            uncompared_events: all.values().map(|it| it.uncompared_events).sum(),
-            repairs: all.values().map(|it| it.repairs).sum(),
-            last_repair: all.values().filter_map(|it| it.last_repair.as_ref()).max().cloned(),
+            checked_at: oldest_check.flatten(),
+            uncompared_events: all.values().map(|record| record.uncompared_events).sum(),
+            repairs: all.values().map(|record| record.repairs).sum(),
+            last_repair: all.values().filter_map(|record| record.last_repair.as_ref()).max().cloned(),
             ..Self::default()
         }
     }
@@ -240,7 +250,7 @@ impl Scrubs {
 struct Found {
     damage: Option<String>,
     repairs: Vec<String>,
-    details: Option<Details>,
+    replica: Option<Details>,
 }
 
 /// When a pass began, and what its comparison with another replica has found.
@@ -276,18 +286,19 @@ fn pause(stopped: &Receiver<()>, time: Duration) -> Result<(), Stopped> {
     if stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopped) }
 }
 
-/// Adds what the cluster knows to `found`: its repairs, the details of each replica, and an entry for its
-/// list of pipelines.
+/// Adds the repairs that the cluster has made, and each replica's details, to the pipelines' entries in
+/// `found`.
 fn add_reports_of_cluster(found: &mut BTreeMap<String, Found>, cluster: &Cluster) {
     for (name, entry) in found.iter_mut() {
         entry.repairs.extend(cluster.take_repairs(name));
     }
     for name in cluster.statuses().into_keys() {
         let details = cluster.details(&name);
-        found.entry(name).or_default().details = details;
+        found.entry(name).or_default().replica = details;
     }
+    // The cluster stores its list of pipelines in a replicated stream too, whose entry is named `CLUSTER`.
     if let Some(details) = cluster.list_details() {
-        found.insert(CLUSTER.to_owned(), Found { details: Some(details), ..Found::default() });
+        found.insert(CLUSTER.to_owned(), Found { replica: Some(details), ..Found::default() });
     }
 }
 
@@ -299,15 +310,15 @@ impl Observer {
         // Drop the records of pipelines that are gone. A replicated pipeline keeps its record as long as the
         // cluster has it, because it is missing from `found` for a moment while it is reopened.
         records.retain(|name, _| {
-            found.contains_key(name) || self.cluster.as_ref().is_some_and(|it| it.has(name))
+            found.contains_key(name) || self.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(name))
         });
-        for (name, found) in found {
-            records.entry(name.clone()).or_default().add_found(&name, found);
+        for (name, entry) in found {
+            records.entry(name.clone()).or_default().add_found(&name, entry);
         }
     }
 
-    /// Returns an entry for each pipeline, open or not, and for the cluster's list. A stream reports each of
-    /// its repairs only once, so the caller must record them.
+    /// Returns the damage and the repairs of each pipeline, open or not, and of the stream that stores the
+    /// cluster's list of pipelines. A stream reports each repair only once, so the caller must record them.
     fn ask_streams_and_replicas(&self) -> BTreeMap<String, Found> {
         let mut found = self.ask_streams();
         if let Some(cluster) = &self.cluster {
@@ -325,26 +336,31 @@ impl Observer {
         }
         for hosted in self.pipelines.list() {
             let stream = hosted.pipeline.stream();
-            // A file that a crash may have left half written doesn't count: the stream uses its other copy.
-            let damage = stream.damage().filter(|it| !it.may_be_torn).map(|it| it.message);
+            // The stream keeps some files in two copies. Ignore damage that `may_be_torn`: a crash may have
+            // left one copy half written, and the stream uses the other.
+            let damage = match stream.damage() {
+                Some(damage) if !damage.may_be_torn => Some(damage.message),
+                _ => None,
+            };
             let name = hosted.pipeline.spec().name.clone();
-            found.insert(name, Found { damage, repairs: stream.take_repairs(), details: None });
+            found.insert(name, Found { damage, repairs: stream.take_repairs(), replica: None });
         }
         found
     }
 
-    /// Runs a pass over each pipeline that is due, again and again until the server stops.
-    pub(super) fn scrub(&self, stopped: &Receiver<()>) {
+    /// The loop of the scrub thread. Until the server stops, it checks the files of each pipeline that is
+    /// due, and retries the pipelines that have failed.
+    pub(super) fn scrub_until_stopped(&self, stopped: &Receiver<()>) {
         let mut delay = START_DELAY;
         while pause(stopped, delay).is_ok() {
-            // This happens even while the scrub is turned off.
+            // Retry even if `options` turn the scrub off.
             self.retry_failed_pipelines();
             let options = *lock(&self.scrubs.options);
             if let Err(Stopped) = self.run_due_passes(options, stopped) {
                 return;
             }
-            // Look for due pipelines at least every `POLL_INTERVAL`, so that a new or damaged one needn't
-            // wait for the whole interval.
+            // `options.interval` is the time between two passes over one pipeline. Sleep at most
+            // `POLL_INTERVAL`, so that a new or damaged pipeline gets its pass sooner.
             delay = options.interval.0.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL);
         }
     }
@@ -354,29 +370,31 @@ impl Observer {
         let due = self.scrubs.due_pipelines(options.interval.0);
         if options.rate.0 > 0 {
             for name in &due {
-                self.pass(name, stopped)?;
+                self.run_pass(name, stopped)?;
             }
         }
         Ok(())
     }
 
-    /// Reads all files of a pipeline, or of the cluster's list, and updates its record.
-    fn pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
+    /// Runs one pass, which reads all files of the pipeline `name`, and adds the result to the pipeline's
+    /// record. `name` can also be `CLUSTER`, for the stream that stores the cluster's list of pipelines.
+    fn run_pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
         let pass = Pass::begin();
-        let Some(mut scrub) = self.begin_pass(name) else { return Ok(()) };
+        let Some(mut scrub) = self.start_scrub(name) else { return Ok(()) };
         let Some(pass) = self.read_whole_stream(name, pass, &mut scrub, stopped)? else { return Ok(()) };
-        // Two kinds of files are beside the stream: the pipeline's own, which are checked here, and those of
-        // its Raft replica, which `begin_pass` has told the replica to check.
-        let mut other_files = self.check_other_files(name);
+        // Two kinds of files lie outside the stream. Check the pipeline's own files here. Its Raft replica
+        // has files too, and `start_scrub` has asked the replica to check those.
+        let mut other_files = self.check_own_files(name);
         if matches!(other_files, OtherFiles::Intact) {
-            other_files = self.wait_for_replica(name, pass.began, stopped)?;
+            other_files = self.wait_for_replica_check(name, pass.began, stopped)?;
         }
         self.scrubs.update(name, |record| record.add_pass(pass, other_files));
         Ok(())
     }
 
-    /// Reads a stream step by step at the configured rate, and compares its events with another replica.
-    /// Returns `None` if it doesn't reach the end, because of an error or because the scrub was turned off.
+    /// Reads a stream with `scrub`, step by step at the configured rate, and compares its events with another
+    /// replica. Returns `pass` with the results added. Returns `None` if an error ends the reading early, or
+    /// if the scrub is turned off meanwhile.
     fn read_whole_stream(
         &self,
         name: &str,
@@ -389,26 +407,29 @@ impl Observer {
             // Replicas need to agree only while they have the same leader. So note the leader's epoch before
             // the step reads events. `compare` gives no verdict if the epoch has changed meanwhile.
             let epoch = comparison.as_ref().and_then(Comparison::epoch);
-            match scrub.step() {
-                Ok(Some(scrubbed)) => {
-                    let verdict =
-                        comparison.as_mut().map_or(Verdict::Same, |it| it.compare(&scrubbed, epoch));
-                    self.record_scrub_step(name, &mut pass, &scrubbed, verdict);
-                    let is_enabled = self.pause_after(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)?;
-                    if !is_enabled {
-                        return Ok(None);
-                    }
-                }
+            let scrubbed = match scrub.step() {
+                Ok(Some(scrubbed)) => scrubbed,
                 Ok(None) => return Ok(Some(pass)),
                 Err(error) => {
-                    // A handover closes the stream, and the pass continues on the reopened one.
+                    // A change of leader closes the stream. The pass then continues on the reopened stream.
                     let was_closed = matches!(error, Error::Fenced);
-                    let has_resumed = was_closed && self.resume(name, scrub, stopped)?;
-                    if !has_resumed {
-                        self.scrubs.update(name, |record| record.add_failure(&error));
-                        return Ok(None);
+                    let has_resumed = was_closed && self.resume_once_reopened(name, scrub, stopped)?;
+                    if has_resumed {
+                        continue;
                     }
+                    self.scrubs.update(name, |record| record.add_stream_error(&error));
+                    return Ok(None);
                 }
+            };
+            let verdict = match &mut comparison {
+                Some(comparison) => comparison.compare(&scrubbed, epoch),
+                // A single server has no other replica to differ from.
+                None => Verdict::Same,
+            };
+            self.record_scrub_step(name, &mut pass, &scrubbed, verdict);
+            let is_scrub_enabled = self.throttle(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)?;
+            if !is_scrub_enabled {
+                return Ok(None);
             }
         }
     }
@@ -418,7 +439,7 @@ impl Observer {
         match verdict {
             Verdict::Same => {}
             Verdict::Unknown => pass.uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start),
-            // The record shows the pass's first difference at once, without waiting for its end.
+            // Show the pass's first difference in the record now, and not only when the pass ends.
             Verdict::Differs(text) => {
                 let first = pass.difference.get_or_insert(text).clone();
                 self.scrubs.update(name, |record| record.difference = Some(first));
@@ -430,7 +451,7 @@ impl Observer {
     /// Throttles the scrub after it has read `bytes`, by sleeping as long as those bytes take at the
     /// configured rate. It sleeps at most a second at a time, to notice a reloaded rate and to retry failed
     /// pipelines. Returns false if the rate is now 0, which turns the scrub off.
-    fn pause_after(&self, mut bytes: u64, stopped: &Receiver<()>) -> Result<bool, Stopped> {
+    fn throttle(&self, mut bytes: u64, stopped: &Receiver<()>) -> Result<bool, Stopped> {
         while bytes > 0 {
             self.retry_failed_pipelines();
             let rate = lock(&self.scrubs.options).rate.0;
@@ -457,24 +478,30 @@ impl Observer {
         }
     }
 
-    /// Asks the pipeline's replica, if it has one, to check the files beside its stream. Returns a scrub of
-    /// the stream itself for the caller to run, or `None` if the stream isn't open.
-    fn begin_pass(&self, name: &str) -> Option<Scrub> {
+    /// Asks the pipeline's replica, if it has one, to check its files outside the stream. Returns a `Scrub`
+    /// with which the caller checks the stream itself, or `None` if the stream isn't open.
+    fn start_scrub(&self, name: &str) -> Option<Scrub> {
         if name == CLUSTER {
-            // `scrub_list` takes both steps for the cluster's list of pipelines.
+            // `CLUSTER` stands for the cluster's list of pipelines, which is a replicated stream too.
+            // `scrub_list` both requests the replica's check and returns the `Scrub`.
             return self.cluster.as_ref()?.scrub_list();
         }
         if let Some(cluster) = &self.cluster {
-            cluster.scrub(name);
+            cluster.scrub_replica_files(name);
         }
         Some(Scrub::new(self.pipelines.get(name)?.pipeline.stream()))
     }
 
     /// Waits for a replica that was closed during a pass to be opened again, and moves `scrub` to its new
     /// stream. Returns false if the replica doesn't come back in time.
-    fn resume(&self, name: &str, scrub: &mut Scrub, stopped: &Receiver<()>) -> Result<bool, Stopped> {
+    fn resume_once_reopened(
+        &self,
+        name: &str,
+        scrub: &mut Scrub,
+        stopped: &Receiver<()>,
+    ) -> Result<bool, Stopped> {
         let deadline = Instant::now() + REOPEN_TIMEOUT;
-        while Instant::now() < deadline && self.cluster.as_ref().is_some_and(|cluster| cluster.has(name)) {
+        while Instant::now() < deadline && self.cluster.as_ref().is_some_and(|it| it.has_replica(name)) {
             pause(stopped, REOPEN_POLL_INTERVAL)?;
             if let Some(hosted) = self.pipelines.get(name) {
                 scrub.resume(hosted.pipeline.stream());
@@ -486,7 +513,7 @@ impl Observer {
 
     /// Waits until the pipeline's Raft replica, if it has one, has found its own files intact in a check that
     /// began at `since` or later. After [`REPLICA_TIMEOUT`], it returns `Unchecked` or `Unreadable` instead.
-    fn wait_for_replica(
+    fn wait_for_replica_check(
         &self,
         name: &str,
         since: Instant,
@@ -494,10 +521,10 @@ impl Observer {
     ) -> Result<OtherFiles, Stopped> {
         let mut files = self.files_of_replica(name, since);
         if !matches!(files, OtherFiles::Intact) {
-            // `begin_pass` has asked the replica to check its files, but a busy or restarted replica drops
-            // that request. So ask again. The returned scrub is dropped, because the stream needs no second
-            // reading.
-            drop(self.begin_pass(name));
+            // The replica was asked to check its files when the pass began, but a busy or restarted replica
+            // drops that request. So call `start_scrub` to ask again. The `Scrub` that it returns would
+            // read the stream a second time, and isn't needed.
+            drop(self.start_scrub(name));
         }
         let deadline = Instant::now() + REPLICA_TIMEOUT;
         while !matches!(files, OtherFiles::Intact) && Instant::now() < deadline {
@@ -507,27 +534,29 @@ impl Observer {
         Ok(files)
     }
 
-    /// Returns what the pipeline's Raft replica has found out about its own files:
-    ///
-    /// - `Intact` if a check that began at `since` or later left them intact, or there is no Raft replica.
-    /// - Otherwise `Unreadable` if the replica's last check has failed.
-    /// - Otherwise `Unchecked`.
+    /// Returns what the pipeline's Raft replica has found out about its own files. They are `Intact` only if
+    /// a successful check began at `since` or later. Without a Raft replica, there is nothing to check, which
+    /// counts as `Intact` too.
     fn files_of_replica(&self, name: &str, since: Instant) -> OtherFiles {
-        let Some(cluster) = self.cluster.as_deref().filter(|it| it.is_raft()) else {
-            return OtherFiles::Intact;
+        let cluster = match self.cluster.as_deref() {
+            Some(cluster) if cluster.is_raft() => cluster,
+            _ => return OtherFiles::Intact,
         };
         let replica = if name == CLUSTER { cluster.list_details() } else { cluster.details(name) };
         let Some(replica) = replica else { return OtherFiles::Intact };
         if replica.scrubbed_at.is_some_and(|began| began >= since) {
             return OtherFiles::Intact;
         }
-        replica.scrub_failure.map_or(OtherFiles::Unchecked, OtherFiles::Unreadable)
+        match replica.scrub_failure {
+            Some(error) => OtherFiles::Unreadable(error),
+            None => OtherFiles::Unchecked,
+        }
     }
 
     /// Checks the files of a pipeline that aren't part of its stream: its definition, and its inputs'
     /// positions. A damaged definition is rewritten, which counts as a repair.
-    fn check_other_files(&self, name: &str) -> OtherFiles {
-        // The cluster's list has no such files.
+    fn check_own_files(&self, name: &str) -> OtherFiles {
+        // `CLUSTER` stands for the cluster's list of pipelines, which has neither a definition nor inputs.
         if name == CLUSTER {
             return OtherFiles::Intact;
         }
@@ -535,7 +564,7 @@ impl Observer {
         // changed or deleted. If a change is under way, leave the check to the next pass.
         let Some(_one_at_a_time) = self.pipelines.try_lock_changes() else { return OtherFiles::Unchecked };
         let Some(hosted) = self.pipelines.get(name) else { return OtherFiles::Unchecked };
-        match hosted.pipeline.scrub() {
+        match hosted.pipeline.scrub_own_files() {
             Ok(None) => OtherFiles::Intact,
             Ok(Some(repair)) => {
                 log(format_args!("{}: {repair}", subject(name)));
@@ -573,7 +602,7 @@ mod tests {
         observer.scrubs.update("orders", |record| record.other_damage = Some("damaged".to_owned()));
         let (_running, stopped) = channel();
         let pass = || {
-            assert!(observer.pass("orders", &stopped).is_ok());
+            assert!(observer.run_pass("orders", &stopped).is_ok());
             observer.scrubs.records().remove("orders").expect("a record")
         };
 
@@ -604,9 +633,9 @@ mod tests {
         let mut record = Record::default();
         let error = Error::from(disruptor_journal::Error::Gone { wanted: 0, first: 1 });
         for _ in 0..MAX_FAILED_PASSES {
-            record.add_failure(&Error::Fenced);
+            record.add_stream_error(&Error::Fenced);
             assert_eq!(record.other_damage, None);
-            record.add_failure(&error);
+            record.add_stream_error(&error);
         }
         assert!(record.other_damage.is_some_and(|text| text.contains(&error.to_string())));
     }

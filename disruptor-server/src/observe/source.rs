@@ -47,7 +47,7 @@ pub(crate) struct Sample {
 pub(super) struct StageSample {
     pub(super) reading: Reading,
     /// The status from the stage's supervisor. The stages of a `disruptor!` pipeline have no supervisor.
-    pub(super) supervised: Option<Status>,
+    pub(super) supervisor_status: Option<Status>,
     /// Where the stage sends events.
     pub(super) target: Option<String>,
     /// The latencies of a service's `journal` or `replicate`.
@@ -55,10 +55,10 @@ pub(super) struct StageSample {
 }
 
 impl StageSample {
-    /// Returns all latencies since the stage started, if they are measured. They come from the stage's
-    /// supervisor, or from the log for a service's built-in stages `journal` and `replicate`.
+    /// Returns all latencies since the stage started, if they are measured. Usually the stage's supervisor
+    /// measures them. A service's built-in stages `journal` and `replicate` have `log_latencies` instead.
     pub(super) fn histogram(&self) -> Option<&LatencyHistogram> {
-        self.supervised.as_ref().map(|status| &status.histogram).or(self.log_latencies.as_ref())
+        self.supervisor_status.as_ref().map(|status| &status.histogram).or(self.log_latencies.as_ref())
     }
 }
 
@@ -76,16 +76,16 @@ impl Source for Hosted {
     fn sample(&self, _: &str) -> Sample {
         let status = self.pipeline.report();
         let is_service = status.service.is_some();
-        // Pair each stage with the status from its supervisor. A service's declared stages come last in
-        // `status.stages`. They have no supervisor, so pad with `None`.
-        let supervised = self.pipeline.supervised().into_iter().map(Some).chain(std::iter::repeat(None));
-        let stages = status.stages.iter().zip(supervised);
-        let stages = stages.map(|(stage, supervised)| sample_stage(self, stage, supervised, is_service));
-        // Disable the alert for restarts. Each retry counts as a restart, so even a short outage of a stage's
-        // target would trigger it.
+        // These statuses are in the same order as `status.stages`. A service appends its own stages to
+        // `status.stages`. Those have no supervisor, so `next` gives `None` for them.
+        let mut supervisor_statuses = self.pipeline.supervisor_statuses().into_iter();
+        let stages = status.stages.iter();
+        let samples = stages.map(|stage| sample_stage(self, stage, supervisor_statuses.next(), is_service));
+        // Disable the alert about restarts. Each retry of a stage counts as a restart, so even a short outage
+        // of the stage's target would raise that alert.
         let limits = AlertLimits::default().restarts(usize::MAX);
         Sample {
-            stages: stages.collect(),
+            stages: samples.collect(),
             limits,
             has_counts: !is_service,
             is_idle: self.idle_since().is_some(),
@@ -107,7 +107,7 @@ impl Source for Hosted {
 fn sample_stage(
     hosted: &Hosted,
     stage: &StageStatus,
-    supervised: Option<Status>,
+    supervisor_status: Option<Status>,
     is_service: bool,
 ) -> StageSample {
     let target = match hosted.pipeline.spec().stages.get(&stage.name) {
@@ -120,14 +120,15 @@ fn sample_stage(
         lag: stage.lag,
         waiting: stage.waiting,
         latency: stage.latency.map(Duration::from_secs_f64),
-        // `Reading::from` counts a stage whose thread has exited as paused, and a paused stage raises no
-        // alert. But a thread that exits while the pipeline is running must raise one.
+        // `Reading::from` below would set `is_paused` if the stage's thread has exited, and a paused stage
+        // raises no alert. Override that, because an exit in a running pipeline must raise an alert.
         is_paused: false,
-        ..supervised.as_ref().map(Reading::from).unwrap_or_default()
+        ..supervisor_status.as_ref().map(Reading::from).unwrap_or_default()
     };
-    // This is `Some` only for a service's built-in stages `journal` and `replicate`, which its log measures.
+    // A service's stream measures the latencies of the built-in stages `journal` and `replicate`. Every other
+    // stage gets `None`.
     let log_latencies = if is_service { log_latencies(stage, hosted.pipeline.stream()) } else { None };
-    StageSample { reading, supervised, target, log_latencies }
+    StageSample { reading, supervisor_status, target, log_latencies }
 }
 
 /// Removes the credentials and the query from a URL.

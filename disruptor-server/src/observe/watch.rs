@@ -39,25 +39,24 @@ const IDLE_DISK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The background threads. Dropping this value stops them.
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
+pub(crate) struct MonitoringThreads {
     stops: Vec<Sender<()>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Watch {
+impl MonitoringThreads {
     pub(crate) fn start(observer: Arc<Observer>) -> std::io::Result<Self> {
-        // Measure now, so that even the first scrape has all metrics. Both calls store their results in the
-        // observer, where a scrape reads them.
+        // Measure now, so that even the first scrape has all metrics.
         observer.measure_disk();
-        observer.evaluate(&AlertOverrides::default());
+        observer.refresh_last_alerts();
         let mut watch = Self::default();
-        watch.spawn("watch", Arc::clone(&observer), Observer::watch)?;
-        watch.spawn("scrub", observer, Observer::scrub)?;
+        watch.spawn("watch", Arc::clone(&observer), Observer::watch_until_stopped)?;
+        watch.spawn("scrub", observer, Observer::scrub_until_stopped)?;
         Ok(watch)
     }
 
-    /// Starts a thread that calls `run`. Nothing is ever sent to the receiver that `run` gets. Dropping the
-    /// `Watch` disconnects the channel, which tells `run` to return.
+    /// Starts a thread that calls `run`. Nothing is ever sent to the receiver that `run` gets. Dropping
+    /// `self` disconnects the channel, which tells `run` to return.
     fn spawn(
         &mut self,
         name: &str,
@@ -66,13 +65,13 @@ impl Watch {
     ) -> std::io::Result<()> {
         let (stop, stopped) = mpsc::channel();
         self.stops.push(stop);
-        self.threads
-            .push(thread::Builder::new().name(name.to_owned()).spawn(move || run(&observer, &stopped))?);
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(move || run(&observer, &stopped))?;
+        self.threads.push(thread);
         Ok(())
     }
 }
 
-impl Drop for Watch {
+impl Drop for MonitoringThreads {
     fn drop(&mut self) {
         // Dropping the senders tells the threads to return.
         self.stops.clear();
@@ -99,12 +98,12 @@ impl Files {
     }
 }
 
-/// Returns the size that a source had in the `previous` measurement, if it has been idle since before that
-/// measurement began. Returns `None` if the source must be measured again. `idle_since` is `None` for a
-/// source that isn't idle.
+/// Returns a source's size from the `previous` measurement, or `None` if the source must be measured again.
+/// The size is still right if the source has been idle since before that measurement began.
 fn unchanged_bytes(previous: &DiskUse, source: &str, idle_since: Option<Instant>) -> Option<u64> {
     let measured_at = previous.began?.last;
-    if idle_since? < measured_at { previous.bytes_by_source.get(source).copied() } else { None }
+    let has_stayed_idle = idle_since.is_some_and(|since| since < measured_at);
+    if has_stayed_idle { previous.bytes_by_source.get(source).copied() } else { None }
 }
 
 /// When the periodic jobs are due.
@@ -143,7 +142,7 @@ impl Timetable {
 
 impl Observer {
     /// Runs the periodic jobs until the server stops.
-    fn watch(&self, stopped: &Receiver<()>) {
+    fn watch_until_stopped(&self, stopped: &Receiver<()>) {
         let mut timetable = Timetable::new();
         loop {
             self.run_due_jobs(&mut timetable);
@@ -155,7 +154,7 @@ impl Observer {
         }
     }
 
-    /// Runs the jobs that are due. The alerts are also evaluated after each point of the history.
+    /// Runs the jobs that are due. Whenever it records metrics in the history, it evaluates the alerts too.
     fn run_due_jobs(&self, timetable: &mut Timetable) {
         let now = Instant::now();
         if now >= timetable.next_point {
@@ -164,8 +163,8 @@ impl Observer {
         } else if now >= timetable.next_alerts {
             self.update_alerts(timetable);
         } else {
-            // The thread has woken early, which it does on a clustered server: see `Timetable::pause`.
-            self.look_for_outages(now, timetable);
+            // Neither job is due. A clustered server wakes between the jobs, to check for outages.
+            self.check_for_outages(now, timetable);
         }
         if now - timetable.saved_at >= SAVE_INTERVAL {
             self.save_history();
@@ -173,42 +172,50 @@ impl Observer {
         }
     }
 
-    /// Adds a point to the history, schedules the next one, and runs the other jobs that have this interval.
+    /// Records the current metrics as a point in the history, and schedules the next point. Three more jobs
+    /// share this schedule: measuring the disk use, measuring how near the process is to the limits of the
+    /// OS, and replicating old records about dead letters.
     fn record_and_measure(&self, now: Instant, timetable: &mut Timetable) {
-        self.record(now - timetable.recorded_at);
+        self.record_history_point(now - timetable.recorded_at);
         timetable.recorded_at = now;
         timetable.next_point = Instant::now() + History::until_next_point(SystemTime::now());
 
         self.measure_disk();
-        // Measure how near the process is to the system's limits.
         *lock(&self.limits) = LimitUse::measure();
-        self.share_settled();
+        self.replicate_old_settlements();
     }
 
-    /// Evaluates the alerts, and schedules the next evaluation. It first adjusts the reserve, a file that
-    /// only occupies disk space. That file is removed when the disk is nearly full, so that stages can still
-    /// store their positions, and is created again when there is plenty of room.
+    /// Adjusts the disk's reserve, evaluates the alerts, and schedules the next evaluation.
     fn update_alerts(&self, timetable: &mut Timetable) {
+        // The reserve is a file that only occupies disk space. This call removes the file if the disk is
+        // nearly full, so that stages can still store their positions. It recreates the file once there is
+        // plenty of room.
         crate::pipelines::adjust_reserve(self.pipelines.directory());
         let begun = Instant::now();
-        // This stores the alerts for health probes and scrapes, so its result isn't needed.
-        self.evaluate(&AlertOverrides::default());
+        self.refresh_last_alerts();
         // After a slow evaluation, rest for `IDLE_RATIO` times its duration, to save processor time.
         timetable.next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
     }
 
-    /// Notes when each new outage began, and sets when to look again. A replicated pipeline's outage is
-    /// reported only after a grace period, which starts at the first look that sees it.
-    fn look_for_outages(&self, begun: Instant, timetable: &mut Timetable) {
-        // The call itself notes the new outages, so its result isn't needed.
+    /// Evaluates the alerts only to store them for health probes and scrapes.
+    fn refresh_last_alerts(&self) {
+        self.evaluate(&AlertOverrides::default());
+    }
+
+    /// Checks for outages, and sets the time until the next check. `begun` is when this check began.
+    ///
+    /// A replica's problem becomes an outage only after a grace period. That period starts when a check first
+    /// sees the problem, so checks must be frequent.
+    fn check_for_outages(&self, begun: Instant, timetable: &mut Timetable) {
+        // This call starts the grace periods of new problems. Its result isn't needed.
         self.outages();
-        // With many pipelines a look takes longer, so look less often to save processor time.
-        let rest = begun.elapsed() * IDLE_RATIO;
-        timetable.outage_interval = rest.clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
+        // With many pipelines a check takes longer, so check less often to save processor time.
+        let interval = begun.elapsed() * IDLE_RATIO;
+        timetable.outage_interval = interval.clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
     }
 
     /// Adds a point to the history of each source. `elapsed` is the time since the previous point.
-    fn record(&self, elapsed: Duration) {
+    fn record_history_point(&self, elapsed: Duration) {
         // Record nothing while the server is starting. The history would drop the pipelines that aren't open
         // yet, as if they had been deleted.
         if self.pipelines.is_opening() {
@@ -218,37 +225,38 @@ impl Observer {
         lock(&self.history).record(SystemTime::now(), elapsed, &samples);
     }
 
-    /// Measures the free space and the size of each source. An idle source usually keeps its previous size.
+    /// Measures the free disk space, and the size of the files of each monitored source, such as a pipeline.
+    /// An idle source keeps its previous size, and is measured again only every `IDLE_DISK_INTERVAL`.
     fn measure_disk(&self) {
         let now = Instant::now();
         let previous = self.reusable_disk_use(now);
         let files = self.files_of_sources(&previous);
-        // A measurement is *complete* if it reuses no sizes. Record when the last complete one began, because
-        // `reusable_disk_use` forces another one `IDLE_DISK_INTERVAL` later.
-        let complete = match previous.began {
-            Some(began) => began.complete,
-            // `previous` is empty, so this measurement is complete.
+        let idle_sources_measured_at = match previous.began {
+            Some(began) => began.last_with_idle,
+            // There are no sizes to reuse, so this measurement includes the idle sources.
             None => now,
         };
         let measured = DiskUse {
             space: disk::space(self.pipelines.directory()),
             bytes_by_source: files.into_iter().map(Files::measure).collect(),
-            began: Some(Began { last: now, complete }),
+            began: Some(Began { last: now, last_with_idle: idle_sources_measured_at }),
         };
         *lock(&self.disk) = measured;
     }
 
-    /// Returns the previous measurement, whose sizes are reused for idle sources. Returns an empty one if
-    /// those sources haven't been measured for `IDLE_DISK_INTERVAL`.
+    /// Returns the previous measurement, so that the caller can reuse the sizes of idle sources. Once those
+    /// sizes are `IDLE_DISK_INTERVAL` old, it returns an empty measurement, so that all sources are measured.
     fn reusable_disk_use(&self, now: Instant) -> DiskUse {
         let previous = lock(&self.disk).clone();
-        let is_recent = previous.began.is_some_and(|began| now - began.complete < IDLE_DISK_INTERVAL);
+        let is_recent = previous.began.is_some_and(|began| now - began.last_with_idle < IDLE_DISK_INTERVAL);
         if is_recent { previous } else { DiskUse::default() }
     }
 
-    /// Returns the directory of each source that has one, with its size if `previous` still has the right
-    /// one. The result keeps no reference to a source, so a pipeline that is deleted while the caller reads
-    /// the disk can still close.
+    /// Returns each source's directory, if it has one. If the source has stayed idle since the `previous`
+    /// measurement, the result also has the size from that measurement.
+    ///
+    /// The result holds no reference to a source. So a deleted pipeline can close even while the caller is
+    /// still reading the disk.
     fn files_of_sources(&self, previous: &DiskUse) -> Vec<Files> {
         let mut files = Vec::new();
         for (name, source) in self.sources() {
@@ -269,18 +277,18 @@ impl Observer {
         }
     }
 
-    /// Tells the standbys which dead letters are *settled*, which means resent or dismissed. Earlier releases
-    /// recorded that only in a local file. This copies each pipeline's file into its stream's notes, which
-    /// are replicated.
-    fn share_settled(&self) {
+    /// A settlement records that a dead letter was resent or dismissed. Earlier releases kept settlements
+    /// only in a local file. This copies them into the stream's notes, which are small replicated values, so
+    /// that the other servers get them too.
+    fn replicate_old_settlements(&self) {
         let Some(cluster) = &self.cluster else { return };
         for (name, status) in cluster.statuses() {
             // Only a leader can write notes.
             if status.role == Role::Leader
                 && let Some(hosted) = self.pipelines.get(&name)
             {
-                // On failure the file is kept, and the next round retries.
-                let _ = hosted.settled.share_file();
+                // On failure the file is kept, and the next call retries.
+                let _ = hosted.settlements.copy_old_file_to_notes();
             }
         }
     }

@@ -16,9 +16,8 @@ use super::flow::{Flow, JOURNAL, REPLICATE};
 use super::stored::{keep_previous, read_previous, remove_previous, write_definition};
 use crate::util::log;
 
-/// Stores `new` in place of `before`. If that removes stages, a copy of `before` is stored first, so that
-/// their consumers can be found after a crash. [`finish`] must follow, now or when the pipeline is next
-/// opened.
+/// Stores the definition `new` in place of `before`. [`clean_up_removed_stages`] must follow, now or when the
+/// pipeline is next opened.
 pub(crate) fn replace_definition(
     directory: &Path,
     before: Option<&Definition>,
@@ -26,17 +25,22 @@ pub(crate) fn replace_definition(
 ) -> io::Result<()> {
     if let Some(before) = before
         && before != new
-        && !stage_names(before).is_subset(&stage_names(new))
     {
-        keep_previous(directory, before)?;
+        let keeps_all_stages = stage_names(before).is_subset(&stage_names(new));
+        if !keeps_all_stages {
+            // Store a copy of `before` first, so that the removed stages are known even after a crash.
+            keep_previous(directory, before)?;
+        }
     }
     write_definition(directory, new)
 }
 
-/// Removes the consumers of the stages that `new` no longer has, and then the stored copy of the old
-/// definition. `before` is the definition that `new` has just replaced, if any, and `flow` is the order of
-/// the stages in `new`. A failure is only logged.
-pub(super) fn finish(
+/// Completes a change of definition, by removing the consumers of the stages that `new` no longer has. Then
+/// deletes the copy of the old definition that [`replace_definition`] may have stored. A failure is only
+/// logged.
+///
+/// `before` is the definition that `new` has just replaced, if any. `flow` is the order of `new`'s stages.
+pub(super) fn clean_up_removed_stages(
     directory: &Path,
     stream: &Stream,
     before: Option<Definition>,
@@ -44,15 +48,15 @@ pub(super) fn finish(
     flow: &Flow,
 ) {
     for old in old_definitions(directory, before, new) {
-        if let Err(error) = apply(stream, &old, new, flow) {
+        if let Err(error) = update_consumers(stream, &old, new, flow) {
             log(format_args!(
                 "warning: a removed stage of `{}` holds retention back until the next start: {}",
                 new.name,
                 system::explain(&error)
             ));
             // Keep the old definition's copy, so that the next opening of the pipeline tries again. Don't
-            // return the error, because a failed change restores the old definition. Some of its stages may
-            // have lost their positions already.
+            // return the error: that would restore the old definition, although some of its stages may have
+            // lost their positions already.
             return;
         }
     }
@@ -71,7 +75,7 @@ fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definitio
 /// Returns the names of the definition's stages. The built-in stages `journal` and `replicate` are left out,
 /// because a change never removes their consumers.
 fn stage_names(definition: &Definition) -> BTreeSet<String> {
-    // Don't filter these names: a local pipeline may define a stage of its own named `replicate`.
+    // Keep all defined stages, even one named `replicate`. In a local pipeline, that name isn't built in.
     let defined = definition.stages.keys().cloned();
     // Take the names from the flow as well, because custom stages appear only there.
     let flow = definition.flow.as_deref();
@@ -81,9 +85,9 @@ fn stage_names(definition: &Definition) -> BTreeSet<String> {
     defined.chain(not_built_in).collect()
 }
 
-/// Removes the consumers of stages that are gone, and logs each backlog that the change affects. `flow` is
-/// that of `new`.
-fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Result<(), Error> {
+/// Removes the consumers of the stages that `old` has and `new` doesn't. Logs each stage whose backlog is
+/// discarded, or may be filtered differently from now on. `flow` is the order of `new`'s stages.
+fn update_consumers(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Result<(), Error> {
     let old_stages = stage_names(old);
     let pipeline = &new.name;
     for consumer in stream.consumers() {
@@ -108,8 +112,8 @@ fn apply(stream: &Stream, old: &Definition, new: &Definition, flow: &Flow) -> Re
 /// Removes what the stream keeps for a stage that is gone, and warns if that discards a backlog.
 fn remove_stage(stream: &Stream, pipeline: &str, consumer: &ConsumerInfo) -> Result<(), Error> {
     let name = consumer.name.as_str();
-    // A stage that routes events has a note of what its targets have already received. Clear it, so that a
-    // later stage with the same name starts from scratch.
+    // A stage that routes events records in the stream which of them its targets have received. Clear that
+    // record, so that a later stage with the same name starts from scratch.
     crate::stages::forget_routed(stream, name)?;
     // Remove the stage's consumer. Otherwise retention would keep its unhandled events forever.
     stream.remove_consumer(name)?;
@@ -120,8 +124,8 @@ fn remove_stage(stream: &Stream, pipeline: &str, consumer: &ConsumerInfo) -> Res
     Ok(())
 }
 
-/// Whether a stage may get another input under `new`. The input depends on the flow, and on the filters and
-/// maps of the upstream stages.
+/// Whether `stage` may receive different events under `new` than under `old`. That depends on the order of
+/// the stages, and on the filters and maps upstream of `stage`. `flow` is the order in `new`.
 fn may_input_change(stage: &str, old: &Definition, new: &Definition, flow: &Flow) -> bool {
     let is_changed = |upstream: &str| old.stages.get(upstream) != new.stages.get(upstream);
     old.flow != new.flow || flow.before(stage).any(is_changed)

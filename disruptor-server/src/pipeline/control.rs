@@ -17,7 +17,7 @@ pub(crate) const STAGES_NOTE: &str = "stages";
 pub(crate) const STOPPED: &[u8] = b"stopped";
 
 impl Pipeline {
-    /// Starts any stages that aren't running. [`new`](Self::new) already starts the stages.
+    /// Starts the inputs, and any stages that aren't running. [`new`](Self::new) already starts the stages.
     pub fn start(&self) {
         // The inputs start only once, so this does nothing if they were started before.
         self.inputs.start(&self.stream);
@@ -31,23 +31,23 @@ impl Pipeline {
     }
 
     /// Puts the pipeline to work, for example when this server becomes its leader. This starts the inputs. It
-    /// also starts the stages, unless an operator has stopped them or they run on another server. If the
-    /// pipeline is a service's log, the service is allowed to accept calls.
+    /// also starts the stages, unless an operator has stopped them or they run on another server.
     pub(crate) fn resume(&self) {
         let _switch = lock(&self.switch);
         if let Some(link) = &self.link {
+            // The pipeline belongs to a service. If it is the service's log, `lead` lets the service accept
+            // calls.
             link.lead();
         }
         self.inputs.start(&self.stream);
         if !self.runs_stages() {
             return;
         }
-        match self.note_says_stopped() {
-            // An operator has stopped the stages.
+        match self.has_operator_stopped() {
             Ok(true) => {}
             Ok(false) => self.stages.start(&self.stream),
-            // It is unknown whether the stages may run. Mark their start as failed, so that their status
-            // shows the error and `retry_failed_starts` reads the note again.
+            // The operator's choice can't be read. Mark the start as failed, so that the stages' status shows
+            // the error and `retry_failed_starts` tries again.
             Err(error) => self.stages.fail_start(&self.stream, &system::explain(&error)),
         }
     }
@@ -58,16 +58,15 @@ impl Pipeline {
         if !self.stages.any_awaits_retry() {
             return;
         }
-        // An operator's stop may hold the lock for long. Don't wait, because this method is called
-        // periodically.
+        // Don't wait for `switch`, which an operator's stop can hold for a long time. This method is called
+        // periodically, so a later call retries.
         let Ok(_switch) = self.switch.try_lock() else { return };
-        match self.note_says_stopped() {
-            // An operator has stopped the stages, so end the retries. `stop` does that, and its list of busy
-            // stages isn't needed.
+        match self.has_operator_stopped() {
+            // `stop` ends the retries. Its result, the list of busy stages, isn't needed.
             Ok(true) => drop(self.stages.stop(Duration::ZERO)),
             Ok(false) => self.stages.retry_starts(&self.stream),
-            // The note can't be read, so the stages stay failed until the next call. Their status already
-            // shows an error.
+            // The operator's choice can't be read, so the stages stay failed until the next call. Their
+            // status already shows an error.
             Err(_) => {}
         }
     }
@@ -83,8 +82,8 @@ impl Pipeline {
         if self.is_stop_saved() {
             self.stream.save_note(STAGES_NOTE, b"running")?;
         }
-        // Stages that were halted or paused for crashing the process may try again.
-        self.crashes.release();
+        // Let the stages that have crashed the process try again.
+        self.crashes.lift_halts_and_pauses();
         self.start();
         Ok(())
     }
@@ -99,23 +98,25 @@ impl Pipeline {
         saved.map(|()| busy)
     }
 
-    /// Whether the stages are stopped. The stored note decides if they were never started on this server, as
-    /// on a standby, or if they run on another server.
+    /// Whether the stages are stopped.
     pub(super) fn is_stopped(&self) -> bool {
-        match self.stages.is_stopped() {
+        match self.stages.are_all_told_to_stop() {
             Some(is_stopped) if self.runs_stages() => is_stopped,
+            // The stages were never started on this server, as on a standby, or they run on another server.
+            // So go by the operator's choice, which is saved in the stream.
             _ => self.is_stop_saved(),
         }
     }
 
     /// Whether the note says that an operator has stopped the stages. An unreadable note counts as a stop.
     fn is_stop_saved(&self) -> bool {
-        self.note_says_stopped().unwrap_or(true)
+        self.has_operator_stopped().unwrap_or(true)
     }
 
-    /// Returns whether an operator has stopped the stages. A damaged note counts as a stop: the operator then
-    /// gets the alert about stopped stages, and starting them overwrites the note.
-    fn note_says_stopped(&self) -> Result<bool, Error> {
+    /// Returns whether an operator has stopped the stages. That choice is saved in a *note*, a small named
+    /// value in the stream. A damaged note counts as a stop. The operator then gets the alert about stopped
+    /// stages, and can overwrite the note by starting them.
+    fn has_operator_stopped(&self) -> Result<bool, Error> {
         match self.stream.note(STAGES_NOTE) {
             Ok(note) => Ok(note.as_deref() == Some(STOPPED)),
             Err(Error::Damaged { .. }) => Ok(true),
@@ -123,8 +124,8 @@ impl Pipeline {
         }
     }
 
-    /// Stops the inputs permanently, before the stream is closed or another server takes it over. A service
-    /// that owns the pipeline also stops.
+    /// Stops the inputs permanently, before the stream is closed or another server takes it over. If the
+    /// pipeline has a `link` to a service, this stops the service too.
     pub(crate) fn stop_inputs(&self) {
         if let Some(link) = &self.link {
             link.release();

@@ -20,8 +20,8 @@ pub(crate) fn problems(definition: &Definition) -> Vec<Problem> {
     if let Some(size) = definition.size
         && (!size.is_power_of_two() || size > MAX_RING_SLOTS)
     {
-        let near = size.checked_next_power_of_two().map_or(MAX_RING_SLOTS, |near| near.min(MAX_RING_SLOTS));
-        let help = format!("choose a power of two up to {MAX_RING_SLOTS}, such as {near}");
+        let suggestion = size.min(MAX_RING_SLOTS).next_power_of_two();
+        let help = format!("choose a power of two up to {MAX_RING_SLOTS}, such as {suggestion}");
         problems.push(Problem::new(format!("a queue can't have {size} slots")).at("/size").help(help));
     }
     let (kib, mib) = (1_u64 << 10, 1_u64 << 20);

@@ -120,8 +120,9 @@ fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Differen
             let text = String::from_utf8_lossy(event.payload()).into_owned();
             found.push(serde_json::from_slice(event.payload()).unwrap_or(Value::String(text)));
         }
-        if found.len() != expected.len() || !found.iter().zip(expected).all(|(found, it)| is_same(found, it))
-        {
+        let is_as_expected = found.len() == expected.len()
+            && found.iter().zip(expected).all(|(event, expected_event)| is_same(event, expected_event));
+        if !is_as_expected {
             let texts = |values: &[Value]| values.iter().map(Value::to_string).collect();
             let expected = texts(expected);
             let found = texts(&found);
@@ -149,8 +150,9 @@ fn compare_refusals(
                 _ => {}
             }
         }
-        if found.len() != expected.len() || !found.iter().zip(expected).all(|(found, it)| found.contains(it))
-        {
+        let is_as_expected = found.len() == expected.len()
+            && found.iter().zip(expected).all(|(reason, expected_text)| reason.contains(expected_text));
+        if !is_as_expected {
             let expected = expected.clone();
             differences.push(Difference { stage: stage.clone(), is_about_refusals: true, expected, found });
         }

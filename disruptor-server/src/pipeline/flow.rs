@@ -1,8 +1,8 @@
 //! Parses the order of the stages from the flow, and validates it with the same rules as `disruptor!`.
 //!
 //! The *flow* is the text in a pipeline's definition that orders its stages, such as `< journal -> a -> b >`.
-//! Each `< … >` is a *chain*. In this file, `custom` has the stages that the program has added in Rust, which
-//! need no definition, and `pure` has the definition's filters and maps.
+//! Each `< … >` is a *chain*. A *custom* stage is one that the program has added in Rust, and needs no
+//! definition.
 
 use std::collections::BTreeMap;
 
@@ -32,30 +32,31 @@ impl Flow {
     /// Reads the order of a definition's stages.
     pub(super) fn read(
         definition: &Definition,
-        custom: &Registry,
-        pure: &BTreeMap<String, PureStage>,
+        custom_stages: &Registry,
+        filters_and_maps: &BTreeMap<String, PureStage>,
     ) -> Result<Self, Vec<Problem>> {
-        Self::parse(definition, custom, pure)
+        Self::parse_and_check(definition, custom_stages, filters_and_maps)
             .map_err(|problems| problems.into_iter().map(|problem| problem.code(Code::InvalidFlow)).collect())
     }
 
-    /// Parses and checks the flow, and adds the built-in stages that it omits.
-    fn parse(
+    /// Parses and checks the flow, which is the text that orders the stages, and adds the built-in stages
+    /// that it omits.
+    fn parse_and_check(
         definition: &Definition,
-        custom: &Registry,
-        pure: &BTreeMap<String, PureStage>,
+        custom_stages: &Registry,
+        filters_and_maps: &BTreeMap<String, PureStage>,
     ) -> Result<Self, Vec<Problem>> {
         let text = flow_text(definition).map_err(|problem| vec![problem])?;
         let graph = parse(&text).map_err(|findings| {
             // There is no graph yet, so these findings can point only into the text.
             findings.iter().map(|finding| from_finding(finding, &Graph::new(), &text)).collect::<Vec<_>>()
         })?;
-        let mut problems = name_problems(&graph, &text, definition, custom);
+        let mut problems = name_problems(&graph, &text, definition, custom_stages);
         let mut graph = with_journal(graph, &text, &mut problems);
         if definition.is_replicated() {
             add_replicate(&mut graph);
         }
-        declare_maps_as_writers(&mut graph, pure);
+        declare_maps_as_writers(&mut graph, filters_and_maps);
         match check(&graph) {
             Ok(plan) if problems.is_empty() => Ok(Self { graph, plan }),
             Ok(_) => Err(problems),
@@ -68,15 +69,15 @@ impl Flow {
 
     /// Returns the names of all stages except the journal. Each stage comes after the stages that it waits
     /// for.
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(super) fn names_without_journal(&self) -> impl Iterator<Item = &str> {
         self.plan.order().iter().map(|stage| self.graph.name(*stage)).filter(|name| *name != JOURNAL)
     }
 
     /// Describes the stages and their order in the engine's syntax, such as `< a > < b > < a -> b >`. The
     /// journal is left out. Returns `None` if the journal is the only stage.
-    pub(super) fn consumers(&self) -> Option<String> {
+    pub(super) fn consumer_order(&self) -> Option<String> {
         let mut chains = Vec::new();
-        for name in self.names() {
+        for name in self.names_without_journal() {
             chains.push(format!("< {name} >"));
             for upstream in self.after(name).filter(|upstream| *upstream != JOURNAL) {
                 chains.push(format!("< {upstream} -> {name} >"));
@@ -87,8 +88,11 @@ impl Flow {
 
     /// Returns the stages that the stage `name` runs directly after: `a` for `b` in the flow `a -> b`.
     pub(super) fn after<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
-        let upstreams = self.graph.stage_named(name).map(|stage| self.plan.upstreams(stage));
-        upstreams.into_iter().flatten().map(|stage| self.graph.name(*stage))
+        let upstreams: &[StageId] = match self.graph.stage_named(name) {
+            Some(stage) => self.plan.upstreams(stage),
+            None => &[],
+        };
+        upstreams.iter().map(|stage| self.graph.name(*stage))
     }
 
     /// Returns the names of all stages that are directly or indirectly upstream of `name`, in order.
@@ -120,25 +124,35 @@ fn flow_text(definition: &Definition) -> Result<String, Problem> {
 /// Returns the offset of the first mention of a stage in the flow, or 0 if the flow doesn't mention it.
 fn offset_of(text: &str, name: &str) -> usize {
     let chains = parse_chains(text).unwrap_or_default();
-    let names = chains.iter().flat_map(|chain| chain.names());
-    names.filter(|known| known.value == name).map(|known| known.range.start).next().unwrap_or(0)
+    for mention in chains.iter().flat_map(|chain| chain.names()) {
+        if mention.value == name {
+            return mention.range.start;
+        }
+    }
+    0
 }
 
 /// Finds the names in the flow that a server can't run, and then the defined stages that don't fit the flow.
-fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Registry) -> Vec<Problem> {
+fn name_problems(
+    graph: &Graph,
+    text: &str,
+    definition: &Definition,
+    custom_stages: &Registry,
+) -> Vec<Problem> {
     let mut problems = Vec::new();
-    // The names that are suggested for misspelt ones. Their stages aren't also reported as missing from the
-    // flow, because that would report one mistake twice.
+    // For a misspelt name in the flow, the problem suggests a similar stage. Collect those suggestions, so
+    // that the same mistake isn't reported again as a stage that is missing from the flow.
     let mut suggested: Vec<&str> = Vec::new();
     for stage in graph.stages() {
         let name = graph.name(stage);
         let in_flow = |problem: Problem| problem.at("/flow").offset(offset_of(text, name));
         let is_built_in = name == JOURNAL || name == REPLICATE;
-        let is_known = definition.stages.contains_key(name) || is_built_in || custom.has(name);
+        let is_known = definition.stages.contains_key(name) || is_built_in || custom_stages.has(name);
         if let Some(problem) = unsupported_stage(graph, stage, definition) {
             problems.push(in_flow(problem));
         } else if !is_known {
-            let known = definition.stages.keys().map(String::as_str).chain(custom.names()).chain([JOURNAL]);
+            let defined = definition.stages.keys().map(String::as_str);
+            let known = defined.chain(custom_stages.names()).chain([JOURNAL]);
             let suggestion = closest(name, known);
             suggested.extend(suggestion);
             problems.push(in_flow(unknown_stage(name, suggestion)));
@@ -151,8 +165,8 @@ fn name_problems(graph: &Graph, text: &str, definition: &Definition, custom: &Re
 /// Returns a problem if the flow's syntax allows this stage, but this pipeline on a server can't have it.
 fn unsupported_stage(graph: &Graph, stage: StageId, definition: &Definition) -> Option<Problem> {
     let name = graph.name(stage);
-    // The stage's name is also that of its consumer and of that consumer's directory, which allow fewer
-    // characters than the flow's syntax.
+    // The stage's consumer, and that consumer's directory, are named after the stage. Their names allow fewer
+    // characters than the flow's syntax does.
     if !name.is_ascii() || name.contains('#') {
         let problem = Problem::new(format!("`{name}` can't be a stage's name here"));
         return Some(problem.help("use ASCII letters, digits and `_`"));
@@ -208,7 +222,7 @@ pub(crate) fn as_local(definition: &Definition) -> Definition {
     // A missing or invalid flow gives an empty graph, and so stays as it is.
     let graph = definition.flow.as_deref().and_then(|flow| parse(flow).ok()).unwrap_or_default();
     let Some(replicate) = graph.stage_named(REPLICATE) else { return local };
-    // Write the flow anew, with one chain for each edge, and one for each stage that has no edge.
+    // Write the flow anew: `< a -> b >` for each edge, and `< a >` for each stage that has no edge.
     let edges = edges_without(&graph, replicate);
     let mut chains = Vec::new();
     for (from, to) in &edges {
@@ -224,15 +238,16 @@ pub(crate) fn as_local(definition: &Definition) -> Definition {
     local
 }
 
-/// Returns the sorted edges that remain if a stage is taken out. Each stage after it instead waits for the
-/// stages before it.
+/// Returns the sorted edges that remain if the stage `removed` is taken out. The stages that waited for
+/// `removed` then wait directly for the stages that `removed` waited for.
 fn edges_without(graph: &Graph, removed: StageId) -> Vec<(StageId, StageId)> {
     let edges = || graph.edges().map(|(_, from, to)| (from, to));
     let mut kept: Vec<_> = edges().filter(|(from, to)| *from != removed && *to != removed).collect();
-    for (before, _) in edges().filter(|(_, to)| *to == removed) {
-        for (_, after) in edges().filter(|(from, _)| *from == removed) {
-            if !kept.contains(&(before, after)) {
-                kept.push((before, after));
+    for (upstream, _) in edges().filter(|(_, to)| *to == removed) {
+        for (_, downstream) in edges().filter(|(from, _)| *from == removed) {
+            let bypass = (upstream, downstream);
+            if !kept.contains(&bypass) {
+                kept.push(bypass);
             }
         }
     }
@@ -262,8 +277,8 @@ fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph 
 fn copy_behind_journal(graph: &Graph) -> Graph {
     let mut copy = Graph::new();
     let journal = copy.add_stage(JOURNAL);
-    // `check` reports a stage that is in no chain. Mark the journal as being in one, because it gets no edge
-    // if it is the only stage.
+    // The later check of the graph rejects a stage that has no edge, unless `place` was called for it. The
+    // journal gets no edge if it is the only stage.
     copy.place(journal);
 
     let mut copied_ids = Vec::new();
@@ -297,16 +312,16 @@ fn add_replicate(graph: &mut Graph) {
 
 /// Declares that each map writes the event, because a map replaces the event's data. `check` then reports a
 /// conflict if the flow leaves the order of two maps open.
-fn declare_maps_as_writers(graph: &mut Graph, pure: &BTreeMap<String, PureStage>) {
+fn declare_maps_as_writers(graph: &mut Graph, filters_and_maps: &BTreeMap<String, PureStage>) {
     for stage in graph.stages() {
-        if pure.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
+        if filters_and_maps.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
             graph.add_access(stage, Access::write(Target::Event));
         }
     }
 }
 
-/// Returns the stage that a `Concern` points to. A concern is the part of the flow that a finding is about.
-/// For an edge, this returns the later stage, and for an access, the stage that makes the access.
+/// Returns the stage that an error in the flow points to. `concern` is the faulty part of the flow. For an
+/// edge, this returns the later stage. For an access to the event, it returns the accessing stage.
 fn stage_of(concern: &Concern, graph: &Graph) -> Option<StageId> {
     match concern {
         Concern::Stage(stage) => Some(*stage),
@@ -318,18 +333,23 @@ fn stage_of(concern: &Concern, graph: &Graph) -> Option<StageId> {
     }
 }
 
-/// Turns a finding about the graph into a problem that points into the flow's text.
+/// Converts a `finding`, which is an error in the flow, to a problem that points into the flow's `text`. The
+/// finding's `concerns` are the faulty parts of the flow.
 fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     let stage_name = |concern: &Concern| stage_of(concern, graph).map(|stage| graph.name(stage));
     let offset = match finding.concerns.first() {
         Some(Concern::Text(range)) => range.start,
-        Some(concern) => stage_name(concern).map_or(0, |name| offset_of(text, name)),
+        Some(concern) => match stage_name(concern) {
+            Some(name) => offset_of(text, name),
+            None => 0,
+        },
         None => 0,
     };
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_name).collect();
     let help = match (finding.code, &names[..]) {
-        // Replace the standard hint. It also suggests listing each stage's fields, which is possible only in
-        // `disruptor!`.
+        // Two unordered stages access the same data. `finding.help` suggests ordering them, or declaring
+        // which fields each one accesses. Only the macro `disruptor!` can declare that, so suggest just the
+        // ordering.
         (disruptor_topology::Code::Conflict, [first, second, ..]) => {
             format!("order them with `{first} -> {second}`")
         }

@@ -40,9 +40,9 @@ impl StageKinds {
         let (permissions, mut problems) = Permissions::new(allowed);
         self.stages.permissions = Arc::new(permissions);
         match Sources::new(&allowed.read, &allowed.listen) {
-            // Carry `is_local` over to the new sources. `disruptor run` sets it, so that inputs need no
-            // permissions.
-            Ok(sources) => self.sources = if self.sources.is_local { sources.local() } else { sources },
+            // Under `disruptor run`, inputs need no permissions. Keep that setting.
+            Ok(sources) if self.sources.is_run_command => self.sources = sources.for_run_command(),
+            Ok(sources) => self.sources = sources,
             Err(wrong) => problems.extend(wrong),
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
@@ -60,9 +60,8 @@ impl StageKinds {
     /// Returns a copy for a dry run of examples, in which stages and inputs need no permissions.
     #[must_use]
     pub(crate) fn dry_run(&self) -> Self {
-        // `apart` cuts the copy off from this server's pipelines, and `local` lifts the permissions of
-        // inputs.
-        let mut kinds = self.apart().local();
+        // As under `disruptor run`, inputs need no permissions.
+        let mut kinds = self.without_server_state().for_run_command();
         kinds.stages.is_dry_run = true;
         kinds
     }
@@ -71,7 +70,7 @@ impl StageKinds {
     /// services, crash records or idle policy. Pipelines that are created with the copy therefore can't
     /// publish to this server's pipelines.
     #[must_use]
-    pub(crate) fn apart(&self) -> Self {
+    pub(crate) fn without_server_state(&self) -> Self {
         let mut kinds = self.clone();
         // `neighbours` has the pipelines to which stages can publish.
         kinds.stages.neighbours = Arc::default();
@@ -84,8 +83,8 @@ impl StageKinds {
     /// Returns a copy for `disruptor run`, where inputs need no permissions and stop at the end of their
     /// files. See [`Sources`].
     #[must_use]
-    pub(crate) fn local(self) -> Self {
-        Self { sources: self.sources.local(), ..self }
+    pub(crate) fn for_run_command(self) -> Self {
+        Self { sources: self.sources.for_run_command(), ..self }
     }
 
     /// Starts to isolate the stages that crash the process. The caller has locked the data directory.
@@ -93,8 +92,8 @@ impl StageKinds {
         self.stages.crashes.watch(directory)
     }
 
-    /// Sets whether the errors of a stage omit the names of pipelines that its definition doesn't mention. A
-    /// server with scoped tokens hides these names, because the tokens' holders must not learn them.
+    /// Sets whether a stage's errors may name only the pipelines that the stage's definition mentions. A
+    /// server with scoped tokens hides all other names, because the tokens' holders must not learn them.
     pub(crate) fn hide_names(&self, hides: bool) {
         self.stages.neighbours.hide_names(hides);
     }

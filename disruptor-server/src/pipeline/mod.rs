@@ -61,7 +61,7 @@ pub use released::try_examples;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 use running::Stages;
 use stored::read_usable_definition;
-pub(crate) use stored::{check_definition_exists, defined_micros, read_definition, write_definition};
+pub(crate) use stored::{check_definition_not_lost, defined_micros, read_definition, write_definition};
 
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
@@ -94,7 +94,7 @@ pub struct Pipeline {
     released: OnceLock<Definition>,
     stream: Stream,
     /// The number of events when the pipeline was opened.
-    begin: Sequence,
+    committed_at_opening: Sequence,
     /// The oldest retained event when the pipeline was opened, or 0 if it couldn't be read.
     pub(crate) first_at_opening: Sequence,
     plan: Plan,
@@ -126,7 +126,8 @@ impl Pipeline {
         Self::open_with(directory, definition, read_usable_definition(directory)?, kinds)
     }
 
-    /// Like [`new`](Self::new), for a caller that has already read the `stored` definition.
+    /// Creates or opens the pipeline in `directory` with `definition`, and starts it as [`new`](Self::new)
+    /// does. `stored` is the definition that the caller has read from the directory, if there is one.
     pub(crate) fn open_with(
         directory: &Path,
         definition: api::Definition,
@@ -140,8 +141,8 @@ impl Pipeline {
         let options = plan.stream_options(&definition, kinds, may_shrink_queue)?;
         let stream =
             options.open(directory.join(STREAM)).map_err(|error| vec![problems::unopened(&error)])?;
-        // Opening moves back the consumers that were ahead of the events, as after a truncation of the
-        // journal.
+        // A consumer's position can lie beyond the last event, for example after the journal was truncated.
+        // `open` has rolled those consumers back.
         let rolled_back = stream.rolled_back();
         if !rolled_back.is_empty() {
             let name = &definition.name;
@@ -178,7 +179,8 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
-        // The pipeline must open even if its oldest segment is unreadable. This value is only for reporting.
+        // This is only for reporting, so an unreadable oldest segment must not keep the pipeline from
+        // opening.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
         store_definition(directory, before.as_ref(), &definition)?;
         // Crashes of the process under an earlier definition don't count for a new one.
@@ -188,27 +190,27 @@ impl Pipeline {
         }
         let stages = Stages::new(directory, &definition, &plan, kinds, &stream);
         let turns = turns_of(&definition);
-        let begin = stream.committed();
-        // An inlet is a handle for publishing to this pipeline. Add it to the server's graph of pipelines, so
-        // that their stages can publish here. That fails if the pipelines would publish to each other in a
-        // cycle.
+        let committed_at_opening = stream.committed();
+        // An inlet is a handle for publishing to this pipeline. Add it to `neighbours`, so that the stages of
+        // other pipelines can publish here. `add` fails if pipelines would publish to each other in a cycle.
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
-        // `finish` removes the consumers of old stages, so it must follow every step that can fail. After a
-        // failure, the old definition is restored, and its stages still need their positions.
-        change::finish(directory, &stream, before, &definition, &plan.flow);
+        // This deletes the positions of the removed stages. It must come after every step that can fail,
+        // because a failure restores the old definition, which needs those positions.
+        change::clean_up_removed_stages(directory, &stream, before, &definition, &plan.flow);
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
-        let host = service_to_attach(directory, &definition, kinds);
+        // If a service owns this pipeline, `link` gives it the stream, and the hooks that record its crashes.
+        let service = service_to_attach(directory, &definition, kinds);
         Ok(Self {
-            link: host.map(|host| host.link(&definition, stream.clone(), crashes.isolation())),
+            link: service.map(|service| service.link(&definition, stream.clone(), crashes.isolation())),
             inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
             directory: directory.to_owned(),
             definition,
             released: OnceLock::new(),
             stream,
-            begin,
+            committed_at_opening,
             first_at_opening,
             plan,
             stages,
@@ -254,7 +256,7 @@ impl Pipeline {
     /// Returns the sequence of the first event that was published after the pipeline was opened.
     #[must_use]
     pub fn begin(&self) -> Sequence {
-        self.begin
+        self.committed_at_opening
     }
 
     pub(crate) fn directory(&self) -> &Path {
@@ -272,8 +274,8 @@ impl Pipeline {
         self.link.as_ref()?.service()
     }
 
-    /// Returns the function that writes an event as the JSON of the service's contract, if the events are
-    /// the outputs of a service that has one.
+    /// Returns the function that converts this pipeline's events to JSON. There is one only if the events are
+    /// a service's outputs, and the service has declared a type for them that isn't stored as JSON.
     pub(crate) fn output_as_json(&self) -> Option<disruptor_service::__private::WriteJson> {
         self.link.as_ref()?.output_as_json()
     }
@@ -281,7 +283,7 @@ impl Pipeline {
     /// Returns the names of all stages, with the journal.
     #[must_use]
     pub fn stage_names(&self) -> Vec<String> {
-        [JOURNAL].into_iter().chain(self.plan.flow.names()).map(str::to_owned).collect()
+        [JOURNAL].into_iter().chain(self.plan.flow.names_without_journal()).map(str::to_owned).collect()
     }
 
     /// Reads all events, or only the events that the stage `after` has handled and passed on. With `after`,
@@ -296,6 +298,7 @@ impl Pipeline {
                 Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view_after(stage))
             }
         };
+        // A service's log also has internal entries, such as timer ticks, which the reader must skip.
         let hides_service_entries = services::is_log(&self.definition);
         Ok(reader.without_service_entries(hides_service_entries))
     }
@@ -303,8 +306,11 @@ impl Pipeline {
     /// Returns the filters and maps up to and including a stage. The view is empty if `stage` is `None`, the
     /// journal or an unknown name.
     pub(crate) fn view_after(&self, stage: Option<&str>) -> View {
-        let stage = stage.filter(|stage| self.plan.flow.names().any(|name| name == *stage));
-        stage.map_or_else(View::default, |stage| self.plan.view_after(stage))
+        let is_known = |stage: &str| self.plan.flow.names_without_journal().any(|name| name == stage);
+        match stage {
+            Some(stage) if is_known(stage) => self.plan.view_after(stage),
+            _ => View::default(),
+        }
     }
 
     /// Waits until a stage has handled an event, and returns the outcome. Apply your own timeout: a stage may
@@ -326,14 +332,14 @@ impl Pipeline {
         // the event can't be read, the stored outcome stands.
         let Some((view, passage)) = self.filter_again(view, receipt).await else { return Ok(outcome) };
         Ok(match passage {
-            // The event has passed, or this server can't tell.
+            // The event has passed, or the filters couldn't finish on this server. The stored outcome stands.
             Passage::Passed | Passage::TooLarge(..) | Passage::Interrupted => outcome,
-            // The event didn't get past an upstream stage.
-            Passage::Stopped(index) | Passage::Failed(index, _) if view.name(index) != stage => {
+            // An upstream stage, the one at `index` in the view, has dropped the event or has failed on it.
+            Passage::Dropped(index) | Passage::Failed(index, _) if view.name(index) != stage => {
                 Outcome::Withheld { by: view.name(index).to_owned() }
             }
             // `stage` itself has dropped the event, or has failed on it.
-            Passage::Stopped(_) => Outcome::Rejected(format!("`{stage}` doesn't let it pass")),
+            Passage::Dropped(_) => Outcome::Rejected(format!("`{stage}` doesn't let it pass")),
             Passage::Failed(_, reason) => Outcome::Rejected(reason),
         })
     }
@@ -342,7 +348,7 @@ impl Pipeline {
     /// what happened to the event, or `None` if the event can't be read.
     async fn filter_again(&self, mut view: View, receipt: &Receipt) -> Option<(View, Passage)> {
         let mut consumer = self.stream.consumer(Start::At(receipt.sequence()));
-        // Make the event the consumer's current one.
+        // Advance to the event, because `pass_async` works on the consumer's current event.
         let Ok(Some(_)) = consumer.try_next() else { return None };
         // The memory that the filters use counts against this pipeline's budget.
         view.charge_to(self.stream.memory());
@@ -365,8 +371,6 @@ impl Pipeline {
             None if self.is_stopped() => api::PipelineState::Stopped,
             None => api::PipelineState::Running,
         };
-        // A service has two pipelines, its log and its outputs, and both name it in `definition.service`.
-        // `outputs_of` is set only for the second.
         let mut status = build!(api::PipelineStatus {
             name: self.definition.name.clone(),
             state,
@@ -375,23 +379,23 @@ impl Pipeline {
             inputs: self.inputs.status(),
             groups: groups::statuses(&self.stream),
             problem: unavailable,
+            // A service has two pipelines, its log and its outputs. Both name it in `definition.service`.
             outputs_of: if services::is_log(&self.definition) {
                 None
             } else {
                 self.definition.service.clone()
             },
         });
-        // If this is a service's log, add the service and its stages. That may mark the pipeline as
-        // unavailable.
+        // If this is a service's log, the service adds its stages, and may mark the pipeline as unavailable.
         if let Some(service) = self.service() {
-            service.complete(&mut status, &self.stream);
+            service.add_to_status(&mut status, &self.stream);
         }
         status
     }
 
     /// Returns the supervisor's status of each stage, in the order of the [report](Self::report).
-    pub(crate) fn supervised(&self) -> Vec<Status> {
-        self.stages.supervised(&self.stream)
+    pub(crate) fn supervisor_statuses(&self) -> Vec<Status> {
+        self.stages.supervisor_statuses(&self.stream)
     }
 
     /// Returns the stages and their order.

@@ -16,8 +16,7 @@ use crate::{services, stages};
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) flow: Flow,
-    /// All filters and maps.
-    pub(super) pure: BTreeMap<String, PureStage>,
+    pub(super) filters_and_maps: BTreeMap<String, PureStage>,
 }
 
 impl Plan {
@@ -25,9 +24,10 @@ impl Plan {
     /// that it finds, and not just the first.
     pub(super) fn new(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
         let mut problems = definition::problems(definition);
-        // Refuse whatever would write to a service's pipelines, or what a service can't use. The targets are
-        // the pipelines that this definition's stages publish to.
-        problems.extend(kinds.services.problems(definition, &stages::targets(definition)));
+        // Refuse stages and inputs that would write to a service's pipelines, and settings that a service
+        // can't use.
+        let target_pipelines = stages::targets(definition);
+        problems.extend(kinds.services.problems(definition, &target_pipelines));
         for (name, input) in &definition.inputs {
             let place = format!("/inputs/{name}");
             problems.extend(
@@ -36,13 +36,12 @@ impl Plan {
                     .map(|problem| problem.within(&place)),
             );
         }
-        // `pure` has the compiled filters and maps.
-        let (stage_problems, pure) = stages::check(definition, &kinds.stages);
+        let (stage_problems, filters_and_maps) = stages::check(definition, &kinds.stages);
         problems.extend(stage_problems);
-        match Flow::read(definition, &kinds.stages.custom, &pure) {
+        match Flow::read(definition, &kinds.stages.custom, &filters_and_maps) {
             Ok(flow) => {
                 problems.extend(example_problems(definition, &flow));
-                if problems.is_empty() { Ok(Self { flow, pure }) } else { Err(problems) }
+                if problems.is_empty() { Ok(Self { flow, filters_and_maps }) } else { Err(problems) }
             }
             Err(flow_problems) => {
                 problems.extend(flow_problems);
@@ -51,16 +50,16 @@ impl Plan {
         }
     }
 
-    /// Returns the options of the pipeline's stream. `has_this_size` says whether the pipeline already exists
-    /// with this queue size.
+    /// Returns the options of the pipeline's stream. A queue that exceeds the memory budget is refused,
+    /// unless `may_shrink_queue` allows a smaller one.
     pub(super) fn stream_options(
         &self,
         definition: &Definition,
         kinds: &StageKinds,
-        has_this_size: bool,
+        may_shrink_queue: bool,
     ) -> Result<Options, Vec<Problem>> {
         let mut options = own_options(definition, &self.flow);
-        // A service's stream that isn't its log holds its outputs.
+        // A service has two pipelines, its log and its outputs. The outputs need options of their own.
         if let Some(host) = kinds.services.owner_of(&definition.name)
             && !services::is_log(definition)
         {
@@ -73,11 +72,7 @@ impl Plan {
             options = options.idle(policy.clone());
         }
         let name = definition.name.as_str();
-        // `attach` makes the stream's memory count against the pipeline's account, and refuses a queue that
-        // exceeds the memory budget. With an `existing_name`, it shrinks such a queue instead, so that the
-        // pipeline's events stay available. A new size counts as a new pipeline, and so can be refused.
-        let existing_name = has_this_size.then_some(name);
-        crate::memory::attach(options, kinds.memory().account(name), existing_name)
+        crate::memory::fit_into_budget(options, kinds.memory().account(name), name, may_shrink_queue)
             .map_err(|problem| vec![problem])
     }
 
@@ -94,7 +89,7 @@ impl Plan {
     /// Returns a view of the filters and maps among the named stages. A view applies them to an event in
     /// order.
     fn view_of<'a>(&self, names: impl Iterator<Item = &'a str>) -> View {
-        View::new(names.filter_map(|name| self.pure.get(name).cloned()).collect())
+        View::new(names.filter_map(|name| self.filters_and_maps.get(name).cloned()).collect())
     }
 }
 
@@ -104,12 +99,13 @@ fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, example) in definition.examples.iter().enumerate() {
         let passes = example.passes.keys().map(|stage| (stage, "passes"));
-        for (stage, key) in passes.chain(example.refuses.keys().map(|stage| (stage, "refuses"))) {
-            // Every pipeline has the journal, but `names` leaves it out.
-            if stage == JOURNAL || flow.names().any(|name| name == stage) {
+        let refuses = example.refuses.keys().map(|stage| (stage, "refuses"));
+        for (stage, key) in passes.chain(refuses) {
+            let exists = stage == JOURNAL || flow.names_without_journal().any(|name| name == stage);
+            if exists {
                 continue;
             }
-            let names: Vec<_> = flow.names().map(|name| format!("`{name}`")).collect();
+            let names: Vec<_> = flow.names_without_journal().map(|name| format!("`{name}`")).collect();
             let problem = Problem::new(format!("there is no stage `{}`", stage.escape_debug()));
             let help = format!("the stages are {}", names.join(", "));
             problems.push(problem.at(format!("/examples/{index}/{key}/{stage}")).help(help));
@@ -123,10 +119,12 @@ fn own_options(definition: &Definition, flow: &Flow) -> Options {
     let mut options = Options::new()
         .ring(definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS))
         .wait(definition.wait_strategy.unwrap_or_default().into());
-    // A stage that routes events to this pipeline gives them ids with `ROUTED_ID_PREFIX`, and may resend them
-    // after a crash. Keep those ids beyond retention, so that the duplicates are still recognized. A
-    // service's pipelines are exempt: no stage can publish to them, so such an id there would be a caller's
-    // idempotency key.
+    // Another pipeline's stage may route events to this pipeline, and resend them after a crash. The ids of
+    // such events begin with `ROUTED_ID_PREFIX`. To recognize the duplicates, keep those ids even after
+    // retention has removed the events.
+    //
+    // No stage can publish to a service's pipelines. There, an id with that prefix could only be a caller's
+    // idempotency key, so it isn't kept.
     if definition.service.is_none() {
         options = options.keep_ids(stages::ROUTED_ID_PREFIX);
     }
@@ -137,7 +135,7 @@ fn own_options(definition: &Definition, flow: &Flow) -> Options {
         options = options.max_event(size.0 as usize);
     }
     // Each stage is a named consumer of the stream. The order makes it wait for its upstream stages.
-    if let Some(order) = flow.consumers() {
+    if let Some(order) = flow.consumer_order() {
         options = options.order(order);
     }
     options

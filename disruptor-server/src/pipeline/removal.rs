@@ -10,11 +10,12 @@ use std::time::Duration;
 use std::{fs, io, thread};
 
 use disruptor_api::{Problem, ProblemCause};
+use disruptor_engine::replica::fence_off;
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{files, system};
 
-use super::{DEFINITION, problems};
-use crate::util::{if_there, log};
+use super::{DEFINITION, STREAM, problems};
+use crate::util::{ignore_not_found, log};
 
 const EXTENSION: &str = "deleted";
 
@@ -36,12 +37,13 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     }
 }
 
-/// Renames a pipeline's directory if it exists, and returns the new path. Threads that are still exiting
-/// then can't write to a new pipeline with the same name.
+/// Renames a pipeline's directory if it exists, and returns the new path.
 fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
-    // The files of an earlier deletion may still be there, so each gets a name of its own.
+    // Some of the pipeline's threads may still be running.
+    fence_off(&directory.join(STREAM));
+    // Add a random number, because an earlier deletion of the same name may have left its directory behind.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
-    if let Err(error) = if_there(fs::rename(directory, &renamed)) {
+    if let Err(error) = ignore_not_found(fs::rename(directory, &renamed)) {
         return Err(problems::file_failed(&format!("cannot remove {}", directory.display()), &error));
     }
     Ok(renamed)
@@ -63,9 +65,10 @@ fn handle_failed_sync(directory: &Path, error: &io::Error) -> Result<(), Problem
 
 /// Whether this is a name that [`remove_directory`] gives to a deleted pipeline: `NAME.NUMBER.deleted`.
 pub(crate) fn is_deleted(name: &str) -> bool {
-    let mut from_end = name.rsplit('.');
-    let is_number = |part: &str| part.len() == 16 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    from_end.next() == Some(EXTENSION) && from_end.next().is_some_and(is_number) && from_end.next().is_some()
+    let Some((stem, extension)) = name.rsplit_once('.') else { return false };
+    let Some((_pipeline, number)) = stem.rsplit_once('.') else { return false };
+    let has_16_hex_digits = number.len() == 16 && number.bytes().all(|byte| byte.is_ascii_hexdigit());
+    extension == EXTENSION && has_16_hex_digits
 }
 
 /// Removes the directories in `data` that an earlier run has renamed as deleted, but hasn't removed.
@@ -82,8 +85,9 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether this is a pipeline that an earlier release has deleted, by renaming it to `NAME.deleted`. If such
-/// a directory still has a definition, it is somebody's copy of a pipeline instead.
+/// Whether `path` is left over from a pipeline that an earlier release has deleted. That release renamed the
+/// directory to `NAME.deleted`. A directory with this name that still has a definition file doesn't count: it
+/// is somebody's copy of a pipeline.
 fn was_deleted_by_old_release(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == EXTENSION) && !path.join(DEFINITION).exists()
 }
@@ -93,14 +97,14 @@ fn try_to_remove(directory: &Path) -> io::Result<()> {
     // Make the renaming durable first. Otherwise a power failure could bring the pipeline back with only some
     // of its files. A failed sync doesn't stop the removal, which may be what frees the disk.
     let _ = files::sync_parent(directory);
-    // Remove the definition durably before the other files. After a downgrade, an earlier release would open
-    // any directory that has a definition.
+    // Remove the definition durably before the other files. If the server is downgraded, an earlier release
+    // opens any directory that has a definition, and it must not open a half-removed pipeline.
     let definition = directory.join(DEFINITION);
     if fs::remove_file(&definition).is_ok() {
         // Ignore an error: at the limit of open files, the removal works, but this sync fails.
         let _ = files::sync_parent(&definition);
     }
-    if_there(fs::remove_dir_all(directory))
+    ignore_not_found(fs::remove_dir_all(directory))
 }
 
 /// Removes a renamed directory. If that fails, a thread keeps trying for a while.

@@ -39,9 +39,11 @@ struct State {
 }
 
 impl Runner {
-    /// Starts the job on a new thread. `policy` is present if the pipeline can become idle. If the OS can't
-    /// create a thread, the runner reports that to `progress`, and retries on the policy's timer. Without a
-    /// policy, there is no timer, so this fails instead.
+    /// Starts the job on a new thread.
+    ///
+    /// A pipeline has a `policy` only if it can become idle. If the OS can't create a thread, this reports
+    /// the error to `progress`, and retries later with the policy's timer. Without a policy, this returns the
+    /// error instead.
     pub(super) fn start(
         name: &str,
         progress: Arc<Progress>,
@@ -85,7 +87,7 @@ impl Runner {
         while state.is_woken {
             state.is_woken = false;
             let mut job = state.job.take().expect("only this thread takes the job");
-            // A wake-up during the job takes the lock, and sets `is_woken` again.
+            // Unlock while the job runs, so that a wake-up can set `is_woken` again.
             drop(state);
             let is_done = job(&waker).is_ready();
             if is_done {
@@ -101,8 +103,8 @@ impl Runner {
 
 impl Wake for Runner {
     fn wake(self: Arc<Self>) {
-        // `ensure_thread` fails only without an idle policy. Such a runner is never woken, because its job
-        // keeps the first thread until it is done.
+        // There is no error to handle. `ensure_thread` can fail only if `self.policy` is `None`. In that case
+        // the pipeline never goes idle, so the job keeps its first thread and is never woken.
         let _ = self.ensure_thread();
     }
 }

@@ -47,12 +47,12 @@ struct Stage {
     lease: Lease,
     crashes: PipelineCrashes,
     /// Locked while the stage's thread decides to exit, and while the stage is restarted.
-    running: Arc<Mutex<Running>>,
+    last_run: Arc<Mutex<Run>>,
 }
 
 /// The last run of a stage.
 #[derive(Debug)]
-struct Running {
+struct Run {
     /// `None` if the stage was never started.
     stopper: Option<Stopper>,
     progress: Arc<Progress>,
@@ -61,7 +61,7 @@ struct Running {
     has_failed_to_start: bool,
 }
 
-impl Running {
+impl Run {
     fn stopped(name: &str, stopper: Option<Stopper>) -> Self {
         let progress = Arc::new(Progress::new(name));
         progress.set_state(AgentState::Stopped);
@@ -70,8 +70,9 @@ impl Running {
 
     /// Returns a run whose start has failed.
     fn failed(name: &str, stream: &Stream, reason: String) -> Self {
-        // The server retries a failed start until the stage is told to stop. It takes a stopper to record
-        // that request, and only a consumer can make one. So create a consumer just for its stopper.
+        // The server retries a failed start until the stage is told to stop. A stop request is recorded in a
+        // `Stopper`, so even this run needs one. Only a consumer can make a `Stopper`, hence the temporary
+        // consumer.
         let stopped = Self::stopped(name, Some(stream.consumer(Start::Live).stopper()));
         stopped.progress.set_error(reason);
         Self { has_failed_to_start: true, ..stopped }
@@ -87,69 +88,66 @@ impl Stage {
     /// Starts the stage unless its last run is still alive. In that case, any request to stop is withdrawn,
     /// so a stage that was stuck when it was told to stop continues once it is unblocked.
     fn start(&self, stream: &Stream) {
-        let mut running = lock(&self.running);
-        if running.is_alive {
-            if let Some(stopper) = &running.stopper {
+        let mut run = lock(&self.last_run);
+        if run.is_alive {
+            if let Some(stopper) = &run.stopper {
                 stopper.resume();
             }
             return;
         }
-        *running = self.spawn_or_report(stream);
+        *run = self.spawn_or_report(stream);
     }
 
     /// Starts the stage again if its last start has failed, and it wasn't told to stop since.
     fn retry_start(&self, stream: &Stream) {
-        let mut running = lock(&self.running);
-        if running.awaits_retry() {
-            *running = self.spawn_or_report(stream);
+        let mut run = lock(&self.last_run);
+        if run.awaits_retry() {
+            *run = self.spawn_or_report(stream);
         }
     }
 
-    /// Starts a new run. If that fails, returns a stopped run that has the error, and awaits a retry.
-    fn spawn_or_report(&self, stream: &Stream) -> Running {
+    /// Starts a new run of the stage. If that fails, returns a stopped run that holds the error and is marked
+    /// for a retry.
+    fn spawn_or_report(&self, stream: &Stream) -> Run {
         // The stage's status reports the failure, and the other stages keep running.
-        self.spawn(stream)
-            .unwrap_or_else(|error| Running::failed(&self.name, stream, system::explain(&error)))
+        self.spawn(stream).unwrap_or_else(|error| Run::failed(&self.name, stream, system::explain(&error)))
     }
 
-    /// Starts a new run of the stage: a supervisor that reads from the stage's stored position, on a thread
-    /// that ends whenever the pipeline is idle.
-    fn spawn(&self, stream: &Stream) -> Result<Running, BoxError> {
+    /// Starts a new run of the stage: creates a supervisor that feeds it the events from its stored position
+    /// on. `Runner` gives the supervisor a thread, except while the pipeline is idle.
+    fn spawn(&self, stream: &Stream) -> Result<Run, BoxError> {
         let consumer = stream.named(&self.name, Start::First)?;
         let stopper = consumer.stopper();
         let progress = Arc::new(Progress::new(&self.name));
         let backlog_end = stream.committed();
-        // The guard records which event the stage is handling if the process crashes.
+        // If the process crashes, the guard records which event the stage was handling.
         let guard = self.crashes.guard(&self.name, backlog_end);
         let recipe = self.recipe.clone();
         let view = self.view.clone();
         let lease = self.lease.clone();
-        let supervisor = Worker::supervised(&self.name, recipe, view, lease, consumer, guard, &progress);
-        let job = stage_job(supervisor, Arc::clone(&self.running));
+        let supervisor = Worker::new_supervisor(&self.name, recipe, view, lease, consumer, guard, &progress);
+        let job = stage_job(supervisor, Arc::clone(&self.last_run));
         Runner::start(&self.name, Arc::clone(&progress), stream.idle_policy().cloned(), Box::new(job))?;
-        Ok(Running { stopper: Some(stopper), progress, is_alive: true, has_failed_to_start: false })
+        Ok(Run { stopper: Some(stopper), progress, is_alive: true, has_failed_to_start: false })
     }
 }
 
-/// Returns a job that runs the supervisor until the stage has stopped or ended, and then ends the run in
-/// `shared`. While the pipeline is idle, the job returns `Poll::Pending`, and is called again later.
-fn stage_job(
-    supervisor: Supervisor<Worker>,
-    shared: Arc<Mutex<Running>>,
-) -> impl FnMut(&Waker) -> Poll<()> + Send {
-    let mut supervisor = Some(supervisor);
+/// Returns a job that drives the supervisor until the stage has stopped or ended, and then marks `run` as
+/// over. While the pipeline is idle, the job returns `Poll::Pending`, and is called again later.
+fn stage_job(supervisor: Supervisor<Worker>, run: Arc<Mutex<Run>>) -> impl FnMut(&Waker) -> Poll<()> + Send {
+    let mut live_supervisor = Some(supervisor);
     let mut parking = Parking::default();
     move |waker: &Waker| {
-        let Some(alive) = &mut supervisor else { return Poll::Ready(()) };
+        let Some(supervisor) = &mut live_supervisor else { return Poll::Ready(()) };
         loop {
-            std::task::ready!(alive.run_until_idle(&mut parking, waker));
+            std::task::ready!(supervisor.run_until_idle(&mut parking, waker));
             // The supervisor has returned, because it was told to stop or its stream has ended. But
             // `Stage::start` may have withdrawn the stop request since. So check again, under the lock that
             // `start` takes too, and run the supervisor again if the request is gone.
-            let mut running = lock(&shared);
-            let is_told_to_stop = running.stopper.as_ref().is_none_or(Stopper::is_stopped);
-            if is_told_to_stop || alive.has_ended() {
-                end_run(&mut running, supervisor.take());
+            let mut run = lock(&run);
+            let is_told_to_stop = run.stopper.as_ref().is_none_or(Stopper::is_stopped);
+            if is_told_to_stop || supervisor.has_ended() {
+                end_run(&mut run, live_supervisor.take());
                 return Poll::Ready(());
             }
         }
@@ -157,11 +155,11 @@ fn stage_job(
 }
 
 /// Drops the supervisor, which frees the stage's name for the next run, and marks the run as over.
-fn end_run(running: &mut Running, supervisor: Option<Supervisor<Worker>>) {
+fn end_run(run: &mut Run, supervisor: Option<Supervisor<Worker>>) {
     // The run must end even if a custom stage panics when it is dropped.
     let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor)));
-    running.progress.set_state(AgentState::Stopped);
-    running.is_alive = false;
+    run.progress.set_state(AgentState::Stopped);
+    run.is_alive = false;
 }
 
 impl Stages {
@@ -183,15 +181,16 @@ impl Stages {
                 stream,
                 directory,
                 name,
-                pure: plan.pure.get(name),
+                compiled: plan.filters_and_maps.get(name),
             }),
             view: plan.view_before(name),
             lease: Lease::new(&kinds.stages.neighbours, definition),
             crashes: kinds.stages.crashes.of(&definition.name),
-            running: Arc::new(Mutex::new(Running::stopped(name, None))),
+            last_run: Arc::new(Mutex::new(Run::stopped(name, None))),
         };
         let is_run_by_cluster = |name: &str| definition.is_replicated() && name == REPLICATE;
-        Self { stages: plan.flow.names().filter(|name| !is_run_by_cluster(name)).map(stage).collect() }
+        let names = plan.flow.names_without_journal().filter(|name| !is_run_by_cluster(name));
+        Self { stages: names.map(stage).collect() }
     }
 
     pub(super) fn start(&self, stream: &Stream) {
@@ -204,15 +203,15 @@ impl Stages {
     /// tries these stages again.
     pub(super) fn fail_start(&self, stream: &Stream, reason: &str) {
         for stage in &self.stages {
-            let mut running = lock(&stage.running);
-            if !running.is_alive {
-                *running = Running::failed(&stage.name, stream, reason.to_owned());
+            let mut run = lock(&stage.last_run);
+            if !run.is_alive {
+                *run = Run::failed(&stage.name, stream, reason.to_owned());
             }
         }
     }
 
     pub(super) fn any_awaits_retry(&self) -> bool {
-        self.stages.iter().any(|stage| lock(&stage.running).awaits_retry())
+        self.stages.iter().any(|stage| lock(&stage.last_run).awaits_retry())
     }
 
     pub(super) fn retry_starts(&self, stream: &Stream) {
@@ -224,13 +223,13 @@ impl Stages {
     /// Stops all stages, and returns the names of the stages that are still busy after `limit`.
     pub(super) fn stop(&self, limit: Duration) -> Vec<String> {
         for stage in &self.stages {
-            if let Some(stopper) = &lock(&stage.running).stopper {
+            if let Some(stopper) = &lock(&stage.last_run).stopper {
                 stopper.stop();
             }
         }
         let deadline = Instant::now() + limit;
         loop {
-            let busy: Vec<_> = self.stages.iter().filter(|stage| lock(&stage.running).is_alive).collect();
+            let busy: Vec<_> = self.stages.iter().filter(|stage| lock(&stage.last_run).is_alive).collect();
             if busy.is_empty() || Instant::now() >= deadline {
                 return busy.into_iter().map(|stage| stage.name.clone()).collect();
             }
@@ -240,25 +239,28 @@ impl Stages {
 
     /// Whether the pipeline has stages and all of them were told to stop. Returns `None` if any stage was
     /// never started, and so has no stopper.
-    pub(super) fn is_stopped(&self) -> Option<bool> {
-        let mut is_stopped = !self.stages.is_empty();
-        for stage in &self.stages {
-            let running = lock(&stage.running);
-            let stopper = running.stopper.as_ref()?;
-            is_stopped &= stopper.is_stopped();
+    pub(super) fn are_all_told_to_stop(&self) -> Option<bool> {
+        if self.stages.is_empty() {
+            return Some(false);
         }
-        Some(is_stopped)
+        let mut are_all_stopped = true;
+        for stage in &self.stages {
+            let run = lock(&stage.last_run);
+            let stopper = run.stopper.as_ref()?;
+            are_all_stopped &= stopper.is_stopped();
+        }
+        Some(are_all_stopped)
     }
 
     /// Returns each stage's status as its supervisor reports it, in the order of `self.stages`.
-    pub(super) fn supervised(&self, stream: &Stream) -> Vec<Status> {
-        let progress = |stage: &Stage| Arc::clone(&lock(&stage.running).progress);
+    pub(super) fn supervisor_statuses(&self, stream: &Stream) -> Vec<Status> {
+        let progress = |stage: &Stage| Arc::clone(&lock(&stage.last_run).progress);
         self.stages.iter().map(|stage| progress(stage).status(stream)).collect()
     }
 
     /// Returns each stage's status for the API.
     pub(super) fn status(&self, stream: &Stream) -> Vec<StageStatus> {
-        let statuses = self.supervised(stream);
+        let statuses = self.supervisor_statuses(stream);
         let consumers = stream.consumers();
         // Sequences aren't negative here, so `unsigned_abs` only converts them to `u64`.
         let committed = stream.committed().unsigned_abs();
@@ -266,7 +268,7 @@ impl Stages {
             let consumer = consumers.iter().find(|consumer| consumer.name == *name);
             consumer.map_or(0, |consumer| consumer.position.unsigned_abs())
         };
-        let describe = |(stage, status): (&Stage, Status)| {
+        let api_status = |(stage, status): (&Stage, Status)| {
             // A stage may read up to the position of its slowest upstream stage. `after` can also name the
             // journal, which has no position. A stage that follows only the journal may read up to
             // `committed`.
@@ -288,6 +290,6 @@ impl Stages {
                 busy_for: status.busy_for.map(|time| time.as_secs_f64()),
             })
         };
-        self.stages.iter().zip(statuses).map(describe).collect()
+        self.stages.iter().zip(statuses).map(api_status).collect()
     }
 }

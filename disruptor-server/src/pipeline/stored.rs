@@ -30,6 +30,7 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
     let name = path.display().to_string();
     let bytes = match files::read_sealed(&path) {
         Ok(bytes) => bytes,
+        // The file doesn't match its checksum.
         Err(error) if error.kind() == ErrorKind::InvalidData => {
             let problem = api::Problem::new(format!("cannot use {name}: {error}"));
             return Err(vec![problem.help("correct or restore this file; the pipeline's events are intact")]);
@@ -40,9 +41,12 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
         }
     };
     Document::parse(&name, &bytes).and_then(|document| document.get()).map_err(|error| {
-        // The error is in the server's stored file rather than in the user's definition. So put the file and
-        // line into the message text, and replace the parser's help.
-        let to_api = |problem| api::Problem::new(Problem { help: None, ..problem }.to_string()).help(help);
+        // The parser's advice is meant for a definition that a user has sent, but this is the server's own
+        // file. So drop that advice, and give `help` instead.
+        let to_api = |problem| {
+            let text_with_location = Problem { help: None, ..problem }.to_string();
+            api::Problem::new(text_with_location).help(help)
+        };
         error.problems.into_iter().map(to_api).collect()
     })
 }
@@ -69,7 +73,8 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
     let path = directory.join(DEFINITION);
     let new_bytes = files::seal(stages::to_stored(definition)?.as_bytes());
     let old = OldDefinition::read(&path);
-    // Write only after a change, because the two syncs add up when a server opens thousands of pipelines.
+    // Skip a needless write. A write costs two syncs, which add up when a server opens thousands of
+    // pipelines.
     if old.has_right_mode() && old.bytes == new_bytes {
         // The content is right, but a crash may have interrupted its write before the directory was synced.
         finish_earlier_write(&path)?;
@@ -77,7 +82,7 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
         files::replace_with_mode(&path, &new_bytes, DEFINITION_MODE)?;
         old.keep_mtime_if_same_definition(&path, &new_bytes)?;
     }
-    // The witness is an empty file that lets `check_definition_exists` notice a lost definition.
+    // The witness is an empty file that lets `check_definition_not_lost` notice a lost definition.
     files::add_witness(&path);
     Ok(())
 }
@@ -97,10 +102,10 @@ impl OldDefinition {
         self.metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == DEFINITION_MODE)
     }
 
-    /// Gives the new file at `path` the old file's modification time, if only the mode or the checksum is
-    /// new. Backups take that time as the time of the definition's last change.
+    /// Gives the new file at `path` the modification time of the old file, `self`, if both hold the same
+    /// definition. Backups take that time as the definition's last change.
     fn keep_mtime_if_same_definition(&self, path: &Path, new_bytes: &[u8]) -> io::Result<()> {
-        // `files::seal` writes the checksum as trailing whitespace.
+        // Compare without the checksum, which is stored as trailing whitespace.
         let is_same_definition = self.bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
         if is_same_definition && let Some(metadata) = &self.metadata {
             fs::File::open(path)?.set_modified(metadata.modified()?)?;
@@ -109,8 +114,8 @@ impl OldDefinition {
     }
 }
 
-/// Syncs the file's directory, in case an earlier write of the file was interrupted before that sync. The
-/// last step of a write adds the witness, an empty file beside it, so with a witness no sync is needed.
+/// Syncs the directory that contains `path`, in case an earlier write was interrupted before that sync. A
+/// write ends by adding an empty witness file beside `path`, so no sync is needed if the witness exists.
 fn finish_earlier_write(path: &Path) -> io::Result<()> {
     if !files::witness(path).exists() {
         files::sync_parent(path)?;
@@ -118,8 +123,9 @@ fn finish_earlier_write(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Stores a copy of a definition that is about to be replaced, so that the consumers of its removed stages
-/// can be found later. If an unfinished earlier change has left a copy, that older copy stays.
+/// Stores a copy of a definition that is about to be replaced. If the change is interrupted, the copy still
+/// shows which stages were removed, so that their consumers can be deleted later. An existing copy is from an
+/// unfinished earlier change, and isn't overwritten.
 pub(super) fn keep_previous(directory: &Path, definition: &api::Definition) -> io::Result<()> {
     let path = directory.join(PREVIOUS);
     if path.exists() {
@@ -137,13 +143,14 @@ pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
 
 /// Removes the copy that `keep_previous` has stored, once the change of the definition is finished.
 pub(super) fn remove_previous(directory: &Path) {
-    // A failure is harmless. When the pipeline next opens, it finds no consumers left to remove.
+    // Ignore an error. If the copy stays, the pipeline's next start only tries to clean up after the removed
+    // stages again, and finds their consumers already deleted.
     let _ = fs::remove_file(directory.join(PREVIOUS));
 }
 
 /// Fails if a definition was once written to this directory and is now missing. A directory that never had a
 /// definition passes.
-pub(crate) fn check_definition_exists(directory: &Path) -> Result<(), api::Problem> {
+pub(crate) fn check_definition_not_lost(directory: &Path) -> Result<(), api::Problem> {
     let path = directory.join(DEFINITION);
     files::check_not_lost(&path).map_err(|_| {
         let help = "restore this file, or create the pipeline again, which keeps its events";
@@ -152,8 +159,9 @@ pub(crate) fn check_definition_exists(directory: &Path) -> Result<(), api::Probl
 }
 
 impl Pipeline {
-    /// Checks the files beside the stream, and rewrites a damaged definition. Returns what was repaired.
-    pub(crate) fn scrub(&self) -> io::Result<Option<String>> {
+    /// Checks the files that hold the pipeline's definition and its inputs' positions, and rewrites a damaged
+    /// definition. Returns a description of that repair, if there was one.
+    pub(crate) fn scrub_own_files(&self) -> io::Result<Option<String>> {
         let is_rewritten = self.rewrite_damaged_definition()?;
         // Read the inputs' positions only to check their files. The result isn't needed.
         export_positions(&self.directory, &self.definition, &self.stream)?;
@@ -167,6 +175,7 @@ impl Pipeline {
     fn rewrite_damaged_definition(&self) -> io::Result<bool> {
         match read_usable_definition(&self.directory) {
             Ok(Some(_intact)) => Ok(false),
+            // The file is missing or unusable.
             Ok(None) => {
                 write_definition(&self.directory, &self.definition)?;
                 Ok(true)

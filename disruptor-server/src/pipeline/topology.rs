@@ -15,8 +15,7 @@ pub(super) fn topology(definition: &Definition, flow: &Flow) -> Topology {
         Producers::Single => DrawnProducers::Single,
     };
     let size = definition.size.unwrap_or(DEFAULT_QUEUE_SLOTS);
-    // `order_only` leaves out which stages are gates, and which fields they access. `of_pipeline` adds a
-    // title.
+    // Draw only the order of the stages, under a title that shows the name, `size` and `producers`.
     let drawing = Drawing::from_plan(&flow.graph, &flow.plan).order_only().of_pipeline(
         &definition.name,
         size,

@@ -2,9 +2,9 @@
 //! then calls the stage's handler.
 //!
 //! A `View` is a list of filters and maps. The *crash guard* records what the stage is doing if the process
-//! crashes, and refuses work that has crashed it too often. After a crash, its methods `handle` and `perform`
-//! also write a *marker* to a file before the work, so that even a kill can be traced to that work. Its
-//! method `attribute` writes no marker, and never refuses.
+//! crashes, and refuses work that has crashed it too often. After a crash, its methods `handle` and
+//! `run_or_refuse` also write a *marker* to a file before the work, so that even a kill can be traced to that
+//! work. Its method `blame_crash_on` writes no marker, and never refuses.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -62,7 +62,7 @@ struct Batch {
 }
 
 /// Makes a view charge its memory to a stage's account, and obey the stage's stop requests.
-fn limit(view: &mut View, memory: &Reservation, stopper: &Stopper) {
+fn attach_to_stage(view: &mut View, memory: &Reservation, stopper: &Stopper) {
     let stopper = stopper.clone();
     view.charge_to(memory.account());
     view.stop_when(Arc::new(move || stopper.is_stopped()));
@@ -76,9 +76,9 @@ fn buffer_bytes(batch_bytes: usize) -> usize {
 }
 
 impl Worker {
-    /// Returns a supervisor that runs this stage on `consumer`. The stage's handler is created only when the
-    /// supervisor starts the task.
-    pub(super) fn supervised(
+    /// Returns a supervisor that runs this stage on `consumer`. The stage has no handler until the
+    /// supervisor calls `Worker::start`.
+    pub(super) fn new_supervisor(
         name: &str,
         recipe: Recipe,
         mut view: View,
@@ -90,7 +90,7 @@ impl Worker {
         let retry = recipe.retry();
         let memory = consumer.memory().empty(Use::Stages);
         let stopper = consumer.stopper();
-        limit(&mut view, &memory, &stopper);
+        attach_to_stage(&mut view, &memory, &stopper);
         let stage = Stage {
             name: name.to_owned(),
             recipe,
@@ -116,7 +116,7 @@ impl Worker {
         let Self { guard, stopper, stage, .. } = self;
         let taken = guard.handle(event.sequence, stopper, || stage.take(event, is_replay, stopper));
         if taken.is_err() {
-            stage.release();
+            stage.release_memory();
         }
         taken
     }
@@ -128,32 +128,31 @@ impl Stage {
     /// again, because the stage was told to stop or the batch has no memory for the event.
     #[inline]
     fn take(&mut self, event: Event<'_>, is_replay: bool, stopper: &Stopper) -> Result<Taken, Failure> {
-        // `pass` runs the filters and maps, and keeps the result. `see` returns the event with that result as
-        // its payload.
+        // `pass` runs the filters and maps, and keeps the mapped payload in `self.view`.
         match self.view.pass(&event) {
             Passage::Passed => {
-                let mapped_bytes = self.view.see(event).payload().len();
+                let mapped_bytes = self.view.mapped(event).payload().len();
                 if !self.make_room(mapped_bytes, stopper) {
                     return Ok(Taken::Deferred);
                 }
                 self.call_handler(event)
             }
-            // An upstream filter has dropped the event.
-            Passage::Stopped(_) => Ok(Taken::Skipped),
+            Passage::Dropped(_) => Ok(Taken::Skipped),
             // This stage was told to stop while the filters and maps ran.
             Passage::Interrupted => Ok(Taken::Deferred),
-            Passage::Failed(stage, reason) => Err(self.upstream_failure(&event, stage, &reason, is_replay)),
+            Passage::Failed(index, reason) => Err(self.upstream_failure(&event, index, &reason, is_replay)),
             // A filter or map needs more memory than this server's budget allows. The event might pass on
             // another server, so halt, and don't make it a dead letter.
-            Passage::TooLarge(stage, reason) => {
-                let stage = self.view.name(stage);
+            Passage::TooLarge(index, reason) => {
+                let stage = self.view.name(index);
                 let sequence = event.sequence;
                 Err(Failure::Halt(format!("`{stage}` can't be applied to event {sequence}: {reason}")))
             }
         }
     }
 
-    /// Gives the handler the event that has just passed the upstream filters, as the maps have changed it.
+    /// Gives the handler the mapped form of `event`. The caller has just run `event` through `self.view`,
+    /// which holds the upstream filters and maps, and has kept their result.
     #[inline]
     fn call_handler(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
         let span = tracing::info_span!(
@@ -163,14 +162,13 @@ impl Stage {
             correlation = event.correlation(),
         );
         let handler = self.handler.as_mut().expect(STARTED);
-        // The handler may have filters of its own. Their limits depend on the event's size as it was
-        // published, but the handler gets only the mapped event. So tell those filters the published size.
+        // The handler may have filters of its own. Their limits depend on the event's size before any map.
         if self.view.has_maps() {
-            for view in handler.views() {
-                view.set_published_bytes(event.payload().len());
+            for filter in handler.own_filters() {
+                filter.set_published_bytes(event.payload().len());
             }
         }
-        let taken = span.in_scope(|| handler.take(&self.view.see(event)));
+        let taken = span.in_scope(|| handler.take(&self.view.mapped(event)));
         self.view.free_large_result();
         if taken.is_err() && handler.has_state() {
             // Discard the handler, because its state may be partially updated. The supervisor then starts a
@@ -186,8 +184,8 @@ impl Stage {
     /// Reserves memory for the handler's copy of an event, and counts it in `batch_bytes`. Returns false if
     /// the memory isn't available at once. The caller must then defer the event to the next batch.
     ///
-    /// If even an empty batch has no room, this blocks until the memory is reserved, or the stage is told to
-    /// stop. It returns false even then, because it might have freed the result of the maps.
+    /// If the batch is still empty, this blocks before it returns false, until the memory is reserved or the
+    /// stage is told to stop.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
@@ -195,7 +193,8 @@ impl Stage {
             self.batch_bytes = needed;
             return true;
         }
-        // The event will be delivered and mapped again, so the result of the maps isn't needed now.
+        // Free the mapped payload. The event must now be delivered and mapped again, even if the wait below
+        // gets the memory.
         self.view.free_large_result();
         if self.batch_bytes == 0 {
             // Wait for the memory now, so that the event fits next time.
@@ -209,8 +208,9 @@ impl Stage {
     #[inline]
     fn try_reserve(&mut self, batch_bytes: usize) -> bool {
         let handler = self.handler.as_mut().expect(STARTED);
-        let fits_already = batch_bytes <= self.memory.bytes().max(UNRESERVED_BATCH_BYTES);
-        if fits_already || !handler.copies_events() {
+        let is_small = batch_bytes <= UNRESERVED_BATCH_BYTES;
+        let is_already_reserved = batch_bytes <= self.memory.bytes();
+        if is_small || is_already_reserved || !handler.copies_events() {
             return true;
         }
         self.memory.try_resize(buffer_bytes(batch_bytes))
@@ -219,7 +219,7 @@ impl Stage {
     /// Releases the stage's memory, and blocks until it has reserved enough for a batch of this size, or is
     /// told to stop.
     fn wait_to_reserve(&mut self, batch_bytes: usize, stopper: &Stopper) {
-        self.release();
+        self.release_memory();
         loop {
             let is_reserved = self.memory.resize_within(buffer_bytes(batch_bytes), STOP_CHECK_INTERVAL);
             if is_reserved || stopper.is_stopped() {
@@ -230,7 +230,7 @@ impl Stage {
 
     /// Frees the handler's buffers and their memory reservation. Small buffers have no reservation, and are
     /// kept. The batch must have ended.
-    fn release(&mut self) {
+    fn release_memory(&mut self) {
         if self.memory.bytes() > 0 {
             if let Some(handler) = &mut self.handler {
                 handler.release();
@@ -242,12 +242,15 @@ impl Stage {
     /// Releases the batch's memory after a failure, or if other stages are waiting for memory. Otherwise the
     /// stage keeps it for its next batch.
     fn release_after_batch(&mut self, has_failed: bool) {
-        // An empty batch keeps its memory, because `make_room` may have reserved it for a deferred event.
-        if self.memory.bytes() == 0 || self.batch_bytes == 0 {
+        if self.memory.bytes() == 0 {
+            return;
+        }
+        // After an empty batch, keep the memory: `make_room` may have reserved it for a deferred event.
+        if self.batch_bytes == 0 {
             return;
         }
         if has_failed || self.memory.account().is_contended(Use::Stages) {
-            self.release();
+            self.release_memory();
         }
     }
 
@@ -255,7 +258,7 @@ impl Stage {
     /// handler has rejected or dead-lettered while it completed the batch.
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         let handler = self.handler.as_mut().expect(STARTED);
-        let finished = handler.finish().map(|()| handler.refused());
+        let finished = handler.finish().map(|()| handler.take_refused());
         // A tracing span ends at the time at which it was last exited. Most of the work for an event has
         // happened just now, in `handler.finish`. So enter and exit each span once more, to include that
         // work.
@@ -272,9 +275,10 @@ impl Stage {
         finished
     }
 
-    /// Returns the failure for an event on which an upstream filter or map fails. The event has passed that
-    /// stage before, so the stage's definition has changed since. In a replay, the failure halts this stage.
-    /// Otherwise, the event becomes a dead letter.
+    /// Returns the failure to report when the upstream filter or map at `stage_index` fails on an event. The
+    /// event has passed that upstream stage earlier, so the upstream definition must have changed since.
+    ///
+    /// In a replay, the failure halts this stage. Otherwise, the event becomes a dead letter.
     fn upstream_failure(
         &self,
         event: &Event<'_>,
@@ -282,33 +286,34 @@ impl Stage {
         reason: &str,
         is_replay: bool,
     ) -> Failure {
-        let stage = self.view.name(stage_index);
+        let upstream = self.view.name(stage_index);
         if is_replay {
             return Failure::Halt(format!(
-                "event {} can't be replayed, because the current definition of `{stage}` fails on it: \
+                "event {} can't be replayed, because the current definition of `{upstream}` fails on it: \
                  {reason}; change that definition, or rename `{}` to start over with an empty state",
                 event.sequence, self.name
             ));
         }
         Failure::Event(format!(
-            "the current definition of the upstream stage `{stage}` fails on it: {reason}"
+            "the current definition of the upstream stage `{upstream}` fails on it: {reason}"
         ))
     }
 }
 
 impl Task for Worker {
+    /// Creates a new handler in place of any old one. Returns whether the new handler has state.
     fn start(&mut self, _: Sequence) -> Result<bool, Failure> {
         let Self { guard, stopper, has_state, stage, .. } = self;
-        guard.perform(Activity::Start, stopper, || {
+        guard.run_or_refuse(Activity::Start, stopper, || {
             // Drop the old handler first, because it may hold resources that the new handler needs.
             stage.handler = None;
             let progress = Arc::clone(&stage.progress);
             let account = stage.memory.account().clone();
             let link = Link { stopper: stopper.clone(), progress, account };
             let handler = stage.handler.insert((stage.recipe.make)(link)?);
-            for view in handler.views() {
-                // The handler's own filters use this stage's memory account, and stop with the stage.
-                limit(view, &stage.memory, stopper);
+            for filter in handler.own_filters() {
+                // The filters use this stage's memory account, and stop with the stage.
+                attach_to_stage(filter, &stage.memory, stopper);
             }
             *has_state = handler.has_state();
             Ok(*has_state)
@@ -319,24 +324,22 @@ impl Task for Worker {
         self.stage.handler.is_none()
     }
 
+    /// Returns a snapshot of the handler's state, if any. The handler runs inside `guard`, so that a crash of
+    /// the process can be traced to this stage. Returns `None` if `guard` refuses because of earlier crashes.
     fn save(&self) -> Option<Vec<u8>> {
         let handler = self.stage.handler.as_ref()?;
         if !self.has_state {
-            // The handler had no state at its start, but might have some by now. To find out, the supervisor
-            // calls `save` for every batch. That is too often to write a crash marker, so use `attribute`,
-            // which writes none, instead of `perform`.
-            return self.guard.attribute(Activity::Save, || handler.save());
+            // The handler started without state, so the supervisor calls `save` for every batch to see if it
+            // has state now. That is too often for `run_or_refuse`, which may write to a file on each call.
+            return self.guard.blame_crash_on(Activity::Save, || handler.save());
         }
-        let Ok(state) = self.guard.perform(Activity::Save, &self.stopper, || Ok(handler.save())) else {
-            // The crash guard has refused to run the handler.
-            return None;
-        };
-        state
+        let saved_or_refusal = self.guard.run_or_refuse(Activity::Save, &self.stopper, || Ok(handler.save()));
+        saved_or_refusal.unwrap_or(None)
     }
 
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let handler = self.stage.handler.as_mut().expect(STARTED);
-        match self.guard.perform(Activity::Load, &self.stopper, || Ok(handler.load(snapshot))) {
+        match self.guard.run_or_refuse(Activity::Load, &self.stopper, || Ok(handler.load(snapshot))) {
             Ok(result_of_handler) => result_of_handler,
             Err(refusal_of_guard) => Err(refusal_of_guard.reason().into()),
         }
@@ -349,14 +352,18 @@ impl Task for Worker {
         stage.spans.clear();
         let handler = stage.handler.as_mut().expect(STARTED);
         handler.begin();
-        // A handler with a window works on several events at a time. Any other handler takes batches.
-        Ok(handler.window().map_or_else(|| Plan::Batch(handler.batch()), Plan::Window))
+        match handler.window() {
+            // A handler with a window works on several events at a time.
+            Some(window) => Ok(Plan::Window(window)),
+            None => Ok(Plan::Batch(handler.batch())),
+        }
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
-        if !is_replay && self.stage.batch.is_none() {
-            // This is the batch's first event that isn't replayed. Only the leader's stages may cause
-            // effects, so check that this server still leads.
+        // `stage.batch` is `None` until the batch has taken a new event, meaning one that isn't replayed.
+        let is_first_new_event = !is_replay && self.stage.batch.is_none();
+        if is_first_new_event {
+            // Only the leader's stages may cause effects, so check that this server still leads.
             self.lease.check()?;
         }
         let taken = self.take_guarded(event, is_replay)?;
@@ -374,12 +381,14 @@ impl Task for Worker {
     }
 
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
-        // Check again that this server leads, because most stages cause their effects only now, and their
-        // filters may have taken long. A stateful stage has already done its work in `take`.
-        if self.stage.batch.is_some() && !self.has_state {
+        let has_new_events = self.stage.batch.is_some();
+        // Only the leader's stages may cause effects, and most stages cause theirs in `finish`. So check that
+        // this server still leads: `take` has checked that too, but slow filters may have run in between. A
+        // stage with state needs no second check, because it has already done its work in `take`.
+        if has_new_events && !self.has_state {
             self.lease.check()?;
         }
-        self.guard.attribute(Activity::Finish, || self.stage.finish())
+        self.guard.blame_crash_on(Activity::Finish, || self.stage.finish())
     }
 
     fn poll(&mut self) -> Vec<Report> {
@@ -404,15 +413,16 @@ impl Task for Worker {
 
     fn sync(&mut self) -> Result<(), Failure> {
         let Some(handler) = &mut self.stage.handler else { return Ok(()) };
-        self.guard.attribute(Activity::Finish, || handler.sync())
+        self.guard.blame_crash_on(Activity::Finish, || handler.sync())
     }
 
+    /// Called once the supervisor has stored the stage's position.
     fn stored(&mut self, _: Sequence) {
         if let Some(handler) = &mut self.stage.handler {
             handler.stored();
         }
-        // Free the handler's large buffers, which an idle stage shouldn't keep. This is the place for it,
-        // because the position is stored soon after the stage's last event.
-        self.stage.release();
+        // An idle stage shouldn't keep the handler's large buffers. Free them here, because this method is
+        // called soon after the stage's last event.
+        self.stage.release_memory();
     }
 }

@@ -26,6 +26,10 @@ const THREADS_PER_ACTIVE: usize = 6;
 /// page for each. The queue and the buffers need a few more.
 const MAPPINGS_PER_ACTIVE: usize = 4 * THREADS_PER_ACTIVE + 4;
 
+/// The limits of open files to try after the hard limit. macOS reports no hard limit, but still rejects large
+/// values.
+const FALLBACK_FILE_LIMITS: [u64; 2] = [1 << 20, 10_240];
+
 /// How many pipelines may be active under one OS limit.
 struct Allowance {
     limit: Limit,
@@ -34,12 +38,12 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Computes how many pipelines may be active under an OS limit of `value` units. `used` units are taken
-    /// already, and active pipelines get three quarters of the rest. Each active pipeline needs `each` units,
-    /// but at least one pipeline is always allowed.
-    fn new(limit: Limit, value: usize, used: usize, each: usize) -> Self {
-        let for_active = value.saturating_sub(used) / 4 * 3;
-        Self { limit, value, active: (for_active / each).max(1) }
+    /// Computes how many pipelines may be active under one OS limit. A unit is what `limit` counts, such as a
+    /// file. Active pipelines share three quarters of the free units. At least one is always allowed.
+    fn new(limit: Limit, max_units: usize, used_units: usize, units_per_pipeline: usize) -> Self {
+        let free_units = max_units.saturating_sub(used_units);
+        let units_for_pipelines = free_units / 4 * 3;
+        Self { limit, value: max_units, active: (units_for_pipelines / units_per_pipeline).max(1) }
     }
 }
 
@@ -49,40 +53,47 @@ pub(super) struct Capacity {
     threads: Option<usize>,
     mappings: Option<usize>,
     /// The sum of [`idle_files`] over the open pipelines. It guards no other data, so accesses are relaxed.
-    reserved: AtomicUsize,
+    reserved_files: AtomicUsize,
 }
 
 impl Capacity {
     /// Raises the process's soft limit of open files to its hard limit, and reads the other limits.
-    pub(super) fn claim() -> Self {
+    pub(super) fn raise_and_read_limits() -> Self {
         raise_file_limit();
         Self {
             threads: Limit::Threads.value(),
             mappings: Limit::Mappings.value(),
-            reserved: AtomicUsize::new(0),
+            reserved_files: AtomicUsize::new(0),
         }
     }
 
     /// Reserves the files of a pipeline that has been opened.
     pub(super) fn reserve(&self, definition: &Definition) {
-        self.reserved.fetch_add(idle_files(definition), Ordering::Relaxed);
+        self.reserved_files.fetch_add(idle_files(definition), Ordering::Relaxed);
     }
 
     /// Releases the files of a pipeline that is being closed.
     pub(super) fn release(&self, definition: &Definition) {
-        self.reserved.fetch_sub(idle_files(definition), Ordering::Relaxed);
+        self.reserved_files.fetch_sub(idle_files(definition), Ordering::Relaxed);
     }
 
-    fn reserved(&self) -> usize {
-        self.reserved.load(Ordering::Relaxed)
+    fn reserved_files(&self) -> usize {
+        self.reserved_files.load(Ordering::Relaxed)
     }
 
     /// Fails if adding a pipeline would leave too few file descriptors for connections and active pipelines.
-    /// `old` is the definition that `new` replaces.
-    pub(super) fn check(&self, new: &Definition, old: Option<&Definition>) -> Result<(), Problem> {
+    pub(super) fn check_room_for_pipeline(&self, definition: &Definition) -> Result<(), Problem> {
+        self.check_room_for_files(idle_files(definition))
+    }
+
+    /// Fails if changing a pipeline's definition would leave too few file descriptors.
+    pub(super) fn check_room_for_change(&self, old: &Definition, new: &Definition) -> Result<(), Problem> {
+        self.check_room_for_files(idle_files(new).saturating_sub(idle_files(old)))
+    }
+
+    fn check_room_for_files(&self, additional: usize) -> Result<(), Problem> {
         let Some(files) = max_files() else { return Ok(()) };
-        let additional = idle_files(new).saturating_sub(old.map_or(0, idle_files));
-        let reserved = self.reserved();
+        let reserved = self.reserved_files();
         // This many files must stay free for connections and active pipelines.
         let headroom = (files / 16).clamp(32, 512);
         // A change that needs no further files is allowed even if the headroom is already used up.
@@ -96,11 +107,11 @@ impl Capacity {
         )))
     }
 
-    /// Tells the idle policy how many pipelines may be active at once, and which message explains that limit.
-    /// They get three quarters of the scarcest resource. The rest is for connections, inputs and replicated
-    /// pipelines.
-    pub(super) fn apply(&self, policy: &IdlePolicy) {
-        if let Some(Allowance { limit, value, active }) = self.scarcest() {
+    /// Tells the idle policy how many pipelines may be active at once, and gives it the error message for
+    /// when that number is reached. Active pipelines get three quarters of the scarcest OS resource. The rest
+    /// is for connections, inputs and replicated pipelines.
+    pub(super) fn set_active_limit(&self, policy: &IdlePolicy) {
+        if let Some(Allowance { limit, value, active }) = self.lowest_allowance() {
             let name = limit.name();
             let advice = limit.advice();
             let reason = format!("the limit of {value} {name} allows only {active} busy pipelines at a time");
@@ -108,10 +119,11 @@ impl Capacity {
         }
     }
 
-    /// Returns the OS limit that allows the fewest active pipelines.
-    fn scarcest(&self) -> Option<Allowance> {
+    /// Returns the allowance of the OS limit that allows the fewest active pipelines.
+    fn lowest_allowance(&self) -> Option<Allowance> {
         let allowances = [
-            max_files().map(|files| Allowance::new(Limit::Files, files, self.reserved(), FILES_PER_ACTIVE)),
+            max_files()
+                .map(|files| Allowance::new(Limit::Files, files, self.reserved_files(), FILES_PER_ACTIVE)),
             self.threads.map(|threads| Allowance::new(Limit::Threads, threads, 0, THREADS_PER_ACTIVE)),
             self.mappings.map(|mappings| Allowance::new(Limit::Mappings, mappings, 0, MAPPINGS_PER_ACTIVE)),
         ];
@@ -121,15 +133,14 @@ impl Capacity {
     /// Returns how many connections can be opened with the file descriptors that pipelines don't need.
     pub(super) fn max_connections(&self) -> usize {
         let Some(files) = max_files() else { return usize::MAX };
-        let Some(Allowance { active: allowed_streams, .. }) = self.scarcest() else { return usize::MAX };
-        let reserved_files = self.reserved();
-        // The number of open pipelines isn't known here, but each of them reserves at least one file.
-        let pipelines_at_most = reserved_files;
-        // A pipeline has two streams that can be active: its events and its dead letters.
-        let streams_at_most = 2 * pipelines_at_most;
-        // Set no files aside for more active streams than exist, so that connections can use those files.
-        let max_active_streams = allowed_streams.min(streams_at_most);
-        let used = SERVER_FILES + reserved_files + max_active_streams * FILES_PER_ACTIVE;
+        let Some(Allowance { active: max_active, .. }) = self.lowest_allowance() else { return usize::MAX };
+        let reserved_files = self.reserved_files();
+        // Up to `max_active` streams may be active at once, but fewer may exist. Each open pipeline reserves
+        // at least one file, so there are at most `reserved_files` pipelines. Each has two streams: its
+        // events and its dead letters.
+        let max_existing_streams = 2 * reserved_files;
+        let files_for_active_streams = max_active.min(max_existing_streams) * FILES_PER_ACTIVE;
+        let used = SERVER_FILES + reserved_files + files_for_active_streams;
         files.saturating_sub(used).max(MIN_CONNECTIONS)
     }
 }
@@ -152,11 +163,15 @@ fn idle_files(definition: &Definition) -> usize {
 /// the server works within the current limit.
 fn raise_file_limit() {
     // A limit of `None` is unlimited.
-    let Rlimit { current: Some(current), maximum } = getrlimit(Resource::Nofile) else { return };
-    // Fall back to smaller values, because macOS reports no hard limit but still rejects large values.
-    let candidates = [maximum, Some(1 << 20), Some(10_240)].into_iter().flatten();
-    for higher in candidates.filter(|candidate| *candidate > current) {
-        if setrlimit(Resource::Nofile, Rlimit { current: Some(higher), maximum }).is_ok() {
+    let Rlimit { current: Some(soft_limit), maximum: hard_limit } = getrlimit(Resource::Nofile) else {
+        return;
+    };
+    for candidate in hard_limit.into_iter().chain(FALLBACK_FILE_LIMITS) {
+        if candidate <= soft_limit {
+            continue;
+        }
+        let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(candidate), maximum: hard_limit });
+        if raised.is_ok() {
             return;
         }
     }

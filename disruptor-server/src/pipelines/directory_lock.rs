@@ -6,7 +6,7 @@ use std::path::Path;
 
 use disruptor_engine::files;
 
-use super::UNFINISHED_RESTORES;
+use super::UNPACKING_DIRECTORY;
 use crate::util::log;
 
 #[derive(Debug)]
@@ -17,16 +17,17 @@ impl DirectoryLock {
     /// left.
     pub(crate) fn take(directory: &Path) -> io::Result<Self> {
         match files::create_directories(directory) {
+            Ok(()) => {}
             // The path exists, but isn't a directory. A later step reports that: `fs::metadata` below for a
             // broken symlink, and the caller's first use of the directory for a plain file.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            created => created?,
+            Err(error) => return Err(error),
         }
         let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(directory)?);
         warn_if_root_writes_for(owner, directory);
         let file = File::open(directory)?;
         lock_if_supported(&file)?;
-        remove_unfinished_restores(directory, &file);
+        remove_unpacking_directory(directory, &file);
         Ok(Self(file))
     }
 
@@ -70,8 +71,8 @@ fn lock_if_supported(directory: &File) -> io::Result<()> {
 
 /// Removes the subdirectory in which backups are unpacked, with whatever interrupted restores have left in
 /// it. `directory` is the data directory, and `file` is its open handle.
-fn remove_unfinished_restores(directory: &Path, file: &File) {
-    let restores = directory.join(UNFINISHED_RESTORES);
+fn remove_unpacking_directory(directory: &Path, file: &File) {
+    let restores = directory.join(UNPACKING_DIRECTORY);
     if restores.exists() {
         // A restore might have ended after moving its pipeline into `directory`, but before syncing the move.
         // Sync it now, or a later power failure could remove that pipeline with its acknowledged events.

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{timeout, timeout_at};
 
 use super::Instance;
-use crate::letters::Settled;
+use crate::letters::SettlementCache;
 use crate::pipeline::Pipeline;
 use crate::util::lock;
 
@@ -32,16 +32,16 @@ const MAX_GROUP_THREADS: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Hosted {
     pub(crate) pipeline: Pipeline,
-    pub(crate) settled: Settled,
+    pub(crate) settlements: SettlementCache,
     pub(crate) instance: Option<Instance>,
     pub(crate) deletion: Deletion,
     /// Limits the threads that wait for the pipeline's groups, so that other pipelines still get threads.
     pub(crate) group_threads: Arc<Semaphore>,
     publishers: Arc<Mutex<Vec<Publisher>>>,
     /// The hashes of the idempotency keys with a [`Claim`].
-    claimed: Mutex<HashSet<u64>>,
+    claimed_keys: Mutex<HashSet<u64>>,
     /// Notified when a claim is dropped.
-    released: Notify,
+    key_released: Notify,
     /// Caches the last result of [`time_of`](Self::time_of), because all followers of an idle pipeline ask
     /// for the same event.
     cached_time: Mutex<Option<(Sequence, SystemTime)>>,
@@ -60,14 +60,14 @@ impl Hosted {
             }
         });
         Self {
-            settled: Settled::new(pipeline.stream()),
+            settlements: SettlementCache::new(pipeline.stream()),
             pipeline,
             instance,
             deletion: Deletion::default(),
             group_threads: Arc::new(Semaphore::new(MAX_GROUP_THREADS)),
             publishers,
-            claimed: Mutex::default(),
-            released: Notify::new(),
+            claimed_keys: Mutex::default(),
+            key_released: Notify::new(),
             cached_time: Mutex::default(),
         }
     }
@@ -104,30 +104,34 @@ impl Hosted {
         key: Option<IdempotencyKey<'_>>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
-        self.retry_while_full(move |it| it.try_publish_after(previous, key, messages.clone())).await
+        self.retry_while_full(move |publisher| publisher.try_publish_after(previous, key, messages.clone()))
+            .await
     }
 
-    /// Like [`publish`](Self::publish), but publishes only if a condition holds.
+    /// Publishes the messages only if `condition` holds. If the queue is full or the pipeline is waking, this
+    /// waits.
     pub(crate) async fn publish_if(
         &self,
         condition: Condition<'_>,
         key: Option<IdempotencyKey<'_>>,
         messages: &[Message<'_>],
     ) -> Result<Receipt, PublishError> {
-        // Checking the condition reads the index and the journal, which blocks this thread.
-        self.retry_while_full(|it| {
-            tokio::task::block_in_place(|| it.try_publish_if(condition, key, messages))
+        self.retry_while_full(|publisher| {
+            // Checking the condition reads the index and the journal, which blocks this thread.
+            tokio::task::block_in_place(|| publisher.try_publish_if(condition, key, messages))
         })
         .await
     }
 
-    /// Calls `publish`, and repeats it for up to `FULL_TIMEOUT` while it returns `Full`. `Full` means any of
-    /// three things: the queue has no room, the stream is still waking, or a condition must be checked again.
+    /// Calls `publish`, and repeats it for up to `FULL_TIMEOUT` while it returns `Full`. `Full` means that
+    /// the queue has no room, that the stream is still waking from idleness, or that a conditional publish
+    /// must check its condition again.
     async fn retry_while_full(
         &self,
         mut publish: impl FnMut(&mut Publisher) -> Result<Receipt, PublishError>,
     ) -> Result<Receipt, PublishError> {
-        // Most requests succeed at once, so the first attempt doesn't register for a notification of room.
+        // Most requests succeed at once, so try once without `wait_for_room`, which registers for a
+        // notification.
         match self.with_publisher(&mut publish) {
             // Box this future, so that the futures of all other requests stay small.
             Err(PublishError::Full) => Box::pin(self.wait_for_room(publish)).await,
@@ -153,7 +157,8 @@ impl Hosted {
             // Ignore a timeout, because the loop's condition notices it.
             let _ = timeout_at(deadline.into(), room).await;
         }
-        // Each attempt has asked the stream to wake. If it is still idle, a full queue wasn't the cause.
+        // An idle stream also answers `Full`, until it has woken. Each attempt has asked the stream to wake,
+        // so if it is still idle, report that instead of a full queue.
         if stream.idle_since().is_some() {
             let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
             return Err(PublishError::Unavailable { reason });
@@ -161,9 +166,11 @@ impl Hosted {
         Err(PublishError::Full)
     }
 
-    /// Syncs the events that wait for a later sync, which makes them readable. A service's outputs are synced
-    /// with a delay, so a client that has a call's reply might otherwise not find its outputs. If the disk
-    /// stalls, this gives up after `FLUSH_TIMEOUT`, and the client reads what is committed.
+    /// Syncs the events whose sync was postponed, which makes them readable. If the disk stalls, this gives
+    /// up after `FLUSH_TIMEOUT`, and the client reads only what is committed.
+    ///
+    /// A service's output events are synced with a delay. Without this call, a client that already has the
+    /// reply to a call might not find that call's output events.
     pub(crate) async fn flush(&self) {
         let _ = timeout(FLUSH_TIMEOUT, self.pipeline.stream().flush()).await;
     }
@@ -173,9 +180,9 @@ impl Hosted {
     pub(crate) async fn claim(&self, key: &str) -> Claim<'_> {
         loop {
             // Listen before the attempt, so that a release right after the attempt isn't missed.
-            let released = self.released.notified();
+            let released = self.key_released.notified();
             {
-                let mut claimed = lock(&self.claimed);
+                let mut claimed = lock(&self.claimed_keys);
                 // Only the key's hash is stored. If two keys collide, one request merely waits for the other.
                 let hash = claimed.hasher().hash_one(key);
                 if claimed.insert(hash) {
@@ -192,15 +199,19 @@ impl Hosted {
         if !(0..stream.committed()).contains(&sequence) {
             return None;
         }
-        if let Some((_, time)) = lock(&self.cached_time).filter(|(cached, _)| *cached == sequence) {
+        if let Some((cached_sequence, time)) = *lock(&self.cached_time)
+            && cached_sequence == sequence
+        {
             return Some(time);
         }
         // This may block for a while: the newest segment has no index, so the lookup may read the whole
         // segment.
         let time = tokio::task::block_in_place(|| {
             let mut consumer = stream.consumer(Start::At(sequence));
-            let event = consumer.try_next().ok()??;
-            if event.sequence == sequence { Some(event.time()) } else { None }
+            match consumer.try_next() {
+                Ok(Some(event)) if event.sequence == sequence => Some(event.time()),
+                _ => None,
+            }
         })?;
         *lock(&self.cached_time) = Some((sequence, time));
         Some(time)
@@ -218,8 +229,8 @@ pub(crate) struct Claim<'a> {
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        lock(&self.hosted.claimed).remove(&self.hash);
-        self.hosted.released.notify_waiters();
+        lock(&self.hosted.claimed_keys).remove(&self.hash);
+        self.hosted.key_released.notify_waiters();
     }
 }
 
@@ -235,8 +246,10 @@ impl Deletion {
         self.0.store(true, Ordering::Relaxed);
     }
 
+    /// Whether the pipeline's deletion has begun.
     pub(crate) fn has_begun(&self) -> bool {
-        // Relaxed: as in `begin`.
+        // Relaxed: `begin` sets the flag before the stream is closed. The closing makes that store visible to
+        // any reader that has found the stream closed.
         self.0.load(Ordering::Relaxed)
     }
 }

@@ -61,10 +61,11 @@ pub(crate) struct Original {
 }
 
 impl Original {
-    /// Whether the pipeline was certainly deleted and created again since the caller read it. `current` is
-    /// the instance that has its name now. Returns false if either id is unknown.
+    /// Whether the pipeline was certainly deleted and created again since it was read as `self`. `current` is
+    /// the id of the pipeline that has the same name now. Returns false if either id is unknown.
     pub(crate) fn is_replaced_by(&self, current: Option<Instance>) -> bool {
-        self.instance.zip(current).is_some_and(|(read, current)| read.contradicts(current))
+        let (Some(original), Some(current)) = (self.instance, current) else { return false };
+        original.contradicts(current)
     }
 }
 

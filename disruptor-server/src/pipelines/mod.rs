@@ -44,7 +44,7 @@ pub(crate) use refusal::{OUTDATED, Refusal, has_damage};
 pub(crate) use replicas::{RECORD, Replicated, is_replica, moved_aside_from};
 pub(crate) use reserve::adjust_reserve;
 pub(crate) use restoring::{
-    RESTORED_NOTE, UNFINISHED_RESTORES, move_into_place, restored_note, unfinished_restores,
+    RESTORED_NOTE, UNPACKING_DIRECTORY, move_into_place, restored_note, unfinished_restores,
 };
 
 /// How many pipelines stop their stages at the same time when the server stops. Each stage of an idle
@@ -59,16 +59,15 @@ const MAX_CREATIONS: usize = 16;
 pub(crate) enum Created {
     New(Arc<Hosted>),
     /// The pipeline already exists with the same definition.
-    Known(Arc<Hosted>),
+    SameExists(Arc<Hosted>),
     /// The pipeline already exists with a different definition.
-    Other(Arc<Hosted>),
+    OtherExists(Arc<Hosted>),
 }
 
 impl Created {
-    /// Returns the result for a pipeline that already exists: `Known` if it has the `requested` definition,
-    /// and otherwise `Other`.
+    /// Returns the result for a pipeline that already exists.
     fn existing(hosted: Arc<Hosted>, requested: &Definition) -> Self {
-        if hosted.pipeline.spec() == requested { Self::Known(hosted) } else { Self::Other(hosted) }
+        if hosted.pipeline.spec() == requested { Self::SameExists(hosted) } else { Self::OtherExists(hosted) }
     }
 }
 
@@ -109,7 +108,6 @@ impl Pipelines {
         let names = entries.into_iter().filter_map(|entry| entry.file_name().into_string().ok());
         // Skip the directories that were moved aside or deleted, although they may still hold a definition.
         let names = names.filter(|name| moved_aside_from(name).is_none() && !is_deleted(name));
-        // `Capacity::claim` also raises the process's limit of open files as far as the OS allows.
         Ok(Self {
             directory: directory.to_owned(),
             crashes,
@@ -117,7 +115,8 @@ impl Pipelines {
             kinds: RwLock::new(kinds),
             open: RwLock::default(),
             unopened: Unopened::new(names),
-            capacity: Capacity::claim(),
+            // This also raises the process's limit of open files as far as the OS allows.
+            capacity: Capacity::raise_and_read_limits(),
             failed: Mutex::default(),
             changes: Mutex::default(),
             creations: Semaphore::new(MAX_CREATIONS),
@@ -148,7 +147,7 @@ impl Pipelines {
 
     /// Removes a pipeline from the open pipelines, and stops counting its files against the OS limit. The
     /// pipeline itself isn't stopped.
-    fn take_out(&self, name: &str) -> Option<Arc<Hosted>> {
+    fn remove_from_open(&self, name: &str) -> Option<Arc<Hosted>> {
         let removed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(name)?;
         self.capacity.release(removed.pipeline.spec());
         Some(removed)
@@ -159,7 +158,7 @@ impl Pipelines {
         self.capacity.max_connections()
     }
 
-    /// Returns the pipelines that are open. See [`opened`](Self::opened).
+    /// Returns the pipelines that are open. See [`wait_while_opening`](Self::wait_while_opening).
     pub(crate) fn list(&self) -> Vec<Arc<Hosted>> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
@@ -207,7 +206,7 @@ impl Pipelines {
         if let Some(old) = replaced {
             self.capacity.release(old.pipeline.spec());
         }
-        self.limit_active(&hosted);
+        self.update_active_limit(&hosted);
         hosted
     }
 
@@ -216,9 +215,9 @@ impl Pipelines {
     ///
     /// The limit is set in the idle policy that all pipelines share. `hosted` only gives access to that
     /// policy.
-    fn limit_active(&self, hosted: &Hosted) {
+    fn update_active_limit(&self, hosted: &Hosted) {
         if let Some(policy) = hosted.pipeline.stream().idle_policy() {
-            self.capacity.apply(policy);
+            self.capacity.set_active_limit(policy);
         }
     }
 
@@ -232,7 +231,7 @@ impl Pipelines {
     }
 
     /// Records why a pipeline can't be used now.
-    pub(crate) fn fail(&self, name: &str, problems: Vec<Problem>) {
+    pub(crate) fn record_failure(&self, name: &str, problems: Vec<Problem>) {
         lock(&self.failed).insert(name.to_owned(), problems);
     }
 
@@ -251,7 +250,8 @@ impl Pipelines {
         let open = std::mem::take(&mut *self.open.write().unwrap_or_else(PoisonError::into_inner));
         let mut busy = Vec::new();
         for group in Vec::from_iter(open).chunks(CLOSED_TOGETHER) {
-            // Tell the whole group to stop before waiting for any pipeline, so that they stop in parallel.
+            // First tell the whole group to stop, without waiting (`Duration::ZERO`), so that its pipelines
+            // stop in parallel. The second loop then waits for each pipeline.
             for (_, hosted) in group {
                 hosted.pipeline.stop_inputs();
                 hosted.pipeline.stop(Duration::ZERO);
@@ -263,9 +263,9 @@ impl Pipelines {
                 hosted.pipeline.stream().clone().close();
             }
         }
-        // Mark the stop as clean by removing the file `.running`. Do so before releasing the directory's
-        // lock, because afterwards that file could be another server's.
-        self.crashes.close();
+        // `mark_clean_stop` removes the file `.running`. Do that before unlocking the data directory, because
+        // afterwards the file could belong to another server.
+        self.crashes.mark_clean_stop();
         self.lock.release();
         busy
     }

@@ -23,10 +23,10 @@ use std::thread::{self, JoinHandle};
 use disruptor_api::Definition;
 use tokio::sync::watch;
 
-use super::changes::sync_unfinished;
-use super::refusal::{may_pass, needs_cluster};
+use super::changes::sync_directory_entries;
+use super::refusal::{may_be_temporary, needs_cluster};
 use super::{Hosted, Pipelines, is_replica};
-use crate::pipeline::{Pipeline, check_definition_exists, read_definition, targets};
+use crate::pipeline::{Pipeline, check_definition_not_lost, read_definition, targets};
 use crate::util::{lock, log, run_blocking};
 
 /// The number of pipelines that are opened synchronously while the server starts.
@@ -39,26 +39,30 @@ const THREADS: usize = 4;
 #[derive(Debug)]
 pub(super) struct Unopened {
     state: Mutex<State>,
+    /// Wakes the threads that wait for a claim to be dropped.
     changed: Condvar,
-    is_empty: watch::Sender<bool>,
+    /// True if no pipeline is waiting or claimed. Async tasks wait for this.
+    is_finished: watch::Sender<bool>,
 }
+
+/// A pipeline's definition from the configuration, if any. It is used only if the pipeline doesn't exist yet.
+type Configured = Option<Box<Definition>>;
 
 #[derive(Debug)]
 struct State {
-    /// Each pipeline, with its definition from the configuration. The definition is used only if the pipeline
-    /// doesn't exist yet.
-    waiting: BTreeMap<String, Option<Box<Definition>>>,
+    waiting: BTreeMap<String, Configured>,
     /// The pipelines that a thread is opening now.
     claimed: BTreeSet<String>,
 }
 
 impl State {
-    /// Adds a pipeline from the configuration to the waiting ones, unless a thread is opening it now.
+    /// Adds a pipeline from the configuration to `waiting`, unless a thread is opening it now. If `waiting`
+    /// already has a definition for that name, the earlier definition stays.
     fn add_configured(&mut self, definition: &Definition) {
         if self.claimed.contains(&definition.name) {
             return;
         }
-        // If the pipeline is already waiting with a definition, that definition stays.
+        // The entry is `None` if it is new, or if the pipeline was found in the data directory.
         let configured = self.waiting.entry(definition.name.clone()).or_default();
         if configured.is_none() {
             *configured = Some(Box::new(definition.clone()));
@@ -75,13 +79,13 @@ enum Occupant {
 }
 
 impl Occupant {
+    /// Finds out whether `directory` holds a local pipeline, a replica, or neither.
     fn of(directory: &Path) -> Self {
         if Pipeline::exists(directory) {
             return if is_replica(directory) { Self::Replica } else { Self::Local };
         }
-        // `check_definition_exists` fails only if the directory once had a definition. Such a pipeline still
-        // counts as local, so that the attempt to open it reports the loss.
-        let has_lost_definition = check_definition_exists(directory).is_err();
+        // A pipeline that has lost its definition counts as local, so that opening it reports the loss.
+        let has_lost_definition = check_definition_not_lost(directory).is_err();
         if has_lost_definition && !is_replica(directory) { Self::Local } else { Self::Unknown }
     }
 }
@@ -90,48 +94,54 @@ impl Occupant {
 struct Claim<'a> {
     unopened: &'a Unopened,
     name: String,
-    configured: Option<Box<Definition>>,
+    configured: Configured,
 }
 
 impl Unopened {
     pub(super) fn new(names: impl Iterator<Item = String>) -> Self {
         let waiting: BTreeMap<_, _> = names.map(|name| (name, None)).collect();
         Self {
-            is_empty: watch::Sender::new(waiting.is_empty()),
+            is_finished: watch::Sender::new(waiting.is_empty()),
             state: Mutex::new(State { waiting, claimed: BTreeSet::new() }),
             changed: Condvar::new(),
         }
     }
 
-    /// Changes the state under its lock, and wakes whoever waits for a claim or for the end of the opening.
+    /// Changes the state under its lock. Then wakes whoever waits for a claim to be dropped, or for all
+    /// pipelines to have been tried.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = lock(&self.state);
         let result = change(&mut state);
-        let is_empty = state.waiting.is_empty() && state.claimed.is_empty();
-        // Async tasks wait on `is_empty`, and are woken only if it changes. Threads wait on `changed`.
-        self.is_empty.send_if_modified(|published| {
-            let was_empty = std::mem::replace(published, is_empty);
-            was_empty != is_empty
+        let is_finished = state.waiting.is_empty() && state.claimed.is_empty();
+        self.is_finished.send_if_modified(|last_sent| {
+            let is_modified = *last_sent != is_finished;
+            *last_sent = is_finished;
+            is_modified
         });
         self.changed.notify_all();
         result
     }
 
-    /// Whether this pipeline is waiting, or a thread is opening it now.
-    fn has(&self, name: &str) -> bool {
+    fn is_waiting_or_claimed(&self, name: &str) -> bool {
         let state = lock(&self.state);
         state.waiting.contains_key(name) || state.claimed.contains(name)
     }
 
-    /// Claims the right to open the waiting pipeline `name`, or the first waiting pipeline if `name` is
-    /// `None`. Returns `None` if no such pipeline is waiting, for example because another thread has claimed
-    /// it.
-    fn claim(&self, name: Option<&str>) -> Option<Claim<'_>> {
+    fn claim_if_waiting(&self, name: &str) -> Option<Claim<'_>> {
+        self.claim(|waiting| waiting.remove_entry(name))
+    }
+
+    fn claim_first_waiting(&self) -> Option<Claim<'_>> {
+        self.claim(|waiting| waiting.pop_first())
+    }
+
+    /// Claims the right to open the pipeline that `take` removes from the waiting ones, if it removes one.
+    fn claim(
+        &self,
+        take: impl FnOnce(&mut BTreeMap<String, Configured>) -> Option<(String, Configured)>,
+    ) -> Option<Claim<'_>> {
         let (name, configured) = self.change(|State { waiting, claimed }| {
-            let (name, configured) = match name {
-                Some(name) => waiting.remove_entry(name)?,
-                None => waiting.pop_first()?,
-            };
+            let (name, configured) = take(waiting)?;
             let is_new = claimed.insert(name.clone());
             assert!(is_new, "a pipeline that is waiting has no claim");
             Some((name, configured))
@@ -162,25 +172,25 @@ impl Drop for Claim<'_> {
 impl Pipelines {
     /// Whether the server is still opening its pipelines, so that [`list`](Self::list) is incomplete.
     pub(crate) fn is_opening(&self) -> bool {
-        !*self.unopened.is_empty.borrow()
+        !*self.unopened.is_finished.borrow()
     }
 
     /// Waits until the server has tried to open every pipeline.
-    pub(crate) async fn opened(&self) {
+    pub(crate) async fn wait_while_opening(&self) {
         // The wait can't fail, because `self` owns the sender.
-        let _ = self.unopened.is_empty.subscribe().wait_for(|is_empty| *is_empty).await;
+        let _ = self.unopened.is_finished.subscribe().wait_for(|is_finished| *is_finished).await;
     }
 
-    /// Removes all but the local pipelines from the waiting ones, because the cluster opens replicas itself.
-    /// Each replica is recorded as failed, until the cluster has opened it.
-    pub(crate) fn find_replicas(&self) {
+    /// Removes everything but local pipelines from the list of those that wait to be opened, because the
+    /// cluster opens replicas itself. Each replica is recorded as failed until the cluster has opened it.
+    pub(crate) fn leave_replicas_to_cluster(&self) {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| match Occupant::of(&self.directory.join(name)) {
                 Occupant::Local => true,
                 Occupant::Replica => {
-                    // The cluster hasn't started yet. When it starts, it finds the replica among the
-                    // failures, and replaces this reason with its own.
-                    self.fail(name, vec![needs_cluster()]);
+                    // The problem `needs_cluster` is only a placeholder. The cluster starts after this call,
+                    // finds the replica among the failures, and replaces the problem.
+                    self.record_failure(name, vec![needs_cluster()]);
                     false
                 }
                 // The directory has no definition. That is no failure, because the cluster may still create a
@@ -190,13 +200,14 @@ impl Pipelines {
         });
     }
 
-    /// Adds the configuration's local pipelines to the waiting ones, unless their names are in use. A request
-    /// for one that doesn't exist yet then creates it, instead of finding nothing.
-    pub(crate) fn expect(&self, configured: &[Definition]) {
-        let expected: Vec<_> =
+    /// Adds the configuration's local pipelines to the list of pipelines that wait to be opened, unless their
+    /// names are in use. If a request then asks for such a pipeline before it exists, the request creates the
+    /// pipeline instead of finding nothing.
+    pub(crate) fn queue_configured(&self, configured: &[Definition]) {
+        let missing: Vec<_> =
             configured.iter().filter(|it| !it.is_replicated() && !self.is_name_in_use(&it.name)).collect();
         self.unopened.change(|state| {
-            for definition in expected {
+            for definition in missing {
                 state.add_configured(definition);
             }
         });
@@ -206,18 +217,19 @@ impl Pipelines {
     fn is_name_in_use(&self, name: &str) -> bool {
         self.failure(name).is_some()
             || self.get_open(name).is_some()
-            || self.cluster().is_some_and(|cluster| cluster.has(name))
+            || self.cluster().is_some_and(|cluster| cluster.has_replica(name))
     }
 
     /// Opens a pipeline if it is still waiting, or waits for the thread that is opening it.
     pub(super) fn open_on_demand(&self, name: &str) {
-        if !self.unopened.has(name) {
+        if !self.unopened.is_waiting_or_claimed(name) {
             return;
         }
         tracing::debug!(pipeline = name, "a pipeline is needed before its turn to be opened");
-        // Both arms block, and the caller may be an async task. `None` means that another thread was first.
-        run_blocking(|| match self.unopened.claim(Some(name)) {
+        // Both arms block, and the caller may be an async task, hence `run_blocking`.
+        run_blocking(|| match self.unopened.claim_if_waiting(name) {
             Some(claim) => self.open_claimed(claim),
+            // Another thread has claimed the pipeline first.
             None => self.unopened.wait_while(|claimed| claimed.contains(name)),
         });
     }
@@ -230,20 +242,21 @@ impl Pipelines {
 
     /// Opens the first pipeline that is waiting. Returns false if there is none.
     fn open_next(&self) -> bool {
-        let Some(claim) = self.unopened.claim(None) else { return false };
+        let Some(claim) = self.unopened.claim_first_waiting() else { return false };
         self.open_claimed(claim);
         true
     }
 
-    /// Opens a pipeline, and then the waiting pipelines to which its stages publish, because those stages
-    /// already run.
+    /// Opens the claimed pipeline. Its stages start at once, and may publish to other pipelines, its targets.
+    /// So this also opens the targets that are still waiting to be opened, and their targets in turn.
     fn open_claimed(&self, claim: Claim<'_>) {
         let mut claims = vec![claim];
         while let Some(mut claim) = claims.pop() {
             let Some(hosted) = self.open_or_create(&mut claim) else { continue };
             for target in targets(hosted.pipeline.spec()).into_keys() {
-                // `claim` returns `None` if the target isn't waiting, for example because it is open already.
-                claims.extend(self.unopened.claim(Some(&target)));
+                if let Some(target_claim) = self.unopened.claim_if_waiting(&target) {
+                    claims.push(target_claim);
+                }
             }
         }
     }
@@ -255,9 +268,9 @@ impl Pipelines {
             return None;
         }
         if !Pipeline::exists(&self.directory.join(name)) {
-            // The directory has no definition. Report that if it once had one. Then create the pipeline if
-            // the configuration defines it.
-            self.notice_lost_definition(name);
+            // No definition is stored. If it was lost, report that, but still create the pipeline if the
+            // configuration defines it.
+            self.report_if_definition_lost(name);
             let configured = claim.configured.take()?;
             return self.create_configured(*configured);
         }
@@ -265,7 +278,7 @@ impl Pipelines {
             Ok(hosted) => Some(hosted),
             Err(problems) => {
                 tracing::debug!(pipeline = name, "a stored pipeline can't be opened");
-                self.fail(name, problems);
+                self.record_failure(name, problems);
                 None
             }
         }
@@ -275,8 +288,7 @@ impl Pipelines {
     /// failure needs an operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
-            // `may_pass` means that the error may go away by itself.
-            if may_pass(&problems) {
+            if may_be_temporary(&problems) {
                 // While another change is in progress, the remaining pipelines are left to a later call.
                 let Some(_one_at_a_time) = self.try_lock_changes() else { return };
                 self.retry_if_local(&name);
@@ -297,40 +309,39 @@ impl Pipelines {
             return;
         }
         // The failed attempt may have left unsynced files. If they can't be synced, a later call tries again.
-        if sync_unfinished(&directory).is_err() {
+        if sync_directory_entries(&directory).is_err() {
             return;
         }
         match self.open_stored(name) {
             Ok(_) => log(format_args!("pipeline `{name}`: it is open, because the error has passed")),
-            Err(problems) => self.fail(name, problems),
+            Err(problems) => self.record_failure(name, problems),
         }
     }
 
     /// Logs and records a failure if the pipeline's directory once had a definition, and has lost it.
-    fn notice_lost_definition(&self, name: &str) {
-        // A name with a dot is no pipeline's: it belongs to a copy, or to a directory that is being removed.
-        if let Err(problem) = check_definition_exists(&self.directory.join(name))
+    fn report_if_definition_lost(&self, name: &str) {
+        // Pipeline names have no dots. A directory with a dot in its name is a copy, or is being removed.
+        if let Err(problem) = check_definition_not_lost(&self.directory.join(name))
             && !name.contains('.')
         {
             // Log it now. The configuration may create the pipeline again, which would clear the failure
             // before the server logs its failures.
             log(format_args!("pipeline `{name}`: {}", problem.text));
-            self.fail(name, vec![problem]);
+            self.record_failure(name, vec![problem]);
         }
     }
 
     /// Creates a pipeline that is defined in the configuration. If this fails, the server's startup code
     /// retries and reports the error.
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
-        // `adopt` sets `definition.service` to the name of the service that owns the pipeline, if any.
         let stored_owner = None;
-        let definition = self.kinds().services.adopt(definition, stored_owner).ok()?;
-        // A service has two pipelines: its log, which has the service's name, and its outputs. If this one
-        // holds the outputs, open the log first, because the log determines their first sequence.
-        if let Some(log) = &definition.service
-            && *log != definition.name
+        let definition = self.kinds().services.assign_owner(definition, stored_owner).ok()?;
+        // A service has two pipelines: its log, which has the service's name, and one for its outputs. Before
+        // creating the outputs, open the log, which determines the sequence at which the outputs start.
+        if let Some(log_name) = &definition.service
+            && *log_name != definition.name
         {
-            self.open_on_demand(log);
+            self.open_on_demand(log_name);
         }
         self.create_new(definition).ok()
     }
@@ -363,8 +374,8 @@ impl Opener {
         None
     }
 
-    /// Starts a thread that opens the waiting pipelines. It then calls `done`, unless it was stopped while
-    /// some were still waiting.
+    /// Starts a thread that opens the waiting pipelines, and then calls `done`. The thread skips `done` if it
+    /// is stopped while pipelines are still waiting.
     fn spawn(pipelines: Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> std::io::Result<Self> {
         // Nothing is sent on this channel. Dropping `stop` tells the threads to stop.
         let (stop, stopped) = mpsc::channel();
@@ -405,7 +416,8 @@ impl Opener {
 
 impl Drop for Opener {
     fn drop(&mut self) {
-        // Without the sender, each thread stops after the pipeline that it is opening.
+        // Dropping the sender `stop` tells the threads to stop. Each first finishes the pipeline that it is
+        // opening.
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has already printed its message.

@@ -67,7 +67,7 @@ pub(super) fn lacks_room(problems: &[Problem]) -> bool {
 
 /// Whether one of the problems may go away without a repair of the pipeline's files: an I/O error, a full
 /// disk or a limit of the OS.
-pub(super) fn may_pass(problems: &[Problem]) -> bool {
+pub(super) fn may_be_temporary(problems: &[Problem]) -> bool {
     use ProblemCause::{DiskError, NoRoom, Unreadable};
     problems.iter().any(|problem| matches!(problem.cause, DiskError | NoRoom | Unreadable))
 }

@@ -30,7 +30,7 @@ pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
 /// Manages the replicated pipelines. Every change to a replicated pipeline goes through the cluster.
 pub(crate) trait Replicated: Send + Sync {
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
-    fn has(&self, name: &str) -> bool;
+    fn has_replica(&self, name: &str) -> bool;
     /// Creates a replicated pipeline, unless there is one with this name.
     fn create(&self, definition: &Definition) -> Result<Created, Refusal>;
     /// Like `Pipelines::change`, for a definition that is replicated.
@@ -41,14 +41,14 @@ pub(crate) trait Replicated: Send + Sync {
         limit: Duration,
     ) -> Result<Arc<Hosted>, Refusal>;
     /// Keeps trying to replicate a restored pipeline that is still local.
-    fn finish_restore(&self, definition: Definition);
+    fn queue_restore(&self, definition: Definition);
     /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
     fn delete(&self, name: &str) -> Result<bool, Refusal>;
 }
 
 impl Pipelines {
     /// Sets the cluster to which the server belongs.
-    pub(crate) fn join(&self, cluster: Weak<dyn Replicated>) {
+    pub(crate) fn set_cluster(&self, cluster: Weak<dyn Replicated>) {
         self.cluster.set(cluster).expect("a server starts once");
     }
 
@@ -68,23 +68,31 @@ impl Pipelines {
     }
 
     /// Makes a replica's open stream available to clients as a pipeline, without starting its stages. `id` is
-    /// the pipeline's id in the cluster's list. An error is also recorded as the pipeline's failure.
+    /// the pipeline's id, which all replicas share. An error is also recorded as the pipeline's failure.
     pub(crate) fn host(&self, definition: &Definition, id: u64, stream: Stream) -> Result<(), Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
         let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
-        if let Err(problems) = &opened {
-            self.fail(&definition.name, problems.clone());
+        match opened {
+            Ok(pipeline) => {
+                self.insert(&definition.name, pipeline, Some(Instance::Replicated(id)));
+                Ok(())
+            }
+            Err(problems) => {
+                self.record_failure(&definition.name, problems.clone());
+                Err(problems)
+            }
         }
-        self.insert(&definition.name, opened?, Some(Instance::Replicated(id)));
-        Ok(())
     }
 
     /// Takes a replicated pipeline away from clients, and stops its inputs and stages, so that the cluster
     /// can close the stream. Until the pipeline is hosted again, clients are asked to retry.
     pub(crate) fn release(&self, name: &str) {
-        let removed = self.take_out(name);
+        let removed = self.remove_from_open(name);
         // Requests for the pipeline get this problem until `host` clears it.
-        self.fail(name, vec![Problem::new("another server is taking over the pipeline").help("try again")]);
+        self.record_failure(
+            name,
+            vec![Problem::new("another server is taking over the pipeline").help("try again")],
+        );
         if let Some(hosted) = removed {
             // Publishers are cached for later requests, and the cluster needs all handles of the stream
             // dropped.

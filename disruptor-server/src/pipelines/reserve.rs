@@ -11,16 +11,16 @@ const FILE: &str = ".reserve";
 
 const MAX_RESERVE_BYTES: u64 = 2 << 20;
 
-/// Removes the reserve file if the disk is nearly full, which gives groups and stages room to store their
-/// progress. Creates the file if there is plenty of room. Errors are ignored, because the next call tries
-/// again.
+/// Creates or removes the reserve file, whose only purpose is to hold some disk space. If the disk is nearly
+/// full, the file is removed, which gives consumer groups and stages room to store their progress. If there
+/// is plenty of room, the file is created. Errors are ignored, because the next call tries again.
 pub(crate) fn adjust_reserve(directory: &Path) {
     let Ok(system) = rustix::fs::statvfs(directory) else { return };
     let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
     let free_bytes = bytes(system.f_bavail);
     let disk_bytes = bytes(system.f_blocks);
     let reserve_bytes = MAX_RESERVE_BYTES.min(disk_bytes / 64);
-    // The two limits are far apart, so that removing the file doesn't make the next call create it again.
+    // These thresholds are far apart, so that removing the file doesn't make the next call create it again.
     let is_nearly_full = free_bytes < reserve_bytes / 4;
     let has_plenty_of_room = free_bytes >= 4 * reserve_bytes;
     let path = directory.join(FILE);

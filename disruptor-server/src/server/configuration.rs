@@ -20,7 +20,8 @@ impl Builder {
     /// # Errors
     /// Returns [`Error::Config`] with every error, its location and a hint.
     pub fn check(&self) -> Result<(), Error> {
-        // `read_config` needs the services, which a start would also put into `kinds` first.
+        // `read_config` expects the services in `builder.kinds`. Put them there as a start would, but in a
+        // copy of the builder.
         let mut builder = self.clone();
         builder.kinds.services = Services::new(&self.services)?;
         let (config, _) = read_config(&builder)?;
@@ -46,7 +47,8 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
     {
         problems.push(problem.at("/server/bind"));
     }
-    problems.extend(config.find_unworkable(address.map_or(ADDRESS, String::as_str)));
+    let address_or_default = address.map_or(ADDRESS, String::as_str);
+    problems.extend(config.find_unworkable(address_or_default));
     if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
         problems.push(Problem::new(error.to_string()).at("/server/tls"));
     }
@@ -61,8 +63,7 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
 /// cluster settings override the file's, and its tokens, origins and pipelines are added. Also returns the
 /// stage kinds, with the permissions that the file grants.
 pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
-    // Check the names of the program's own engines and declared pipelines that the server monitors.
-    builder.embedded.check()?;
+    builder.embedded.check_names()?;
     let mut kinds = builder.kinds.clone();
     let mut config = match &builder.config {
         Some(path) => Config::open(path, &mut kinds)?,
@@ -72,26 +73,28 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
     add_access(&mut config, builder)?;
     add_pipelines(&mut config, builder, &kinds)?;
     let is_cluster = config.server.cluster.is_some();
-    // Each service needs two pipelines: its log and its outputs.
+    // Also add the two pipelines that each service needs: its log and its outputs.
     kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
     Ok((config, kinds))
 }
 
-/// Lets the builder's cluster settings override the file's. Fails if `--node` was given without a cluster:
-/// without `--cluster`, peers, or a cluster in the file.
+/// Lets the builder's cluster settings override the file's. Fails if `--node` was given, but neither the
+/// builder nor the file configures a cluster.
 fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config, Error> {
     let has_peers = builder.cluster_options.peers.is_some();
-    // `needs_cluster` means that `--node` was given without `--cluster`.
-    if builder.needs_cluster && !has_peers && config.server.cluster.is_none() {
+    let is_cluster_configured = has_peers || config.server.cluster.is_some();
+    if builder.is_node_given_without_cluster && !is_cluster_configured {
         let problem = Problem::new("`--node` needs a cluster");
         return Err(
             vec![problem.help("add `--peers`, or `server.cluster.peers` in the configuration")].into()
         );
     }
-    // Peers alone make a cluster too.
+    // If the builder has peers, the server joins a cluster even without any other cluster setting.
     if builder.cluster.is_some() || has_peers {
-        let overrides = builder.cluster.clone().unwrap_or_default();
-        config.server.cluster = Some(overrides.or(config.server.cluster.unwrap_or_default()));
+        let from_builder = builder.cluster.clone().unwrap_or_default();
+        let from_file = config.server.cluster.unwrap_or_default();
+        // This `or` merges field by field.
+        config.server.cluster = Some(from_builder.or(from_file));
     }
     config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
     Ok(config)
@@ -148,12 +151,12 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
 ///
 /// That table is checked only here, when the server starts. `Builder::check` skips it, because that check may
 /// run in a different program, or on a machine with different cores.
-pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), Error> {
+pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) -> Result<(), Error> {
     let problems = builder.kinds.services.place(&config.options.services);
     if problems.is_empty() {
         return Ok(());
     }
-    // Only a file can have that table, so there are no problems without one.
+    // The `else` never happens: the problems are in `server.services`, which only a file can set.
     let Some(path) = &builder.config else { return Ok(()) };
     // The file is read again, to give each problem its line and column.
     Err(Document::open(path)?.place_all(problems).into())
@@ -162,8 +165,11 @@ pub(super) fn place_services(builder: &Builder, config: &Config) -> Result<(), E
 /// Refuses to start if a service's pipeline would use a directory that holds other data. Otherwise the
 /// service would replay unrelated events as calls, or would miss its real log and start with an empty state.
 pub(super) fn check_service_directories(builder: &Builder) -> Result<(), Error> {
-    for service in builder.kinds.services.all().map(|host| &host.name) {
-        for directory in [service, &outputs_name(service)].map(|name| builder.data.join(name)) {
+    for host in builder.kinds.services.all() {
+        let service = &host.name;
+        let log_directory = builder.data.join(service);
+        let outputs_directory = builder.data.join(outputs_name(service));
+        for directory in [log_directory, outputs_directory] {
             if let Some(problem) = check_service_directory(&directory, service, &builder.data) {
                 return Err(vec![problem].into());
             }
@@ -180,8 +186,9 @@ fn check_service_directory(directory: &Path, service: &str, data: &Path) -> Opti
         let text = format!("{path} holds a pipeline that isn't part of the service");
         return Some(Problem::new(text).help("choose another data directory, or delete that pipeline"));
     }
-    // A service without a server stores no definition, and keeps its streams in `log` and `outputs`. A server
-    // looks for each stream in `stream`, within its pipeline's directory.
+    // A service can also run without a server. It then stores no definition, and keeps its streams in the
+    // subdirectories `log` and `outputs`. A server wouldn't find them there, because it keeps each stream in
+    // the subdirectory `stream` of a separate pipeline.
     if !Pipeline::exists(directory) && directory.join("log").is_dir() {
         let text = format!("{path} holds a service that ran without a server");
         let outputs = data.join(outputs_name(service));

@@ -16,13 +16,13 @@ use tokio::runtime::{self, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::configuration::{check_service_directories, place_services, read_config};
+use super::configuration::{check_service_directories, read_config, set_cores_and_wait_strategies};
 use super::{Running, Server};
 use crate::app::{App, Policy};
 use crate::builder::Builder;
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::observe::{Embedded, Observer, Watch};
+use crate::observe::{Embedded, MonitoringThreads, Observer};
 use crate::pipeline::StageKinds;
 use crate::pipelines::{Created, Opener, Pipelines, Refusal};
 use crate::services::Services;
@@ -57,7 +57,10 @@ impl Server {
         let runtime = start_runtime(&config)?;
         let (listener, local) = listen(&runtime, &builder, &config)?;
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
-        let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
+        let traces = match builder.traces.as_deref() {
+            Some(collector) => Traces::start(collector)?,
+            None => None,
+        };
 
         let pipelines = open_data_directory(&builder, kinds)?;
         let cluster = join_cluster(&config, &pipelines, local)?;
@@ -66,38 +69,37 @@ impl Server {
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
-        // If the start is slow, a request may arrive before its configured pipeline exists. Register these
-        // pipelines as expected, so that such a request creates its pipeline instead of finding nothing.
-        app.pipelines.expect(&config.pipelines);
-        // Serving begins when `started` is sent below, or after the maximum delay if the start takes longer.
+        // Queue the configured pipelines before serving. A request for one that doesn't exist yet then
+        // creates it, instead of finding nothing.
+        app.pipelines.queue_configured(&config.pipelines);
+        // Serving begins at `started.send` below, or after `max_start_delay` if the start takes longer.
         let (started, connections) = serve_later(&runtime, listener, &app, max_start_delay(&builder));
         let opener = open_and_create_pipelines(&app, config)?;
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
-        let watch = start_upkeep(&runtime, &app)?;
-        // Serve requests from now on. The receiver is gone if the server is already answering.
+        let monitoring = start_upkeep(&runtime, &app)?;
+        // Serve requests from now on. The send fails if the delay has passed and serving has already begun.
         let _ = started.send(());
 
-        let running = Running { opener, watch, runtime, app, connections, builder, traces };
+        let running = Running { opener, monitoring, runtime, app, connections, builder, traces };
         Ok(Self { address: local, running: Some(running) })
     }
 }
 
 /// Reads and checks the configuration, and applies it to the services, the stage kinds and the memory budget.
 fn prepare(builder: &mut Builder) -> Result<(Config, StageKinds), Error> {
-    // Another server may have been started from a clone of this builder. `apart` makes a copy that shares no
-    // pipelines, services or crash records with that server.
-    builder.kinds = builder.kinds.apart();
+    // Another server may have been started from a clone of this builder. Share no pipelines, services or
+    // crash records with that server.
+    builder.kinds = builder.kinds.without_server_state();
     // The budget gets its real limit below, once the configuration has been read and checked.
     builder.kinds.set_memory(Budget::new(usize::MAX));
     builder.kinds.services = Services::new(&builder.services)?;
     let (config, mut kinds) = read_config(builder)?;
-    // Set the idle policy in both copies of the kinds: `kinds` is for this start, and a reload derives new
-    // kinds from the builder's.
+    // Both copies need the idle policy: this start uses `kinds`, and a later reload begins with a clone of
+    // `builder.kinds`.
     builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
     kinds.idle.clone_from(&builder.kinds.idle);
     check_service_directories(builder)?;
-    // Give the services their configured cores and wait strategies.
-    place_services(builder, &config)?;
+    set_cores_and_wait_strategies(builder, &config)?;
     if config.server.cluster.is_some() {
         kinds.services.set_clustered();
     }
@@ -108,9 +110,11 @@ fn prepare(builder: &mut Builder) -> Result<(Config, StageKinds), Error> {
 /// Starts the threads that serve requests.
 fn start_runtime(config: &Config) -> Result<Runtime, Error> {
     let threads = config.server.threads.unwrap_or_else(|| {
-        thread::available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, MAX_DEFAULT_THREADS)
+        let cores = thread::available_parallelism().map_or(1, |cores| cores.get());
+        (cores / 2).clamp(1, MAX_DEFAULT_THREADS)
     });
     runtime::Builder::new_multi_thread()
+        // The configuration may say 0, on which tokio would panic.
         .worker_threads(threads.max(1))
         .thread_name("http")
         .event_interval(TASKS_PER_SOCKET_POLL)
@@ -134,10 +138,10 @@ fn listen(runtime: &Runtime, builder: &Builder, config: &Config) -> Result<(TcpL
     Ok((listener, local))
 }
 
-/// Locks the data directory, and lists its pipelines. From now on, blocking requests to a service wait for
-/// its first start.
+/// Locks the data directory, and lists its pipelines without opening them.
 fn open_data_directory(builder: &Builder, kinds: StageKinds) -> Result<Arc<Pipelines>, Error> {
     for host in kinds.services.all() {
+        // The service hasn't started yet. Make blocking requests wait for its start instead of failing.
         host.backend.expect_start();
     }
     let pipelines = Pipelines::open(&builder.data, kinds)
@@ -164,13 +168,12 @@ fn open_and_create_pipelines(app: &Arc<App>, config: Config) -> Result<Option<Op
     Ok(opener)
 }
 
-/// Starts the background work: the observer's periodic monitoring (`Watch`), the upkeep of consumer groups,
-/// and the return of unused memory to the OS.
-fn start_upkeep(runtime: &Runtime, app: &App) -> Result<Watch, Error> {
-    let watch = Watch::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
+/// Starts the background work: monitoring, the upkeep of consumer groups, and returning memory to the OS.
+fn start_upkeep(runtime: &Runtime, app: &App) -> Result<MonitoringThreads, Error> {
+    let monitoring = MonitoringThreads::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
     runtime.spawn(http::groups::maintain(Arc::downgrade(&app.pipelines)));
     runtime.spawn(memory::return_unused(app.memory.clone()));
-    Ok(watch)
+    Ok(monitoring)
 }
 
 /// Spawns the task that serves requests. The task first waits up to `max_delay` for the returned sender to
@@ -184,12 +187,13 @@ fn serve_later(
     let (started, has_started) = oneshot::channel();
     let serve = http::serve(listener, Arc::clone(app), http::routes(Arc::clone(app)));
     let connections = runtime.spawn(async move {
-        // A failed start drops the sender, which gives `Ok(Err(_))`, and nothing is served. After a timeout,
-        // which gives `Err(_)`, serving begins although the start is still running.
-        let has_failed = matches!(tokio::time::timeout(max_delay, has_started).await, Ok(Err(_)));
-        if !has_failed {
-            serve.await;
+        let waited = tokio::time::timeout(max_delay, has_started).await;
+        if let Ok(Err(_sender_dropped)) = waited {
+            // The start has failed, so serve nothing.
+            return;
         }
+        // The start has finished, or is still running after `max_delay`.
+        serve.await;
     });
     (started, connections)
 }
@@ -201,8 +205,7 @@ fn join_cluster(
     local: SocketAddr,
 ) -> Result<Option<Arc<Cluster>>, Error> {
     let Some(settings) = &config.server.cluster else { return Ok(None) };
-    // Take the replicas off the list of pipelines that wait to be opened, because the cluster opens them.
-    pipelines.find_replicas();
+    pipelines.leave_replicas_to_cluster();
     let scheme = if config.server.tls.is_some() { "https" } else { "http" };
     let default_url = || config.cluster_options.reachable_address(settings, local);
     let url = with_scheme(&settings.url.clone().unwrap_or_else(default_url), scheme);
@@ -220,20 +223,24 @@ fn open_observer(
     observer.scrubs.configure(config.options.scrub);
     let observer = Arc::new(observer);
     if let Some(cluster) = cluster {
-        let observer = Arc::downgrade(&observer);
-        cluster.share_alerts_of(Box::new(move |limits| Some(observer.upgrade()?.evaluate(limits).alerts)));
+        // The observer holds the cluster, so a strong reference would form a cycle.
+        let weak_observer = Arc::downgrade(&observer);
+        cluster.set_alert_source(Box::new(move |thresholds| {
+            let observer = weak_observer.upgrade()?;
+            Some(observer.evaluate(thresholds).alerts)
+        }));
     }
     observer
 }
 
-/// Creates the configured pipelines that don't exist yet. In a cluster, the replicated ones are only
-/// registered with `want`, and the cluster creates them once it can reach its list of pipelines.
+/// Creates the configured pipelines that don't exist yet. In a cluster, a replicated pipeline is only queued
+/// here. The cluster creates it later, once the cluster's shared list of pipelines is reachable.
 pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     for definition in config.pipelines {
         if definition.is_replicated()
             && let Some(cluster) = &app.cluster
         {
-            cluster.want(definition);
+            cluster.queue_declaration(definition);
         } else {
             create_local_pipeline(app, definition)?;
         }
@@ -249,10 +256,9 @@ fn create_local_pipeline(app: &App, definition: Definition) -> Result<(), Error>
     if accepts_any_definition && app.pipelines.get(&name).is_some() {
         return Ok(());
     }
-    // `Known` means that the pipeline exists with this definition, and `Other` that it exists with another.
     let has_other_definition = match app.pipelines.create(definition) {
-        Ok(Created::New(_) | Created::Known(_)) => false,
-        Ok(Created::Other(_)) | Err(Refusal::Conflict(_)) => true,
+        Ok(Created::New(_) | Created::SameExists(_)) => false,
+        Ok(Created::OtherExists(_)) | Err(Refusal::Conflict(_)) => true,
         // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
         // still work.
         Err(_) if app.pipelines.failure(&name).is_some() => return Ok(()),
@@ -276,9 +282,10 @@ fn has_only_name(definition: &Definition) -> bool {
 /// Logs why pipelines can't be opened.
 pub(super) fn log_failures(app: &App) {
     for (name, problems) in app.pipelines.failures() {
-        if app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some()) {
-            // A replica is listed among the failures until the cluster has opened it. The replication of this
-            // one is running, so the cluster is still opening it.
+        // A replica is listed as failed until the cluster has opened it. If its replication is already
+        // running, that is no real failure.
+        let is_replicating = app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some());
+        if is_replicating {
             continue;
         }
         for problem in problems {

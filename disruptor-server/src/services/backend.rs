@@ -17,7 +17,7 @@ use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
 
 use super::calls::Calls;
-use super::contract::Published;
+use super::contract::ClientSchemas;
 use super::reply::{RequestError, Responding};
 
 pub(crate) type Connecting<'a> = BoxFuture<'a, Result<Box<dyn Calls>, CallError>>;
@@ -63,7 +63,7 @@ impl fmt::Display for Action {
 /// [`Service`](disruptor_service::Service).
 pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn topology(&self) -> &'static Topology;
-    fn stages(&self) -> &'static [StageInfo];
+    fn stage_infos(&self) -> &'static [StageInfo];
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
     fn isolate(&self, isolation: Arc<dyn Isolation>);
     fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error>;
@@ -92,7 +92,7 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     /// Stops the grace periods of the sessions, because their clients can't connect any more.
     fn hold_sessions(&self);
     /// Returns the schemas of the types that clients see.
-    fn published(&self) -> Published;
+    fn client_schemas(&self) -> ClientSchemas;
     /// Returns the function that writes an output event as JSON, if the service's contract has one.
     fn output_as_json(&self) -> Option<WriteJson>;
     /// Makes blocking requests wait for the service's first start, instead of failing.

@@ -12,7 +12,7 @@ use super::reply::RequestError;
 
 pub(super) struct BinaryFormat<D: Declaration> {
     parse: fn(&[u8]) -> Result<D::Input, BoxError>,
-    show: fn(&D::Reply, &mut Vec<u8>) -> Result<(), BoxError>,
+    write: fn(&D::Reply, &mut Vec<u8>) -> Result<(), BoxError>,
     /// True if the log can store a call's body as it is. This depends only on the input's type, but finding
     /// it out takes a value of that type, so the first call decides.
     is_stored_as_sent: OnceLock<bool>,
@@ -37,7 +37,7 @@ impl<D: Declaration> BinaryFormat<D> {
     {
         Self {
             parse: Binary::read_untrusted,
-            show: |reply, into| Binary::write(reply, into),
+            write: |reply, into| Binary::write(reply, into),
             is_stored_as_sent: OnceLock::new(),
         }
     }
@@ -50,27 +50,31 @@ impl<D: Declaration> BinaryFormat<D> {
         body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
         let input = (self.parse)(body).map_err(invalid_input)?;
-        // If the input's type has `stored_as_binary!(unchecked: …)`, the log stores postcard without checking
-        // that it reads back the same. The body can then go into the log as it is.
-        if *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input)) {
+        // A type that is declared with `stored_as_binary!(unchecked: …)` is logged as postcard, without a
+        // check that it reads back the same. For such a type, `body` can go into the log as it is.
+        let is_stored_as_sent = *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input));
+        if is_stored_as_sent {
             return Ok(body);
         }
-        // Encode any other input again, which checks that it reads back the same. Refuse a type that the log
-        // stores as JSON: the check would then test the JSON, and not the postcard that the client has sent.
-        let encode_result = Binary::refusing_json(|| connection.encode(&input)).map_err(stored_as_json)?;
-        Ok(encode_result?)
+        // Any other type needs that check, which `connection.encode` makes while it encodes `input` again.
+        match Binary::refusing_json(|| connection.encode(&input)) {
+            Ok(encoded) => Ok(encoded?),
+            // `connection.encode` has written JSON, because the log stores this type as JSON. Checking the
+            // JSON says nothing about the client's postcard, so refuse the call.
+            Err(reason) => Err(stored_as_json(reason)),
+        }
     }
 
     /// Appends a reply to `into` as postcard. Fails if the reply wouldn't read back the same, or if its type
     /// is stored as JSON. The check encodes the reply into `scratch` first.
     #[inline]
-    pub(super) fn show(
+    pub(super) fn write_postcard(
         &self,
         reply: &D::Reply,
         scratch: &mut EncodeBuffer,
         into: &mut Vec<u8>,
     ) -> Result<(), BoxError> {
         Binary::check_reply(scratch, reply)?;
-        (self.show)(reply, into)
+        (self.write)(reply, into)
     }
 }

@@ -4,7 +4,7 @@
 //! The client numbers its calls, and *acknowledges* a number when it needs no more replies below it. A
 //! *retry* is a call that the client sends again after a reconnect, and that the service may already have. An
 //! *outcome* is a call's reply or error. To *stage* a call is to parse it and keep it until it is *admitted*,
-//! which appends it to the log. A parameter `message` is the outgoing WebSocket message, which holds many
+//! which appends it to the log. A parameter `outgoing` is the next WebSocket message, which holds many
 //! frames. A *private message* is one that a stage has sent to the client's session.
 
 use std::collections::VecDeque;
@@ -26,6 +26,9 @@ const MAX_KEPT_BYTES: usize = 256 << 10;
 
 /// The calls in flight are limited so that their replies take about this much memory.
 const MAX_REPLIES_BYTES: usize = 4 << 20;
+
+/// No private message has a lower sequence than this.
+const BEFORE_ALL_MESSAGES: Sequence = -1;
 
 #[derive(Clone, Copy)]
 pub(crate) enum SessionState {
@@ -73,15 +76,15 @@ pub(crate) trait Calls: Send {
     /// Appends the staged calls to the log. After an error, the calls that weren't appended stay staged.
     fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError>;
     /// Drops the staged calls, and returns their number.
-    fn discard(&mut self) -> usize;
+    fn discard_staged(&mut self) -> usize;
     /// Collects the outcomes that have arrived. An error means that no more will.
     fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError>;
-    /// Appends replies and private messages to `message` as frames, while it is shorter than `max_bytes`.
+    /// Appends replies and private messages to `outgoing` as frames, while it is shorter than `max_bytes`.
     /// Returns the number of replies that it has appended. If a call has failed, or its reply can't be
     /// encoded, this stops there, and also returns that call's number and error.
     fn write_replies(
         &mut self,
-        message: &mut Vec<u8>,
+        outgoing: &mut Vec<u8>,
         max_bytes: usize,
     ) -> (usize, Option<(u64, RequestError)>);
     /// Whether `write_replies` has anything to write: an outcome or a private message.
@@ -99,7 +102,7 @@ pub(super) struct TypedCalls<D: Declaration> {
     /// For the check of binary replies.
     scratch: Option<EncodeBuffer>,
     /// The encoded inputs of the staged calls.
-    inputs: Vec<u8>,
+    staged_inputs: Vec<u8>,
     staged: Vec<Staged>,
     /// The size of the staged retries, whose inputs the connection keeps.
     retries_bytes: usize,
@@ -123,7 +126,7 @@ impl<D: Declaration> TypedCalls<D> {
             formats,
             encoding: Encoding::Json,
             scratch: None,
-            inputs: Vec::new(),
+            staged_inputs: Vec::new(),
             staged: Vec::new(),
             retries_bytes: 0,
             outcomes: VecDeque::new(),
@@ -147,22 +150,24 @@ impl<D: Declaration> TypedCalls<D> {
             connection.check(body)?;
             return Ok(body);
         }
-        Ok(connection.encode(&formats.parse(body).map_err(RequestError::Invalid)?)?)
+        let input = formats.parse(body).map_err(RequestError::Invalid)?;
+        Ok(connection.encode(&input)?)
     }
 
-    /// Encodes the body of a new call, and appends it to `inputs`.
+    /// Encodes the body of a new call, and appends it to `staged_inputs`.
     #[inline]
     fn append_input(&mut self, body: &[u8]) -> Result<(), RequestError> {
         // The client's session had ended before it connected. Such a connection answers only retries.
         if self.connection.ending().is_some() {
             return Err(CallError::SessionClosed.into());
         }
-        let most = self.connection.max_input_bytes();
+        let max_bytes = self.connection.max_input_bytes();
         let input = Self::encode(&mut self.connection, &self.formats, self.encoding, body)?;
-        if input.len() > most {
-            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most }).into());
+        if input.len() > max_bytes {
+            let too_large = PublishError::TooLarge { bytes: input.len(), most: max_bytes };
+            return Err(CallError::Publish(too_large).into());
         }
-        self.inputs.extend_from_slice(input);
+        self.staged_inputs.extend_from_slice(input);
         Ok(())
     }
 
@@ -173,24 +178,28 @@ impl<D: Declaration> TypedCalls<D> {
         let (_, outcome) = self.outcomes.front()?;
         match outcome {
             Ok(answer) => Some(answer.sequence),
-            // An error has no sequence. No private message is below -1, so the error is written at once.
-            Err(_) => Some(-1),
+            // An error has no sequence, and is written without waiting for any private message.
+            Err(_) => Some(BEFORE_ALL_MESSAGES),
         }
     }
 
-    /// Appends the session's private messages that are due before the next reply, as frames, until `message`
-    /// reaches `max_bytes`. Returns false if none is due. After true, more may be due, so call this again.
+    /// Appends the private messages that are due before the next reply, until `outgoing` reaches `max_bytes`.
+    /// A private message is one that a stage has sent to the client's session.
+    ///
+    /// Returns whether any was due. If so, more may be due, and the caller should call this again.
     #[inline]
-    fn write_private_messages(&mut self, message: &mut Vec<u8>, max_bytes: usize) -> bool {
-        // With `None`, no outcome is waiting, and the connection itself knows which messages are due.
-        let before = self.next_reply_sequence();
-        if !self.connection.has_messages(before) {
+    fn write_private_messages(&mut self, outgoing: &mut Vec<u8>, max_bytes: usize) -> bool {
+        // This is `None` if no reply is waiting to be written. The connection then decides by itself which
+        // private messages are due.
+        let next_reply = self.next_reply_sequence();
+        if !self.connection.has_messages(next_reply) {
             return false;
         }
-        self.connection.read_messages(before, |number, it| {
-            Frame::Message { number, sequence: it.sequence, time: it.time, payload: &it.json }
-                .encode(message);
-            message.len() < max_bytes
+        self.connection.read_messages(next_reply, |number, private| {
+            Frame::Message { number, sequence: private.sequence, time: private.time, payload: &private.json }
+                .encode(outgoing);
+            // The reading stops once this is false.
+            outgoing.len() < max_bytes
         });
         true
     }
@@ -201,24 +210,24 @@ impl<D: Declaration> TypedCalls<D> {
         &mut self,
         number: u64,
         answer: Answer<D::Reply>,
-        message: &mut Vec<u8>,
+        outgoing: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         let sequence = answer.sequence;
-        // `show` appends the reply's value: as postcard for a binary call, and otherwise as JSON.
-        let show = |message: &mut Vec<u8>| match (self.encoding, &self.formats.binary) {
+        let append_value = |outgoing: &mut Vec<u8>| match (self.encoding, &self.formats.binary) {
             (Encoding::Binary, Some(binary)) => {
-                binary.show(&answer.value, self.scratch.get_or_insert_with(EncodeBuffer::new), message)
+                let scratch = self.scratch.get_or_insert_with(EncodeBuffer::new);
+                binary.write_postcard(&answer.value, scratch, outgoing)
             }
-            _ => (self.formats.show)(answer.value, message).map_err(Into::into),
+            _ => (self.formats.write_json)(answer.value, outgoing).map_err(Into::into),
         };
-        // The payload starts empty, and `show` then encodes the reply directly into the message.
+        // The frame's payload is left empty, because `append_value` writes it directly into `outgoing`.
         let frame = Frame::Reply(Outcome::reply(number, sequence, b""));
-        frame.encode_with(message, show).map_err(|error| RequestError::Reply(sequence, error))
+        frame.encode_with(outgoing, append_value).map_err(|error| RequestError::Reply(sequence, error))
     }
 
     /// Gives the connection a retry's input, so that it can compare the retry with the logged call.
     #[cold]
-    fn expect_input(&mut self, number: u64, body: &[u8]) {
+    fn keep_retry_for_comparison(&mut self, number: u64, body: &[u8]) {
         // A body that can't be parsed is no error here, because an earlier build may have accepted it. The
         // unparsed body is then compared with the logged input.
         let input = match Self::encode(&mut self.connection, &self.formats, self.encoding, body) {
@@ -271,39 +280,42 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         self.connection.is_retry(number)
     }
 
+    /// Parses a call, and keeps it in `staged` until `admit` sends it to the service.
     fn stage(&mut self, number: u64, encoding: Encoding, body: &[u8]) -> Result<(), RequestError> {
         self.encoding = encoding;
         if encoding == Encoding::Binary {
-            // Without a binary format, even a retry is refused, because its reply can't be encoded.
+            // Fail if the service has no binary format. This refuses even a retry of an earlier call, because
+            // the reply couldn't be encoded.
             self.formats.binary()?;
         }
-        let start = self.inputs.len();
+        let start = self.staged_inputs.len();
         if self.connection.is_retry(number) {
-            // The service already has the call, and `try_send` ignores a retry's input. So add nothing to
-            // `inputs`. The body is only compared with the logged one.
-            self.expect_input(number, body);
+            // The service already has this call, so its input isn't sent again.
+            self.keep_retry_for_comparison(number, body);
         } else {
             self.append_input(body)?;
         }
-        self.staged.push(Staged { number, start, end: self.inputs.len() });
+        self.staged.push(Staged { number, start, end: self.staged_inputs.len() });
         Ok(())
     }
 
     fn staged_bytes(&self) -> usize {
-        self.inputs.len() + self.retries_bytes + size_of_val(&self.staged[..])
+        self.staged_inputs.len() + self.retries_bytes + size_of_val(&self.staged[..])
     }
 
+    /// Sends the calls that wait in `staged` to the service, which appends them to its log.
     fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError> {
-        // Compare the staged retries with the logged calls first. Another thread does that, and this fails
-        // with `Busy` until it has finished.
+        // Some staged calls may be retries, whose inputs must first be compared with the logged calls.
+        // Another thread compares them, and `try_compare` fails with `Busy` until that thread has finished.
         self.connection.try_compare()?;
         let mut admitted = 0;
         // Send the calls in runs of consecutive numbers, because `try_send` takes only the first number.
         for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
             let first = run[0].number;
-            let inputs = run.iter().map(|call| &self.inputs[call.start..call.end]);
-            // The client may have sent its acknowledgement after these calls, so `acknowledged` can exceed
-            // `first`. Each call of the run must still get its outcome, so acknowledge only earlier calls.
+            let inputs = run.iter().map(|call| &self.staged_inputs[call.start..call.end]);
+            // The client needs no more replies to calls below `acknowledged`. It may have said so after it
+            // sent this run, so `acknowledged` can exceed `first`. Each call of the run must still get its
+            // outcome, so acknowledge only the calls before the run.
             let acknowledged_before_run = acknowledged.min(first);
             if let Err(error) = self.connection.try_send(first, acknowledged_before_run, arrived, inputs) {
                 // This run and the later ones stay staged.
@@ -312,40 +324,46 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             }
             admitted += run.len();
         }
-        // The service has all the calls now, so the staged copies can go.
-        self.discard();
+        // The service has all the calls now.
+        self.discard_staged();
         Ok(())
     }
 
-    fn discard(&mut self) -> usize {
+    fn discard_staged(&mut self) -> usize {
         self.retries_bytes = 0;
-        self.inputs.clear();
-        self.inputs.shrink_to(MAX_KEPT_BYTES);
-        self.staged.drain(..).len()
+        self.staged_inputs.clear();
+        self.staged_inputs.shrink_to(MAX_KEPT_BYTES);
+        let discarded_calls = self.staged.len();
+        self.staged.clear();
+        discarded_calls
     }
 
     fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError> {
-        // The connection holds back a private message until the replies to earlier calls are passed on. Tell
-        // it which calls the client has acknowledged, because messages needn't wait for those replies.
+        // The connection holds back a message to the client's session until all earlier calls have their
+        // replies. Tell the connection not to wait for calls below `acknowledged`, whose replies the client
+        // no longer needs.
         self.connection.acknowledge(acknowledged);
-        let mut keep =
+        let mut queue_outcome =
             |number, outcome: Result<_, _>| self.outcomes.push_back((number, outcome.map_err(Box::new)));
-        while let Poll::Ready(result) = self.connection.poll_replies(context, &mut keep) {
+        while let Poll::Ready(result) = self.connection.poll_replies(context, &mut queue_outcome) {
             result?;
         }
         Ok(())
     }
 
+    /// Appends replies and the session's private messages to `outgoing`, and returns how many replies it has
+    /// appended. If a call has failed or its reply can't be encoded, this stops there, and also returns that
+    /// call's number and error.
     fn write_replies(
         &mut self,
-        message: &mut Vec<u8>,
+        outgoing: &mut Vec<u8>,
         max_bytes: usize,
     ) -> (usize, Option<(u64, RequestError)>) {
         let mut replies = 0;
         let mut total_bytes = 0;
-        while message.len() < max_bytes {
+        while outgoing.len() < max_bytes {
             // Private messages go out before the replies to later calls.
-            if self.write_private_messages(message, max_bytes) {
+            if self.write_private_messages(outgoing, max_bytes) {
                 continue;
             }
             let Some((number, outcome)) = self.outcomes.pop_front() else { break };
@@ -353,14 +371,15 @@ impl<D: Declaration> Calls for TypedCalls<D> {
                 Ok(answer) => answer,
                 Err(error) => return (replies, Some((number, RequestError::Service(*error)))),
             };
-            let start = message.len();
-            if let Err(error) = self.write_reply(number, answer, message) {
+            let start = outgoing.len();
+            if let Err(error) = self.write_reply(number, answer, outgoing) {
                 return (replies, Some((number, error)));
             }
             replies += 1;
-            total_bytes += message.len() - start;
+            total_bytes += outgoing.len() - start;
         }
-        // `window` uses the average to limit the calls in flight. Without replies, the old average stays.
+        // `Self::window` uses the average reply size to limit the calls in flight. If `replies` is 0, the old
+        // average stays.
         if let Some(average) = usize::checked_div(total_bytes, replies) {
             self.average_reply_bytes = average;
         }
@@ -372,7 +391,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn held_bytes(&self) -> usize {
-        self.inputs.capacity()
+        self.staged_inputs.capacity()
             + self.retries_bytes
             + self.staged.capacity() * size_of::<Staged>()
             + self.outcomes.capacity() * size_of::<Numbered<D::Reply>>()

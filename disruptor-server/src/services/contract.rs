@@ -8,21 +8,21 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
-const SCHEMAS: &str = "#/components/schemas/";
+const SCHEMAS_PREFIX: &str = "#/components/schemas/";
 
-/// Where the schemas of results are, until they have their final names.
-const WRITTEN: &str = "#/written/";
+/// The prefix of references to written types, until those have their final names.
+const TEMPORARY_PREFIX: &str = "#/written/";
 
 /// The types of a service. Any JSON can stand for one that is missing.
-pub(crate) struct Published {
+pub(crate) struct ClientSchemas {
     pub(super) input: Option<SchemaFn>,
     pub(super) reply: Option<SchemaFn>,
     pub(super) output: Option<SchemaFn>,
     pub(super) message: Option<SchemaFn>,
-    pub(super) queries: Vec<PublishedQuery>,
+    pub(super) queries: Vec<ClientQuery>,
 }
 
-pub(super) struct PublishedQuery {
+pub(super) struct ClientQuery {
     pub(super) name: Option<String>,
     pub(super) schemas: Option<QuerySchemas>,
 }
@@ -33,24 +33,24 @@ pub(super) struct QuerySchemas {
     pub(super) result: SchemaFn,
 }
 
-impl Published {
+impl ClientSchemas {
     /// Returns the service's OpenAPI document.
     pub(crate) fn openapi(&self, service: &str, version: u32) -> Value {
         let settings =
             |path: &'static str| SchemaSettings::draft2020_12().with(|it| it.definitions_path = path.into());
         // These collect the types that the service reads from clients, and those that it writes to them.
-        // References to written types get the temporary prefix `WRITTEN`, because a type that is both read
-        // and written may need a second name. `with_definitions` decides that, and replaces the prefix.
-        let mut read = settings(SCHEMAS).into_generator();
-        let mut written = settings(WRITTEN).for_serialize().into_generator();
+        // A type in both groups may need two schemas with different names. So references to written types get
+        // `TEMPORARY_PREFIX`, until `with_definitions` has chosen the final names.
+        let mut read = settings(SCHEMAS_PREFIX).into_generator();
+        let mut written = settings(TEMPORARY_PREFIX).for_serialize().into_generator();
         let paths = self.paths(service, &mut read, &mut written);
-        let others = self.other_schemas(service, &mut written);
+        let named = self.output_and_message_schemas(service, &mut written);
         let document = json!({
             "openapi": "3.1.0",
             "info": {"title": service, "version": version.to_string()},
             "paths": paths,
             "security": [{}, {"token": []}],
-            "components": {"schemas": others, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
+            "components": {"schemas": named, "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}}},
         });
         let apply_transforms = true;
         let read = read.take_definitions(apply_transforms);
@@ -68,24 +68,23 @@ impl Published {
         read: &mut SchemaGenerator,
         written: &mut SchemaGenerator,
     ) -> Map<String, Value> {
-        // A type without a schema gets `{}`, which accepts any JSON.
-        let schema = |of: Option<SchemaFn>, generator: &mut SchemaGenerator| {
-            of.map_or(json!({}), |of| of(generator).to_value())
-        };
         let mut paths = Map::new();
         let base = format!("/api/v1/disruptor/{service}");
         let timeout = parameter("timeout", "query", "number", "How long to wait for the reply, in seconds");
         let key = parameter("Idempotency-Key", "header", "string", "Makes the call safe to retry");
-        let input = schema(self.input, read);
-        let reply = schema(self.reply, written);
+        let input = schema_or_any(self.input, read);
+        let reply = schema_or_any(self.reply, written);
         paths.insert(format!("{base}/call"), operation("call", json!([timeout, key]), input, reply));
         let after = parameter("after", "query", "integer", "Wait until the state includes this sequence");
         let linearizable =
             parameter("linearizable", "query", "boolean", "See every call that was answered before");
-        for PublishedQuery { name, schemas } in &self.queries {
-            let body = schema(schemas.map(|it| it.body), read);
-            let result = schema(schemas.map(|it| it.result), written);
-            let path = name.as_ref().map_or("query".to_owned(), |name| format!("query/{name}"));
+        for ClientQuery { name, schemas } in &self.queries {
+            let body = schema_or_any(schemas.map(|schemas| schemas.body), read);
+            let result = schema_or_any(schemas.map(|schemas| schemas.result), written);
+            let path = match name {
+                Some(name) => format!("query/{name}"),
+                None => "query".to_owned(),
+            };
             let id = path.replace('/', "_");
             let parameters = json!([timeout, after, linearizable]);
             paths.insert(format!("{base}/{path}"), operation(&id, parameters, body, result));
@@ -93,12 +92,13 @@ impl Published {
         paths
     }
 
-    /// Returns the schemas of outputs and private messages. No route has them as its body, so they get names
-    /// of their own.
-    fn other_schemas(&self, service: &str, written: &mut SchemaGenerator) -> Map<String, Value> {
+    /// Returns the schemas of the service's output events and private messages. No route refers to these two
+    /// types, so they are listed under the fixed names `ServiceOutput` and `ServiceMessage`.
+    fn output_and_message_schemas(&self, service: &str, written: &mut SchemaGenerator) -> Map<String, Value> {
         let mut schemas = Map::new();
-        let mut add = |name: &str, of: SchemaFn, description: &str| {
-            schemas.insert(name.to_owned(), json!({"description": description, "allOf": [of(written)]}));
+        let mut add = |name: &str, make_schema: SchemaFn, description: &str| {
+            let schema = make_schema(written);
+            schemas.insert(name.to_owned(), json!({"description": description, "allOf": [schema]}));
         };
         if let Some(output) = self.output {
             add(
@@ -114,20 +114,29 @@ impl Published {
     }
 }
 
+/// Returns a type's schema. A type without one gets `{}`, which accepts any JSON.
+fn schema_or_any(make_schema: Option<SchemaFn>, generator: &mut SchemaGenerator) -> Value {
+    match make_schema {
+        Some(make_schema) => make_schema(generator).to_value(),
+        None => json!({}),
+    }
+}
+
 /// Adds the schemas of the types that the service reads from clients, and of those that it writes to them.
-/// Returns the document in its published form.
+/// Returns the document with all its schemas finalized.
 fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Map<String, Value>) -> Value {
-    // If one type is written differently than it is read, all types that are both read and written get a
-    // second schema, `NAMEWritten`. That also covers the types that contain the differing one.
+    // A type `Order` that is written differently than it is read needs a second schema, `OrderWritten`. So
+    // does every type that contains it. Instead of searching for those types, give a second schema to all
+    // types that are both read and written, as soon as one of them differs.
     let suffix = if is_any_written_differently(read, written) { "Written" } else { "" };
-    let written_name =
+    let final_name =
         |name: &str| if read.contains_key(name) { format!("{name}{suffix}") } else { name.to_owned() };
     let schemas = document["components"]["schemas"].as_object_mut().expect("it is an object");
-    schemas.extend(written.iter().map(|(name, schema)| (written_name(name), schema.clone())));
-    // Without a suffix, this overwrites the written schemas of the same names, which are equal.
+    schemas.extend(written.iter().map(|(name, schema)| (final_name(name), schema.clone())));
+    // With an empty `suffix`, a read schema replaces the written one of the same name. The two are equal.
     schemas.extend(read.clone());
-    schemas.insert("ServiceProblem".to_owned(), problem());
-    published_form(document, &written_name)
+    schemas.insert("ServiceProblem".to_owned(), problem_schema());
+    finalize_schemas(document, &final_name)
 }
 
 /// Whether any type has one schema when it is read, and another when it is written.
@@ -135,19 +144,18 @@ fn is_any_written_differently(read: &Map<String, Value>, written: &Map<String, V
     let keep_name = str::to_owned;
     written.iter().any(|(name, as_written)| {
         let Some(as_read) = read.get(name) else { return false };
-        // References begin with `WRITTEN` in a written schema, and with `SCHEMAS` in a read one. Convert
-        // them, so that this alone is no difference.
-        *as_read != published_form(as_written.clone(), &keep_name)
+        // The references in `as_written` still have `TEMPORARY_PREFIX`, which must not count as a difference.
+        // `finalize_schemas` gives them the same prefix as those in `as_read`.
+        *as_read != finalize_schemas(as_written.clone(), &keep_name)
     })
 }
 
 /// Rewrites the schemas in `value` to the form that clients get. Map types use `propertyNames` instead of
-/// `patternProperties`, and references to written types point to their final names, which `written_name`
-/// returns.
-fn published_form(mut value: Value, written_name: &dyn Fn(&str) -> String) -> Value {
+/// `patternProperties`, and a reference with `TEMPORARY_PREFIX` is redirected to its type's `final_name`.
+fn finalize_schemas(mut value: Value, final_name: &dyn Fn(&str) -> String) -> Value {
     change_recursively(&mut value, &|part: &mut Value| {
         replace_pattern_properties(part);
-        replace_written_reference(part, written_name);
+        finalize_reference(part, final_name);
     });
     value
 }
@@ -162,11 +170,13 @@ fn change_recursively(value: &mut Value, change: &dyn Fn(&mut Value)) {
     change(value);
 }
 
-/// Rewrites a reference from `#/written/NAME` to `#/components/schemas/` and the type's final name. Leaves
-/// any other value alone.
-fn replace_written_reference(value: &mut Value, written_name: &dyn Fn(&str) -> String) {
-    if let Some(name) = value.get("$ref").and_then(|it| it.as_str()?.strip_prefix(WRITTEN)) {
-        value["$ref"] = format!("{SCHEMAS}{}", written_name(name)).into();
+/// If `value` is a reference to `#/written/NAME`, makes it point to `#/components/schemas/FINAL`, where
+/// `FINAL` is what `final_name` returns for `NAME`.
+fn finalize_reference(value: &mut Value, final_name: &dyn Fn(&str) -> String) {
+    if let Some(Value::String(reference)) = value.get("$ref")
+        && let Some(name) = reference.strip_prefix(TEMPORARY_PREFIX)
+    {
+        value["$ref"] = format!("{SCHEMAS_PREFIX}{}", final_name(name)).into();
     }
 }
 
@@ -175,8 +185,9 @@ fn replace_written_reference(value: &mut Value, written_name: &dyn Fn(&str) -> S
 fn replace_pattern_properties(schema: &mut Value) {
     let Some(patterns) = schema.get("patternProperties").and_then(Value::as_object) else { return };
     // The two forms mean the same only if every key must match a single pattern.
-    let has_other_keys = schema["additionalProperties"] != false || schema.get("properties").is_some();
-    if patterns.len() != 1 || has_other_keys {
+    let forbids_unmatched_keys = schema["additionalProperties"].as_bool() == Some(false);
+    let has_named_keys = schema.get("properties").is_some();
+    if patterns.len() != 1 || !forbids_unmatched_keys || has_named_keys {
         return;
     }
     let Some((pattern, values)) = patterns.clone().into_iter().next() else { return };
@@ -188,16 +199,19 @@ fn replace_pattern_properties(schema: &mut Value) {
 /// Gives each enum variant with fields a named schema of its own, such as `CommandBid` for `Command::Bid`.
 /// Client generators would give unnamed variants numbers instead, and some fail on them.
 fn name_variants(schemas: &mut Map<String, Value>) {
-    for (name, mut schema) in schemas.clone() {
-        for variant in schema.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
-            if let Some(variant_name) = name_of_variant(&name, variant)
+    for (enum_name, mut schema) in schemas.clone() {
+        let Some(Value::Array(variants)) = schema.get_mut("oneOf") else { continue };
+        for variant in variants {
+            if let Some(variant_name) = name_of_variant(&enum_name, variant)
                 && !schemas.contains_key(&variant_name)
             {
-                let reference = json!({"$ref": format!("{SCHEMAS}{variant_name}")});
-                schemas.insert(variant_name, std::mem::replace(variant, reference));
+                // Move the variant's schema out of the enum, and leave a reference in its place.
+                let reference = json!({"$ref": format!("{SCHEMAS_PREFIX}{variant_name}")});
+                schemas.insert(variant_name, variant.take());
+                *variant = reference;
             }
         }
-        schemas.insert(name, schema);
+        schemas.insert(enum_name, schema);
     }
 }
 
@@ -206,12 +220,16 @@ fn name_variants(schemas: &mut Map<String, Value>) {
 /// identifier.
 fn name_of_variant(enum_name: &str, variant: &Value) -> Option<String> {
     let fields = variant["properties"].as_object()?;
-    // The variant's name is the constant in its tag field, as in `{"type": "Bid", ...}`. Without such a
-    // field, the name is the only key, as in `{"Bid": {...}}`.
-    let constant = fields.values().find_map(|field| field["const"].as_str());
-    let tag = constant.or(fields.keys().next().map(String::as_str)).unwrap_or_default();
+    let tag = fields.values().find_map(|field| field["const"].as_str());
+    let variant_name = match tag {
+        // The name is the constant in the tag field, as in `{"type": "Bid", ...}`.
+        Some(tag) => tag,
+        // The name is the only key, as in `{"Bid": {...}}`.
+        None => fields.keys().next().map_or("", String::as_str),
+    };
+    let words = variant_name.split(|sign: char| !sign.is_ascii_alphanumeric());
     let mut name = enum_name.to_owned();
-    for word in tag.split(|sign: char| !sign.is_ascii_alphanumeric()).filter(|word| !word.is_empty()) {
+    for word in words.filter(|word| !word.is_empty()) {
         name.push_str(&word[..1].to_uppercase());
         name.push_str(&word[1..]);
     }
@@ -227,7 +245,7 @@ fn parameter(name: &str, location: &str, kind: &str, description: &str) -> Value
 fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {
     let properties = json!({"sequence": {"type": "integer", "format": "int64"}, "reply": reply});
     let response = json!({"type": "object", "required": ["sequence", "reply"], "properties": properties});
-    let problem = json!({"$ref": format!("{SCHEMAS}ServiceProblem")});
+    let problem = json!({"$ref": format!("{SCHEMAS_PREFIX}ServiceProblem")});
     let mut operation = json!({
         "operationId": id,
         "parameters": parameters,
@@ -246,7 +264,7 @@ fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {
 }
 
 /// Returns the schema of an error response.
-fn problem() -> Value {
+fn problem_schema() -> Value {
     let text = json!({"type": "string"});
     json!({
         "type": "object",

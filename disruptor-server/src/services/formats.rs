@@ -11,13 +11,13 @@ use super::reply::RequestError;
 
 type Parse<T> = Box<dyn Fn(&[u8]) -> Result<T, BoxError> + Send + Sync>;
 /// Appends a reply as JSON.
-type Show<T> = Box<dyn Fn(T, &mut Vec<u8>) -> serde_json::Result<()> + Send + Sync>;
+type WriteReply<T> = Box<dyn Fn(T, &mut Vec<u8>) -> serde_json::Result<()> + Send + Sync>;
 
 /// The conversions of one service.
 pub(super) struct Formats<D: Declaration> {
     parse: Parse<D::Input>,
     pub(super) syntax: Syntax,
-    pub(super) show: Show<D::Reply>,
+    pub(super) write_json: WriteReply<D::Reply>,
     /// The conversions for binary calls, which use postcard. `None` if the user supplies custom conversions,
     /// because the service's types may then lack serde's traits.
     pub(super) binary: Option<BinaryFormat<D>>,
@@ -67,7 +67,7 @@ fn input_syntax<T: Any>() -> Syntax {
 /// Appends a reply as JSON. A `Vec<u8>` doesn't become an array of numbers. Like an event's data, it is
 /// written as the JSON that it holds, or else as a string, or else as `{"base64": ...}`.
 #[inline]
-fn show_reply<T: Serialize + Any>(reply: T, into: &mut Vec<u8>) -> serde_json::Result<()> {
+fn write_reply_as_json<T: Serialize + Any>(reply: T, into: &mut Vec<u8>) -> serde_json::Result<()> {
     let as_bytes = (&reply as &dyn Any).downcast_ref::<Vec<u8>>();
     match as_bytes {
         Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
@@ -86,18 +86,18 @@ impl<D: Declaration> Formats<D> {
         Self {
             parse: Box::new(parse_input::<D::Input>),
             syntax: input_syntax::<D::Input>(),
-            show: Box::new(show_reply::<D::Reply>),
+            write_json: Box::new(write_reply_as_json::<D::Reply>),
             binary: Some(BinaryFormat::new()),
         }
     }
 
-    /// Uses the user's own conversions.
+    /// Uses the user's own conversions. `show` turns a reply into the value that is sent as JSON.
     pub(super) fn custom<R: Serialize>(
         parse: impl Fn(&[u8]) -> Result<D::Input, BoxError> + Send + Sync + 'static,
         show: impl Fn(D::Reply) -> R + Send + Sync + 'static,
     ) -> Self {
-        let show = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
-        Self { parse: Box::new(parse), syntax: Syntax::Custom, show, binary: None }
+        let write_json = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
+        Self { parse: Box::new(parse), syntax: Syntax::Custom, write_json, binary: None }
     }
 
     pub(super) fn parse(&self, body: &[u8]) -> Result<D::Input, String> {

@@ -26,7 +26,7 @@ pub(crate) struct ServiceHost {
     streams: Mutex<Streams>,
     pub(crate) replica: ReplicaState,
     /// The last failure that was written to the server's log.
-    pub(super) logged: Mutex<String>,
+    pub(super) last_logged_failure: Mutex<String>,
     pub(super) log_stages: LogStages,
     pub(crate) leader_check: Mutex<LeaderCheck>,
     /// Each client's connection holds a clone.
@@ -55,7 +55,7 @@ struct Streams {
     leads: bool,
     log_state: LogState,
     /// The first sequence of the next outputs stream that is created, if the cluster has chosen it.
-    first_output: Option<Sequence>,
+    chosen_first_output: Option<Sequence>,
 }
 
 /// Whether the service may use its log. A local log is always usable.
@@ -85,6 +85,11 @@ impl Streams {
             _ => None,
         }
     }
+
+    /// Whether the service has been given these streams to run on.
+    fn is_service_attached(&self) -> bool {
+        self.both_if_usable().is_some()
+    }
 }
 
 impl ServiceHost {
@@ -94,7 +99,7 @@ impl ServiceHost {
             backend,
             streams: Mutex::default(),
             replica: ReplicaState::default(),
-            logged: Mutex::default(),
+            last_logged_failure: Mutex::default(),
             log_stages: LogStages::default(),
             leader_check: Mutex::default(),
             connections: Arc::new(()),
@@ -106,8 +111,9 @@ impl ServiceHost {
         Arc::clone(&self.connections)
     }
 
+    /// Returns the number of the clients' connections.
     pub(super) fn connections(&self) -> usize {
-        // Every clone but the host's own belongs to a connection.
+        // Each connection holds a clone of this `Arc`. The `- 1` leaves out `self.connections` itself.
         Arc::strong_count(&self.connections) - 1
     }
 
@@ -124,17 +130,16 @@ impl ServiceHost {
         }
     }
 
-    /// Returns the sequence at which a new outputs stream begins. The cluster can choose it, with
-    /// `set_first_output`. Otherwise it comes from the log's snapshot, or is `None` if the log isn't open or
-    /// the outputs stream exists already.
+    /// Returns the first sequence for a new outputs stream. If the cluster has chosen a sequence, that choice
+    /// always wins. Otherwise the sequence comes from the log's snapshot, or is `None` if the log isn't open
+    /// or the outputs stream exists already.
     fn choose_first_output(&self) -> Option<Sequence> {
-        let chosen_by_cluster = lock(&self.streams).first_output;
+        let chosen_by_cluster = lock(&self.streams).chosen_first_output;
         if chosen_by_cluster.is_some() {
             return chosen_by_cluster;
         }
         let log = lock(&self.streams).log.clone()?;
-        // An existing stream needs no first sequence. Return early, because `first_output` below reads a
-        // whole snapshot.
+        // An existing stream needs no first sequence, so avoid the cost of reading a whole snapshot below.
         if self.has_outputs_beside(&log) {
             return None;
         }
@@ -152,7 +157,7 @@ impl ServiceHost {
 
     /// Gives the service the stream of one of its two pipelines. `definition` tells whether that is the log
     /// or the outputs. Once the service has both streams, it starts to recover. Dropping the result takes the
-    /// stream away again.
+    /// stream away again. `isolation` records the service's crashes, and is used only with the log.
     pub(crate) fn link(
         self: &Arc<Self>,
         definition: &Definition,
@@ -166,9 +171,9 @@ impl ServiceHost {
         } else {
             streams.outputs = Some(stream);
             // The stream exists, so the sequence that was chosen for its creation has served its purpose.
-            streams.first_output = None;
+            streams.chosen_first_output = None;
         }
-        self.attach(&streams);
+        self.attach_if_ready(&streams);
         Link { host: Arc::clone(self), is_log, is_released: AtomicBool::new(false) }
     }
 
@@ -185,9 +190,8 @@ impl ServiceHost {
         drop(stream.latencies());
         streams.log = Some(stream);
         let is_local = !definition.is_replicated();
-        // A log is unconverted if it must be replicated, but is still local. The service then refuses calls,
-        // because the cluster may have another log under the same name.
-        self.replica.set_unconverted(self.replica.needs_replication() && is_local);
+        // While this is set, the service refuses calls: the cluster may have another log with the same name.
+        self.replica.set_log_awaiting_replication(self.replica.needs_replication() && is_local);
         if let Some(isolation) = isolation {
             // The service reports each run of a handler to `isolation`, so that the server can tell which
             // input has crashed the process.
@@ -197,7 +201,7 @@ impl ServiceHost {
     }
 
     /// Starts the service if it has both streams, and its log is usable.
-    fn attach(&self, streams: &Streams) {
+    fn attach_if_ready(&self, streams: &Streams) {
         let Some((log_stream, outputs)) = streams.both_if_usable() else { return };
         if streams.leads {
             self.backend.lead();
@@ -212,22 +216,22 @@ impl ServiceHost {
         LogAccess { state: streams.log_state, leads: streams.leads }
     }
 
-    /// Moves the log from one state to another, and attaches or detaches the service accordingly. Does
-    /// nothing if the log isn't in the state `from`, as after it has been reopened.
-    pub(crate) fn advance_log(&self, from: LogState, to: LogState) {
+    /// Changes the log's state from `from` to `to`. The service runs only while that state is `Usable`, so
+    /// this may attach or detach it. Does nothing if the state isn't `from`, as after the log was reopened.
+    pub(crate) fn change_log_state(&self, from: LogState, to: LogState) {
         let mut streams = lock(&self.streams);
         if streams.log_state == from {
-            if streams.both_if_usable().is_some() {
+            if streams.is_service_attached() {
                 self.backend.detach();
             }
             streams.log_state = to;
-            self.attach(&streams);
+            self.attach_if_ready(&streams);
         }
     }
 
     /// Sets the first sequence to use if the outputs stream is recreated.
     pub(crate) fn set_first_output(&self, first: Sequence) {
-        lock(&self.streams).first_output = Some(first);
+        lock(&self.streams).chosen_first_output = Some(first);
     }
 }
 
@@ -252,12 +256,11 @@ impl Link {
     /// Whether the pipeline's stages may run on this server. The stages of the outputs run only on the
     /// leader.
     pub(crate) fn runs_stages(&self) -> bool {
-        self.is_log || self.host.replica.runs_stages()
+        self.is_log || self.host.replica.runs_output_stages()
     }
 
-    /// Lets the service accept calls, because this server may write to the log. Does nothing for the link of
-    /// the outputs, for a released link, or while the log is *unconverted*: still local, although it must be
-    /// replicated.
+    /// Lets the service accept calls, because this server may write to the log. Does nothing unless `self`
+    /// is the log's `Link` and hasn't been released. Also does nothing while the log awaits replication.
     pub(crate) fn lead(&self) {
         let mut streams = lock(&self.host.streams);
         if streams.leads {
@@ -265,12 +268,12 @@ impl Link {
         }
         // Relaxed: the lock orders all accesses.
         let is_released = self.is_released.load(Ordering::Relaxed);
-        if !self.is_log || is_released || self.host.replica.is_unconverted() {
+        if !self.is_log || is_released || self.host.replica.is_log_awaiting_replication() {
             return;
         }
         streams.leads = true;
-        // A service that isn't running yet gets the lead from `attach`.
-        if streams.both_if_usable().is_some() {
+        // A service that isn't attached yet is told to lead when it is attached.
+        if streams.is_service_attached() {
             self.host.backend.lead();
         }
     }
@@ -283,10 +286,10 @@ impl Link {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
         }
-        // Forbid the stages of the outputs to run here, until the cluster allows them again. A server without
-        // a cluster ignores this flag.
-        self.host.replica.set_runs_stages(false);
-        if streams.both_if_usable().is_some() {
+        // In a cluster, the stages that read the outputs may not run here until the cluster allows it again.
+        // A server without a cluster ignores this call.
+        self.host.replica.set_runs_output_stages(false);
+        if streams.is_service_attached() {
             self.host.backend.detach();
         }
         if self.is_log {

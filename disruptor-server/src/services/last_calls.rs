@@ -11,32 +11,34 @@ const MAX_SEARCHED_ENTRIES: Sequence = 1 << 18;
 ///
 /// It searches backwards in growing steps, through at most `MAX_SEARCHED_ENTRIES` entries.
 pub(crate) fn find_last_calls(log: &Stream, calls: u64) -> Result<Sequence, ConsumeError> {
-    let mut missing = calls;
+    let mut missing_calls = calls;
     let mut end = log.committed();
-    let mut step = 64;
-    let first = log.first_sequence()?;
-    let search_limit = first.max(end - MAX_SEARCHED_ENTRIES);
-    while end > search_limit {
-        let start = search_limit.max(end - step);
+    let mut step_entries = 64;
+    let first_in_log = log.first_sequence()?;
+    let lowest_start = first_in_log.max(end - MAX_SEARCHED_ENTRIES);
+    while end > lowest_start {
+        let start = lowest_start.max(end - step_entries);
         let found = calls_between(log, start, end)?;
-        if found.len() as u64 >= missing {
-            // The last `missing` calls of this range complete the count.
-            return Ok(found[found.len() - missing as usize]);
+        if found.len() as u64 >= missing_calls {
+            let surplus_calls = found.len() - missing_calls as usize;
+            return Ok(found[surplus_calls]);
         }
-        missing -= found.len() as u64;
+        missing_calls -= found.len() as u64;
         end = start;
-        step *= 4;
+        step_entries *= 4;
     }
-    // The search has ended with `missing` calls still to find. If it has reached the log's first entry, this
-    // returns `first`. Otherwise it is an estimate, which takes every entry before `end` for a call.
-    Ok(end.saturating_sub_unsigned(missing).max(first))
+    // The search has found too few calls. Assume that every entry before the searched ones is a call.
+    let estimate = end.saturating_sub_unsigned(missing_calls);
+    Ok(estimate.max(first_in_log))
 }
 
 /// Returns the sequences of the calls in `start..end`.
 fn calls_between(log: &Stream, start: Sequence, end: Sequence) -> Result<Vec<Sequence>, ConsumeError> {
     let mut entries = log.consumer(Start::At(start));
     let mut found = Vec::new();
-    while let Some(entry) = entries.try_next()?.filter(|entry| entry.sequence < end) {
+    while let Some(entry) = entries.try_next()?
+        && entry.sequence < end
+    {
         if !is_internal(&entry) {
             found.push(entry.sequence);
         }

@@ -13,12 +13,17 @@ use crate::util::lock;
 /// The stages' names, which are also their kinds, in the order of [`Stream::latencies`].
 const NAMES: [&str; 2] = ["journal", "replicate"];
 
-/// Returns the histogram of how long the log's entries have waited for their sync if `stage` is `journal`, or
-/// from then on for their commit if it is `replicate`. Returns `None` for any other stage.
+/// Returns the latency histogram of the stage `journal` or `replicate`, or `None` for any other stage.
 pub(crate) fn log_latencies(stage: &StageStatus, log: &Stream) -> Option<LatencyHistogram> {
-    let latencies = log.latencies();
-    let index = NAMES.iter().position(|name| *name == stage.kind)?;
-    latencies.into_iter().nth(index)
+    let [until_sync, from_sync_to_commit] = log.latencies();
+    let [journal, replicate] = NAMES;
+    if stage.kind == journal {
+        Some(until_sync)
+    } else if stage.kind == replicate {
+        Some(from_sync_to_commit)
+    } else {
+        None
+    }
 }
 
 /// What the two stages remember from one report to the next.
@@ -26,20 +31,21 @@ pub(crate) fn log_latencies(stage: &StageStatus, log: &Stream) -> Option<Latency
 pub(super) struct LogStages(Mutex<[RecentLatency; 2]>);
 
 impl LogStages {
-    /// Returns the status of `journal` and `replicate`. The caller adds their upstream stages. Each latency
-    /// is the median of the entries since the last call, so this also updates what `self` remembers.
+    /// Returns the status of the stages `journal` and `replicate`, without their upstream stages, which the
+    /// caller adds. Each latency is the median of the entries since the previous call.
     pub(super) fn status(&self, log: &Stream) -> [StageStatus; 2] {
         // All three sequences only grow. Reading the smallest first therefore ensures that `committed <=
         // synced <= published`.
         let committed = log.committed();
         let synced = log.synced();
         let published = log.next_sequence();
-        let mut stages = progress(published, synced, committed);
+        let [mut journal, mut replicate] = progress(published, synced, committed);
         let mut recent = lock(&self.0);
-        for ((stage, recent), all) in stages.iter_mut().zip(&mut *recent).zip(log.latencies()) {
-            stage.latency = recent.update(all).map(|median| median.as_secs_f64());
-        }
-        stages
+        let [recent_journal, recent_replicate] = &mut *recent;
+        let [until_sync, from_sync_to_commit] = log.latencies();
+        journal.latency = recent_journal.update_median(until_sync).map(|it| it.as_secs_f64());
+        replicate.latency = recent_replicate.update_median(from_sync_to_commit).map(|it| it.as_secs_f64());
+        [journal, replicate]
     }
 }
 
@@ -58,16 +64,18 @@ fn progress(published: Sequence, synced: Sequence, committed: Sequence) -> [Stag
 
 #[derive(Debug, Default)]
 struct RecentLatency {
-    seen: LatencyHistogram,
+    all_at_last_call: LatencyHistogram,
     median: Option<Duration>,
 }
 
 impl RecentLatency {
     /// Returns the median latency of the entries since the last call, or the previous result if there were no
     /// such entries. `all` is the cumulative histogram of all entries.
-    fn update(&mut self, all: LatencyHistogram) -> Option<Duration> {
-        self.median = all.since(&self.seen).summary().map(|new| new.p50).or(self.median);
-        self.seen = all;
+    fn update_median(&mut self, all: LatencyHistogram) -> Option<Duration> {
+        if let Some(new_entries) = all.since(&self.all_at_last_call).summary() {
+            self.median = Some(new_entries.p50);
+        }
+        self.all_at_last_call = all;
         self.median
     }
 }

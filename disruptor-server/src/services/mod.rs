@@ -75,18 +75,19 @@ pub(crate) fn is_plain_name(name: &str) -> bool {
 
 /// Returns a problem for each name of a query that is invalid, or that repeats an earlier one.
 fn check_query_names(service: &str, names: &[String]) -> Vec<Problem> {
-    let check = |(index, name): (usize, &String)| {
+    let mut problems = Vec::new();
+    for (index, name) in names.iter().enumerate() {
         let (fault, help) = if !is_plain_name(name) {
             ("a query with the invalid name", "use one or more ASCII letters, digits, `-` and `_`")
         } else if names[..index].contains(name) {
             ("two queries with the name", "rename one of the queries")
         } else {
-            return None;
+            continue;
         };
         let text = format!("the service `{}` has {fault} `{}`", service.escape_debug(), name.escape_debug());
-        Some(Problem::new(text).help(help))
-    };
-    names.iter().enumerate().filter_map(check).collect()
+        problems.push(Problem::new(text).help(help));
+    }
+    problems
 }
 
 /// Whether the definition describes the log of a service.
@@ -108,6 +109,7 @@ impl Services {
         let is_outputs_name = |name: &String| added.iter().any(|(other, _)| outputs_name(other) == *name);
         for (name, backend) in added {
             problems.extend(check_query_names(name, &backend.query_names()));
+            let is_running = || !matches!(backend.phase(), (Phase::Detached, _));
             if name.len() > MAX_NAME_BYTES || !is_plain_name(name) {
                 let text = format!("`{}` isn't a valid name for a service", name.escape_debug());
                 let help = format!("use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`");
@@ -115,7 +117,7 @@ impl Services {
             } else if hosts.contains_key(name) || is_outputs_name(name) {
                 let text = format!("two services need the pipeline `{name}`");
                 problems.push(Problem::new(text).help("rename one of the services"));
-            } else if !matches!(backend.phase(), (Phase::Detached, _)) {
+            } else if is_running() {
                 let text = format!("the service `{name}` is already running");
                 problems
                     .push(Problem::new(text).help("pass its builder to `Served::new`, without starting it"));
@@ -129,13 +131,13 @@ impl Services {
         let services = Self(Arc::new(hosts));
         // Connect without a relay to other servers. A server of a cluster later connects again, with its
         // relay.
-        services.connect(None).map_err(|error| vec![Problem::new(error.to_string())])?;
+        services.connect_channels(None).map_err(|error| vec![Problem::new(error.to_string())])?;
         Ok(services)
     }
 
     /// Lets the services send messages to each other. `relay` carries messages to the services that other
     /// servers lead. Without a relay, a service gets its messages only if this server leads it.
-    pub(crate) fn connect(&self, relay: Option<Relay>) -> Result<(), disruptor_service::Error> {
+    pub(crate) fn connect_channels(&self, relay: Option<Relay>) -> Result<(), disruptor_service::Error> {
         let mut channels = Channels::new().relay(relay);
         for host in self.all() {
             channels = host.backend.add_to(channels, &host.name);

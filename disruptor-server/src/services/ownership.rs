@@ -11,11 +11,11 @@ use super::{Services, is_log, outputs_name};
 
 /// Explains why only the service may write to a pipeline. Returns `None` if no service owns the pipeline.
 pub(crate) fn write_protection(definition: &Definition) -> Option<Problem> {
-    Some(protection(&definition.name, definition.service.as_ref()?))
+    Some(write_refusal(&definition.name, definition.service.as_ref()?))
 }
 
 /// Returns the error for an attempt to write to `pipeline`, which `service` owns.
-fn protection(pipeline: &str, service: &str) -> Problem {
+fn write_refusal(pipeline: &str, service: &str) -> Problem {
     let part = if pipeline == service { "log" } else { "outputs" };
     Problem::new(format!("only the service `{service}` writes to `{pipeline}`, which holds its {part}"))
         .help(format!("send inputs to the service with POST /api/v1/disruptor/{service}/call"))
@@ -25,14 +25,17 @@ impl Services {
     /// Sets the key `service` of a user's definition to the service that owns the pipeline, if any. Fails if
     /// the user has set the key to anything else. For a service's outputs, it also clears `consistency`.
     ///
-    /// `stored` is the owner in the pipeline's stored definition. It applies even if this program doesn't run
-    /// that service.
-    pub(crate) fn adopt(
+    /// `stored_owner` comes from the pipeline's stored definition. It applies even if this program doesn't
+    /// run that service.
+    pub(crate) fn assign_owner(
         &self,
         mut definition: Definition,
-        stored: Option<String>,
+        stored_owner: Option<String>,
     ) -> Result<Definition, Problem> {
-        let owner = stored.or_else(|| Some(self.owner_of(&definition.name)?.name.clone()));
+        let owner = match stored_owner {
+            Some(owner) => Some(owner),
+            None => self.owner_of(&definition.name).map(|host| host.name.clone()),
+        };
         if definition.service.is_some() && definition.service != owner {
             let problem = Problem::new("only the server sets the key `service`").at("/service");
             return Err(problem.help("remove the key; a program adds a service with `Builder::service`"));
@@ -54,19 +57,22 @@ impl Services {
         pipelines: &mut Vec<Definition>,
         is_cluster: bool,
     ) -> Result<(), Problem> {
+        let mut take_with_owner = |name: &str| {
+            let stored_owner = None;
+            self.assign_owner(take_definition(pipelines, name), stored_owner)
+        };
         let mut owned = Vec::new();
         for host in self.all() {
-            for name in [host.name.clone(), outputs_name(&host.name)] {
-                let mut definition = self.adopt(take_definition(pipelines, &name), None)?;
-                if is_cluster && is_log(&definition) {
-                    definition.consistency.get_or_insert(Consistency::Quorum);
-                    if definition.is_replicated() {
-                        // The service then refuses calls for as long as its log is still local.
-                        host.replica.set_needs_replication();
-                    }
+            let mut log = take_with_owner(&host.name)?;
+            if is_cluster {
+                log.consistency.get_or_insert(Consistency::Quorum);
+                if log.is_replicated() {
+                    // The service then refuses calls for as long as its log is still local.
+                    host.replica.set_needs_replication();
                 }
-                owned.push(definition);
             }
+            let outputs = take_with_owner(&outputs_name(&host.name))?;
+            owned.extend([log, outputs]);
         }
         self.check_channels(&owned)?;
         pipelines.splice(..0, owned);
@@ -103,14 +109,14 @@ impl Services {
         let mut problems = Vec::new();
         for (target, place) in targets {
             if let Some(owner) = self.owner_of(target) {
-                problems.push(protection(target, &owner.name).at(place));
+                problems.push(write_refusal(target, &owner.name).at(place));
             }
         }
         let name = &definition.name;
         let Some(service) = self.owning_service(definition) else { return problems };
         // The pipeline belongs to a service, so no input may publish to it.
         if !definition.inputs.is_empty() {
-            problems.push(protection(name, service).at("/inputs"));
+            problems.push(write_refusal(name, service).at("/inputs"));
         }
         // A service's log has the service's own name.
         if name == service {

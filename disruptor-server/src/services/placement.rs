@@ -17,7 +17,7 @@ impl Services {
             // A JSON pointer escapes `~` and `/`.
             let table = format!("/server/services/{}", name.replace('~', "~0").replace('/', "~1"));
             let Some(host) = self.get(name) else {
-                problems.push(self.unknown(name).at(table));
+                problems.push(self.unknown_service_problem(name).at(table));
                 continue;
             };
             // An empty list of cores, or no wait strategy, keeps what the service's builder has set.
@@ -31,7 +31,7 @@ impl Services {
     }
 
     /// Returns the problem for a configured name that none of the program's services has.
-    fn unknown(&self, name: &str) -> Problem {
+    fn unknown_service_problem(&self, name: &str) -> Problem {
         let known: Vec<_> = self.all().map(|host| host.name.as_str()).collect();
         let help = match closest(name, known.iter().copied()) {
             Some(closest) => format!("write `{closest}`"),

@@ -11,7 +11,7 @@ impl ServiceHost {
     /// doesn't stand for election.
     pub(crate) fn readiness(&self, leads: bool) -> Readiness {
         // An operator is making this replica the leader, even if it has diverged.
-        if self.replica.is_overruled() {
+        if self.replica.is_forced_ready() {
             return Readiness::Ready;
         }
         let (phase, failure) = self.backend.phase();
@@ -32,7 +32,8 @@ impl ServiceHost {
     fn readiness_after_failure(&self, kind: FailureKind, leads: bool) -> Readiness {
         let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
         match kind {
-            // A diverged replica is barred. `may_lead` turns true once the divergence has been accepted.
+            // A diverged replica doesn't stand for election, unless an operator has accepted the divergence,
+            // which `may_lead` checks.
             FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
             // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
             // too, so the leadership would move endlessly.

@@ -26,11 +26,11 @@ pub(crate) struct ReplicaState {
     /// Set if the service's log is configured to be replicated.
     needs_replication: AtomicBool,
     /// Set while the open log is still local, although it is configured to be replicated.
-    is_unconverted: AtomicBool,
+    is_log_awaiting_replication: AtomicBool,
     /// Set while the cluster lets the stages of the outputs pipeline run on this server.
-    runs_stages: AtomicBool,
+    runs_output_stages: AtomicBool,
     /// Set while an operator is forcing this replica to become the leader despite a divergence.
-    is_overruled: AtomicBool,
+    is_forced_ready: AtomicBool,
     /// The problem with this replica's outputs that prevents it from leading.
     outputs_problem: Mutex<Option<String>>,
     outputs: Mutex<OutputsState>,
@@ -62,23 +62,23 @@ impl ReplicaState {
     }
 
     /// Records whether the open log is still local, although the configuration says that it is replicated.
-    pub(super) fn set_unconverted(&self, is_unconverted: bool) {
-        self.is_unconverted.store(is_unconverted, Ordering::Relaxed);
+    pub(super) fn set_log_awaiting_replication(&self, is_awaiting: bool) {
+        self.is_log_awaiting_replication.store(is_awaiting, Ordering::Relaxed);
     }
 
     /// Whether the open log is still local, although it must be replicated. The service must then refuse
     /// calls, because the cluster may have another log under the same name.
-    pub(super) fn is_unconverted(&self) -> bool {
-        self.is_unconverted.load(Ordering::Relaxed)
+    pub(super) fn is_log_awaiting_replication(&self) -> bool {
+        self.is_log_awaiting_replication.load(Ordering::Relaxed)
     }
 
     /// Whether the stages of the outputs pipeline may run on this server.
-    pub(crate) fn runs_stages(&self) -> bool {
-        !self.is_clustered() || self.runs_stages.load(Ordering::Relaxed)
+    pub(crate) fn runs_output_stages(&self) -> bool {
+        !self.is_clustered() || self.runs_output_stages.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_runs_stages(&self, runs: bool) {
-        self.runs_stages.store(runs, Ordering::Relaxed);
+    pub(crate) fn set_runs_output_stages(&self, runs: bool) {
+        self.runs_output_stages.store(runs, Ordering::Relaxed);
     }
 
     pub(crate) fn set_outputs_problem(&self, problem: Option<String>) {
@@ -89,16 +89,16 @@ impl ReplicaState {
         lock(&self.outputs_problem).clone()
     }
 
-    pub(super) fn is_overruled(&self) -> bool {
-        self.is_overruled.load(Ordering::Relaxed)
+    pub(super) fn is_forced_ready(&self) -> bool {
+        self.is_forced_ready.load(Ordering::Relaxed)
     }
 
-    /// Sets `is_overruled` while `call` runs. With that flag, `readiness` reports the replica as ready to
-    /// lead, so that an operator can make a diverged replica the leader.
-    pub(crate) fn overrule<T>(&self, call: impl FnOnce() -> T) -> T {
-        self.is_overruled.store(true, Ordering::Relaxed);
+    /// Makes the replica count as ready to lead while `call` runs, so that an operator can make a diverged
+    /// replica the leader.
+    pub(crate) fn count_as_ready_during<T>(&self, call: impl FnOnce() -> T) -> T {
+        self.is_forced_ready.store(true, Ordering::Relaxed);
         let result = call();
-        self.is_overruled.store(false, Ordering::Relaxed);
+        self.is_forced_ready.store(false, Ordering::Relaxed);
         result
     }
 }

@@ -20,18 +20,18 @@ pub(crate) struct Replied {
 }
 
 impl Replied {
-    /// Builds the body `{"sequence":N,"reply":VALUE}`, with a newline at its end. `show` appends `VALUE`, the
-    /// JSON of the service's reply.
+    /// Builds the body `{"sequence":N,"reply":VALUE}`, with a newline at its end. `VALUE` is the JSON of the
+    /// service's reply.
     pub(super) fn new(
         sequence: Sequence,
-        show: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
+        append_value: impl FnOnce(&mut Vec<u8>) -> serde_json::Result<()>,
     ) -> Result<Self, RequestError> {
         let mut text = Vec::with_capacity(128);
         text.extend_from_slice(b"{\"sequence\":");
         text.extend_from_slice(itoa::Buffer::new().format(sequence).as_bytes());
         text.extend_from_slice(b",\"reply\":");
         let start = text.len();
-        show(&mut text).map_err(|error| RequestError::Reply(sequence, error.into()))?;
+        append_value(&mut text).map_err(|error| RequestError::Reply(sequence, error.into()))?;
         let value = start..text.len();
         text.extend_from_slice(b"}\n");
         Ok(Self { sequence, text, value })

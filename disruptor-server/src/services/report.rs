@@ -21,19 +21,21 @@ impl ServiceHost {
     }
 
     /// Returns why the service answers no requests on this server, or `None` if it works.
-    pub(crate) fn outage(&self) -> Option<String> {
+    pub(crate) fn outage_reason(&self) -> Option<String> {
         self.outage_in(&self.status())
     }
 
-    /// Like `outage`, for a status that the caller already has.
+    /// Returns why the service, which has this `status`, answers no requests here, or `None` if it works.
     fn outage_in(&self, status: &ServiceStatus) -> Option<String> {
-        // A log is unconverted while it is still local, although the configuration says that it is
-        // replicated. The service then refuses calls, but its status doesn't show that.
-        let unconverted = "the service accepts no calls until its local log is replicated; see the alerts";
-        match outage_shown_by(status) {
-            None if self.replica.is_unconverted() => Some(unconverted.to_owned()),
-            reason => reason,
+        if let Some(reason) = outage_shown_by(status) {
+            return Some(reason);
         }
+        // The status doesn't show this reason.
+        if self.replica.is_log_awaiting_replication() {
+            let reason = "the service accepts no calls until its local log is replicated; see the alerts";
+            return Some(reason.to_owned());
+        }
+        None
     }
 
     /// Whether the service has stopped only because a handover has closed its log, which soon opens again.
@@ -44,31 +46,33 @@ impl ServiceHost {
     /// Adds the service and its declared stages to `pipeline`, the status of the service's log. If the
     /// service answers no requests, this marks the pipeline as unavailable. It also writes a new failure to
     /// the server's log.
-    pub(crate) fn complete(&self, pipeline: &mut PipelineStatus, log: &Stream) {
+    pub(crate) fn add_to_status(&self, pipeline: &mut PipelineStatus, log: &Stream) {
         let status = self.backend.status();
-        let service = self.describe(&status);
-        // Don't log the failure that a handover causes by closing the service's log. The handover has its own
-        // line in the server's log.
+        let api_status = self.describe(&status);
+        // A handover of the leadership closes the service's log, which makes the service fail. Don't report
+        // that failure, because the server reports the handover itself.
         if !self.is_in_handover(&status) {
-            self.log_failure(&service);
+            self.log_failure_if_new(&api_status);
         }
-        if let Some(reason) = self.outage_in(&service) {
+        if let Some(reason) = self.outage_in(&api_status) {
             pipeline.state = PipelineState::Unavailable;
             pipeline.problem.get_or_insert(reason);
         }
-        pipeline.stages.extend(self.stages(&status, log));
-        pipeline.service = Some(service);
+        pipeline.stages.extend(self.describe_stages(&status, log));
+        pipeline.service = Some(api_status);
     }
 
     /// Returns the declared stages and their order.
     pub(crate) fn topology(&self) -> Topology {
         let topology = self.backend.topology();
-        let infos = self.backend.stages();
-        // `infos` lacks `journal` and `replicate`, which have no handler. Their kind is their name.
-        let stages = self.ordered_stages().into_iter().map(|(name, after)| TopologyStage {
-            name: name.to_owned(),
-            kind: infos.iter().find(|info| info.name == name).map_or(name, kind).to_owned(),
-            after,
+        let infos = self.backend.stage_infos();
+        let stages = self.ordered_stages().into_iter().map(|(name, after)| {
+            let stage_kind = match infos.iter().find(|info| info.name == name) {
+                Some(info) => kind_name(info),
+                // `journal` and `replicate` have no handler, and so no info. Their kind is their name.
+                None => name,
+            };
+            TopologyStage { name: name.to_owned(), kind: stage_kind.to_owned(), after }
         });
         let drawing =
             Drawing::from(topology).order_only().of_pipeline(&self.name, topology.ring, topology.producers);
@@ -94,22 +98,23 @@ impl ServiceHost {
         let mut ordered = Vec::new();
         while let Some(next) = (0..stages.len()).find(|index| can_be_next(&placed, *index)) {
             placed.push(next);
-            let after = stages[next].after.iter().map(|upstream| stages[*upstream].name.to_owned());
-            ordered.push((stages[next].name, after.collect::<Vec<_>>()));
+            let stage = &stages[next];
+            let upstream_names = stage.after.iter().map(|upstream| stages[*upstream].name.to_owned());
+            ordered.push((stage.name, upstream_names.collect::<Vec<_>>()));
         }
         ordered
     }
 
     /// Returns the status of the declared stages. Every stage comes after its upstream stages.
-    fn stages(&self, status: &Status, log: &Stream) -> Vec<StageStatus> {
-        let infos = self.backend.stages();
-        let in_ring = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
-        let figures = StageFigures::new(status, &in_ring, infos);
+    fn describe_stages(&self, status: &Status, log: &Stream) -> Vec<StageStatus> {
+        let infos = self.backend.stage_infos();
+        let ring_stages = self.backend.monitor().map(|monitor| monitor.snapshot().stages).unwrap_or_default();
+        let figures = StageFigures::new(status, &ring_stages, infos);
         let log_stages = self.log_stages.status(log);
         let mut stages = Vec::<StageStatus>::new();
         for (name, after) in self.ordered_stages() {
             if let Some(info) = infos.iter().find(|info| info.name == name) {
-                let stage = figures.describe(info, after, &stages);
+                let stage = figures.describe_stage(info, after, &stages);
                 stages.push(stage);
             } else if let Some(stage) = log_stages.iter().find(|it| it.name == name).cloned() {
                 // `journal` and `replicate` have no handler, so their figures come from the log.
@@ -157,19 +162,35 @@ impl ServiceHost {
 
     /// Describes a failure, with the commands that resolve it.
     pub(crate) fn describe_failure(&self, failure: &Failure) -> ServiceFailure {
-        let name = &self.name;
-        // `text` ends with `; HINT`. The API reports the reason and the help separately, so that ending is
-        // stripped below.
         let text = failure.to_string();
+        // The API reports the reason and the help separately, so cut the hint off the end of `text`.
+        let reason = text.strip_suffix(&format!("; {}", failure.hint())).unwrap_or(&text);
+        let (kind, help) = self.kind_and_help(failure);
+        build!(ServiceFailure {
+            kind: kind.to_owned(),
+            stage: failure.stage.clone(),
+            sequence: failure.sequence,
+            reason: reason.to_owned(),
+            help,
+        })
+    }
+
+    /// Returns the API's name for a failure's kind, and the advice that tells an operator how to resolve it.
+    fn kind_and_help(&self, failure: &Failure) -> (&'static str, String) {
+        let name = &self.name;
         let hint = failure.hint();
         let skip = |sequence| format!("skip that sequence with `disruptor service skip {name} {sequence}`");
-        let (kind, help) = match (failure.kind, failure.sequence) {
+        match (failure.kind, failure.sequence) {
             (FailureKind::Input, _) if !failure.can_be_skipped() => ("input", hint.to_owned()),
             (FailureKind::Input, Some(at)) => ("input", format!("deploy a fix, or {}", skip(at))),
             (FailureKind::Timer(_), Some(at)) => ("timer", format!("deploy a fix, or {}", skip(at))),
-            (FailureKind::Effect, at) => {
-                let skip = at.map(|at| format!(", or {}", skip(at))).unwrap_or_default();
-                ("effect", format!("fix the cause and run `disruptor service restart {name}`{skip}"))
+            (FailureKind::Effect, Some(at)) => {
+                let help =
+                    format!("fix the cause and run `disruptor service restart {name}`, or {}", skip(at));
+                ("effect", help)
+            }
+            (FailureKind::Effect, None) => {
+                ("effect", format!("fix the cause and run `disruptor service restart {name}`"))
             }
             (FailureKind::Diverged, Some(at)) if self.replica.is_clustered() => {
                 let help = format!(
@@ -193,19 +214,12 @@ impl ServiceHost {
             (FailureKind::Version, _) => ("version", hint.to_owned()),
             (FailureKind::Storage, _) => ("storage", format!("check the disk; {hint}")),
             _ => ("other", hint.to_owned()),
-        };
-        build!(ServiceFailure {
-            kind: kind.to_owned(),
-            stage: failure.stage.clone(),
-            sequence: failure.sequence,
-            reason: text.strip_suffix(&format!("; {hint}")).unwrap_or(&text).to_owned(),
-            help,
-        })
+        }
     }
 
     /// Writes each new failure to the server's log once.
-    fn log_failure(&self, status: &ServiceStatus) {
-        let mut logged = lock(&self.logged);
+    fn log_failure_if_new(&self, status: &ServiceStatus) {
+        let mut logged = lock(&self.last_logged_failure);
         match &status.failure {
             Some(failure) if *logged != failure.reason => {
                 log(format_args!(
@@ -226,56 +240,65 @@ impl ServiceHost {
 /// The figures from which the status of a stage with a handler is computed.
 struct StageFigures<'a> {
     status: &'a Status,
-    in_ring: &'a [StageSnapshot],
+    ring_stages: &'a [StageSnapshot],
     /// The ring's cursor of the slowest stage that isn't an effect. That stage is at `status.processed`.
     slowest_cursor: Sequence,
 }
 
 impl<'a> StageFigures<'a> {
-    fn new(status: &'a Status, in_ring: &'a [StageSnapshot], infos: &[StageInfo]) -> Self {
-        let is_effect = |name: &str| infos.iter().any(|it| it.name == name && it.kind == StageKind::Effect);
-        // `slowest_cursor` must correspond to `status.processed`, which doesn't wait for effects.
-        let cursors = in_ring.iter().filter(|it| !is_effect(&it.stage)).map(|it| it.cursor);
-        Self { status, in_ring, slowest_cursor: cursors.min().unwrap_or(0) }
+    /// `ring_stages` has each stage's cursor in the service's ring buffer, and `infos` has each stage's kind.
+    fn new(status: &'a Status, ring_stages: &'a [StageSnapshot], infos: &[StageInfo]) -> Self {
+        let is_effect =
+            |name: &str| infos.iter().any(|info| info.name == name && info.kind == StageKind::Effect);
+        // `slowest_cursor` and `status.processed` must describe the same stage. `status.processed` is the
+        // position of the slowest stage that isn't an effect, so leave out the effects here too.
+        let non_effects = ring_stages.iter().filter(|snapshot| !is_effect(&snapshot.stage));
+        let slowest_cursor = non_effects.map(|snapshot| snapshot.cursor).min().unwrap_or(0);
+        Self { status, ring_stages, slowest_cursor }
     }
 
     /// Returns the status of a stage. `after` names its upstream stages, whose statuses are among `earlier`.
-    fn describe(&self, info: &StageInfo, after: Vec<String>, earlier: &[StageStatus]) -> StageStatus {
+    fn describe_stage(&self, info: &StageInfo, after: Vec<String>, earlier: &[StageStatus]) -> StageStatus {
         let name = info.name;
-        let position = self.position(name);
+        let position = self.estimate_position(name);
         let failure = self.status.failure.as_ref().filter(|it| it.stage.as_deref() == Some(name));
         let handler = self.status.handlers.iter().find(|it| it.stage == name);
         build!(StageStatus {
             name: name.to_owned(),
-            kind: kind(info).to_owned(),
+            kind: kind_name(info).to_owned(),
             position,
             lag: self.committed() - position,
             waiting: self.upstream_position(&after, earlier).saturating_sub(position),
             handled: self.handled(position),
             // The ring counts an event as skipped if the handler has failed on it.
-            failed: self.snapshot_of(name).map_or(0, |it| it.counters.skipped),
+            failed: self.ring_stage(name).map_or(0, |it| it.counters.skipped),
             handler_time: handler.map(|it| it.time.as_secs_f64()),
             last_error: failure.map(|failure| failure.reason.clone()),
             after,
         })
     }
 
-    /// Returns a stage's position in the log. It is approximate for a busy stage, because the ring also has
-    /// slots without an entry of the log, such as a request for a snapshot.
-    fn position(&self, name: &str) -> u64 {
-        // A cursor counts slots of the ring, not sequences of the log. But `slowest_cursor` is known to be at
-        // `status.processed` in the log, so add this stage's distance from that cursor.
+    /// Estimates a stage's position in the log from its cursor, which counts the slots of the service's ring
+    /// buffer. The result is approximate for a busy stage, because not every slot holds an entry of the log.
+    /// A request for a snapshot takes a slot too, for example.
+    fn estimate_position(&self, name: &str) -> u64 {
+        // Only the slowest stage's position in the log is known, so measure from there.
         let slowest_position = self.status.processed;
-        let slots_ahead = self.snapshot_of(name).map_or(0, |it| it.cursor - self.slowest_cursor);
-        let position = (slowest_position + slots_ahead).max(0).unsigned_abs();
-        position.min(self.committed())
+        let slots_ahead = self.ring_stage(name).map_or(0, |stage| stage.cursor - self.slowest_cursor);
+        let estimate = slowest_position + slots_ahead;
+        // Keep the estimate within the committed log.
+        u64::try_from(estimate).unwrap_or(0).min(self.committed())
     }
 
     /// Returns the lowest position of the stages named in `after`, whose statuses are among `earlier`.
     fn upstream_position(&self, after: &[String], earlier: &[StageStatus]) -> u64 {
-        let positions = earlier.iter().filter(|it| after.contains(&it.name)).map(|it| it.position);
-        // Stop at the committed end, so that uncommitted entries show as waiting only at `replicate`.
-        positions.fold(self.committed(), u64::min)
+        // Cap the result at the end of the committed log. Otherwise uncommitted entries would show as waiting
+        // for a downstream stage, although they still wait to be replicated.
+        let mut lowest = self.committed();
+        for upstream in earlier.iter().filter(|stage| after.contains(&stage.name)) {
+            lowest = lowest.min(upstream.position);
+        }
+        lowest
     }
 
     /// Returns how many entries a stage at this position has handled since the latest recovery began.
@@ -287,10 +310,9 @@ impl<'a> StageFigures<'a> {
         self.status.committed.unsigned_abs()
     }
 
-    /// Returns the cursor and the counters that the ring's monitor reports for a stage. This "snapshot" isn't
-    /// a saved state.
-    fn snapshot_of(&self, name: &str) -> Option<&StageSnapshot> {
-        self.in_ring.iter().find(|it| it.stage == name)
+    /// Returns the cursor and the counters that the ring's monitor reports for a stage.
+    fn ring_stage(&self, name: &str) -> Option<&StageSnapshot> {
+        self.ring_stages.iter().find(|it| it.stage == name)
     }
 }
 
@@ -353,7 +375,7 @@ fn outage_shown_by(status: &ServiceStatus) -> Option<String> {
     None
 }
 
-fn kind(stage: &StageInfo) -> &'static str {
+fn kind_name(stage: &StageInfo) -> &'static str {
     match stage.kind {
         StageKind::State => "state",
         StageKind::Effect => "effect",

@@ -22,20 +22,20 @@ use serde::de::DeserializeOwned;
 
 use super::backend::{Action, Backend, Changed, Connecting, QueryLimits};
 use super::calls::{Calls, TypedCalls};
-use super::contract::{Published, PublishedQuery, QuerySchemas};
+use super::contract::{ClientQuery, ClientSchemas, QuerySchemas};
 use super::formats::{Formats, Syntax};
 use super::query_input::QueryInput;
 use super::reply::{Replied, RequestError, Responding};
 
 /// Parses a request's body, and returns a future that runs the query. Returns an error if the body isn't of
-/// the query's type.
-type Query<D> =
+/// the query's type. As closures, queries of different types fit into one list.
+type StartQuery<D> =
     Box<dyn Fn(Service<D>, &[u8], Option<&Caller>, QueryLimits) -> Result<Responding, String> + Send + Sync>;
 
 /// A query that the program has added.
-struct Added<D: Declaration> {
+struct AddedQuery<D: Declaration> {
     name: Option<String>,
-    query: Query<D>,
+    start: StartQuery<D>,
     schemas: Option<QuerySchemas>,
 }
 
@@ -81,13 +81,14 @@ pub struct Served<D: Declaration> {
     service: Service<D>,
     formats: Arc<Formats<D>>,
     /// The queries in the order in which they were added.
-    queries: Vec<Added<D>>,
+    queries: Vec<AddedQuery<D>>,
 }
 
 impl<D: Declaration> Served<D> {
     /// Serves a service whose inputs and replies are sent as JSON over HTTP, regardless of the format in
     /// which the service stores them. If the input type is `Vec<u8>` or `String`, the request body is passed
-    /// unchanged, and the service's stages parse it. With `stored_as_binary!` types, a Rust client can also send postcard.
+    /// unchanged, and the service's stages parse it. With `stored_as_binary!` types, a Rust client can also
+    /// send postcard.
     ///
     /// Pass the builder that you get by calling `service()` on the declared struct. To also call the service
     /// from your program, pass a clone of its [detached](disruptor_service::Builder::detached) handle. The
@@ -159,11 +160,11 @@ impl<D: Declaration> Served<D> {
         Q: QueryInput<Body: JsonSchema> + Send + 'static,
         R: Serialize + JsonSchema + Send + 'static,
     {
-        self.named_query::<S, Q, R, STAGE>(name, read).describe_last::<Q::Body, R>()
+        self.named_query::<S, Q, R, STAGE>(name, read).add_schemas_to_last::<Q::Body, R>()
     }
 
     /// Gives the query that was just added the schemas of its body and its result.
-    fn describe_last<Q: JsonSchema, R: JsonSchema>(mut self) -> Self {
+    fn add_schemas_to_last<Q: JsonSchema, R: JsonSchema>(mut self) -> Self {
         let last = self.queries.last_mut().expect("a query was just added");
         last.schemas = Some(QuerySchemas {
             body: SchemaGenerator::subschema_for::<Q>,
@@ -172,8 +173,7 @@ impl<D: Declaration> Served<D> {
         self
     }
 
-    /// Adds a query that runs `read` on the state of the stage `STAGE`. It is stored as a closure from a JSON
-    /// body to a JSON reply, so that queries of different types fit into one list.
+    /// Adds a query that runs `read` on the state of the stage `STAGE`.
     fn add_query<S, Q, R, const STAGE: usize>(
         mut self,
         name: Option<String>,
@@ -186,7 +186,7 @@ impl<D: Declaration> Served<D> {
         R: Serialize + Send + 'static,
     {
         let read = Arc::new(read);
-        let query: Query<D> =
+        let start: StartQuery<D> =
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
                 // Parse before the future starts, so that another query can be tried if the body doesn't fit.
@@ -197,7 +197,7 @@ impl<D: Declaration> Served<D> {
                     to_json(answer.sequence, &answer.value)
                 }))
             });
-        self.queries.push(Added { name, query, schemas: None });
+        self.queries.push(AddedQuery { name, start, schemas: None });
         self
     }
 
@@ -218,8 +218,8 @@ impl<D: Declaration> Served<D> {
         self.add_workers_query::<S, Q, P, R, STAGE>(None, read, combine)
     }
 
-    /// Like [`named_query`](Self::named_query), for a stage with several workers: see
-    /// [`query_workers`](Self::query_workers).
+    /// Like [`named_query`](Self::named_query), this answers `POST …/query/NAME`, but for a stage with
+    /// several workers. `read` runs on every worker, and `combine` makes one reply from the results.
     pub fn named_query_workers<S, Q, P, R, const STAGE: usize>(
         self,
         name: impl Into<String>,
@@ -236,7 +236,9 @@ impl<D: Declaration> Served<D> {
         self.add_workers_query::<S, Q, P, R, STAGE>(Some(name.into()), read, combine)
     }
 
-    /// Like [`typed_query`](Self::typed_query), for a stage with several workers.
+    /// Adds a named query whose body and result the service's OpenAPI describes, as
+    /// [`typed_query`](Self::typed_query) does, but for a stage with several workers. `read` runs on every
+    /// worker, and `combine` makes one reply from the results.
     pub fn typed_query_workers<S, Q, P, R, const STAGE: usize>(
         self,
         name: impl Into<String>,
@@ -250,12 +252,11 @@ impl<D: Declaration> Served<D> {
         P: Send + 'static,
         R: Serialize + JsonSchema,
     {
-        self.named_query_workers::<S, Q, P, R, STAGE>(name, read, combine).describe_last::<Q::Body, R>()
+        self.named_query_workers::<S, Q, P, R, STAGE>(name, read, combine).add_schemas_to_last::<Q::Body, R>()
     }
 
     /// Adds a query that runs `read` on the state of each worker of the stage `STAGE`, and replies with what
-    /// `combine` makes of the results. It is stored as a closure from a JSON body to a JSON reply, so that
-    /// queries of different types fit into one list.
+    /// `combine` makes of the results.
     fn add_workers_query<S, Q, P, R, const STAGE: usize>(
         mut self,
         name: Option<String>,
@@ -271,7 +272,7 @@ impl<D: Declaration> Served<D> {
     {
         let read = Arc::new(read);
         let combine = Arc::new(combine);
-        let query: Query<D> =
+        let start: StartQuery<D> =
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
                 let combine = Arc::clone(&combine);
@@ -284,7 +285,7 @@ impl<D: Declaration> Served<D> {
                     to_json(parts.sequence, &combine(parts.value))
                 }))
             });
-        self.queries.push(Added { name, query, schemas: None });
+        self.queries.push(AddedQuery { name, start, schemas: None });
         self
     }
 }
@@ -312,7 +313,7 @@ impl<D: Declaration> Backend for Served<D> {
         D::TOPOLOGY
     }
 
-    fn stages(&self) -> &'static [StageInfo] {
+    fn stage_infos(&self) -> &'static [StageInfo] {
         D::STAGES
     }
 
@@ -380,8 +381,9 @@ impl<D: Declaration> Backend for Served<D> {
         caller: Option<&Caller>,
         arrived: Instant,
     ) -> Result<Responding, RequestError> {
-        // An invalid body doesn't fail here, because the call may be a retry of one that an earlier build
-        // accepted. `send_parsed` returns the parser's error unless the log has the call's id.
+        // An invalid body doesn't fail yet, because the call may be a retry of one that an earlier build
+        // accepted. `send_parsed` treats the call as a retry if the log has its id, and otherwise fails with
+        // the parser's error.
         let input = self.formats.parse(body);
         let mut request = self.service.request().arrived(arrived);
         if let Some(id) = id {
@@ -400,7 +402,7 @@ impl<D: Declaration> Backend for Served<D> {
         let formats = Arc::clone(&self.formats);
         Ok(Box::pin(async move {
             let answer = answer.await?;
-            Replied::new(answer.sequence, |text| (formats.show)(answer.value, text))
+            Replied::new(answer.sequence, |text| (formats.write_json)(answer.value, text))
         }))
     }
 
@@ -451,24 +453,25 @@ impl<D: Declaration> Backend for Served<D> {
         self.service.release_channels(log, held)
     }
 
-    fn published(&self) -> Published {
+    fn client_schemas(&self) -> ClientSchemas {
         let contract = self.service.contract();
         let syntax = self.formats.syntax;
-        // Publish a type's schema only if it describes what is sent over HTTP. It doesn't if the user's own
-        // functions convert the bodies (`Custom`), or for a reply of plain bytes. If the input is bytes or
-        // text (`Encoded`), `raw_input` describes the JSON inside it.
+        // The reply type's schema doesn't describe what is sent over HTTP if the user's own function converts
+        // the reply, or if the reply is plain bytes.
         let is_reply_json = syntax != Syntax::Custom && TypeId::of::<D::Reply>() != TypeId::of::<Vec<u8>>();
-        let publish = |added: &Added<D>| PublishedQuery { name: added.name.clone(), schemas: added.schemas };
-        Published {
+        let describe =
+            |added: &AddedQuery<D>| ClientQuery { name: added.name.clone(), schemas: added.schemas };
+        ClientSchemas {
             input: match syntax {
                 Syntax::Json => contract.input,
+                // The input type is bytes or text, and `raw_input` describes the JSON inside it.
                 Syntax::Encoded => contract.raw_input,
                 Syntax::Custom => None,
             },
             reply: if is_reply_json { contract.reply } else { None },
             output: contract.output,
             message: contract.message,
-            queries: self.queries.iter().map(publish).collect(),
+            queries: self.queries.iter().map(describe).collect(),
         }
     }
 
@@ -480,10 +483,10 @@ impl<D: Declaration> Backend for Served<D> {
         limits: QueryLimits,
     ) -> Result<Responding, RequestError> {
         let mut reasons = Vec::new();
-        // Several queries may have no name. The first that can parse the body answers. Try them from the last
-        // added to the first, because earlier releases kept only the last one, and it must still win.
+        // Several queries may match if `name` is `None`. Of those that can parse the body, the one that was
+        // added last must answer, for compatibility with earlier releases. So try them in reverse.
         for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
-            match (added.query)(self.service.clone(), body, caller, limits) {
+            match (added.start)(self.service.clone(), body, caller, limits) {
                 // Fail immediately during a recovery, instead of letting the query block until its timeout.
                 Ok(_) if self.service.delays_queries() => return Err(CallError::Recovering.into()),
                 Ok(responding) => return Ok(responding),

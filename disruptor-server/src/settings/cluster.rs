@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use axum::http::Uri;
@@ -10,6 +10,8 @@ use disruptor_api::{ByteSize, Problem, Secret, TimeSpan};
 use disruptor_cluster::{Access, RaftSettings, hide_login, membership};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+const DEFAULT_GOSSIP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
 
 /// Declares the keys of `server.cluster` once, and generates three types from them. [`ClusterSettings`] can't
 /// gain fields, because programs build it with a struct literal. Combining types with serde's `flatten` would
@@ -175,14 +177,17 @@ fn bootstrap_problem(options: &ClusterOptions) -> Option<Problem> {
 }
 
 impl ClusterOptions {
-    /// Returns where others reach a server that listens at `local`. A wildcard such as 0.0.0.0 is replaced
-    /// with this server's host in `peers`.
+    /// Returns the address at which others reach this server, which listens at `local`. That is `local`
+    /// itself, except that a wildcard such as 0.0.0.0 is replaced with this server's host in `peers`.
     pub(crate) fn reachable_address(&self, settings: &ClusterSettings, local: SocketAddr) -> String {
-        let own = settings.node.as_ref().and_then(|node| self.peers.as_ref()?.get(node));
-        match own.and_then(|address| address.rsplit_once(':')) {
-            Some((host, _)) if local.ip().is_unspecified() => format!("{host}:{}", local.port()),
-            _ => local.to_string(),
+        if local.ip().is_unspecified()
+            && let (Some(node), Some(peers)) = (&settings.node, &self.peers)
+            && let Some(own_address) = peers.get(node)
+            && let Some((own_host, _port)) = own_address.rsplit_once(':')
+        {
+            return format!("{own_host}:{}", local.port());
         }
+        local.to_string()
     }
 
     /// Returns the files with the credentials and certificates for NATS.
@@ -251,17 +256,19 @@ impl ClusterSettings {
 
     /// Returns the first problem for which gossip would refuse to start.
     fn gossip_problem(&self, url: &str) -> Option<Problem> {
-        let error = self.for_gossip(url).and_then(|gossip| gossip.check()).err()?;
-        // Two errors name no setting, and concern `secrets`: one is too short, or there is none although the
-        // address isn't loopback. The check of replication has already refused an invalid node name.
+        let checked = self.for_gossip(url).and_then(|gossip| gossip.check());
+        let error = checked.err()?;
         let key = match error {
             membership::Error::Setting { setting, .. } => setting,
+            // A secret is too short, or a non-loopback address has no secret. It can't be an invalid node
+            // name, because `replication_problem` finds that first.
             _ => "secrets",
         };
         Some(problem_at(key, error.to_string()))
     }
 
-    /// Returns a copy to check, with placeholders for what a server with `peers` learns only when it starts.
+    /// Returns a copy of the settings that can be checked without starting a server. A server with `peers`
+    /// may learn `node` and `advertise` only when it starts, so the copy gets placeholders if they are unset.
     fn with_placeholders(&self, options: &ClusterOptions) -> Self {
         let mut settings = self.clone();
         if let Some(peers) = &options.peers {
@@ -269,8 +276,8 @@ impl ClusterSettings {
             // Any name in `peers` will do for the check.
             settings.node = settings.node.or_else(|| peers.keys().next().cloned());
             // A starting server would advertise its address in `peers`. That may be a host name, and a check
-            // looks up none, so use a loopback address instead.
-            settings.advertise = settings.advertise.or(Some(([127, 0, 0, 1], 7946).into()));
+            // doesn't resolve host names, so use a loopback address.
+            settings.advertise = settings.advertise.or(Some(DEFAULT_GOSSIP_ADDRESS));
         }
         settings
     }
@@ -295,7 +302,7 @@ impl ClusterSettings {
 
     /// Returns the settings for gossip, for a server that clients reach at `url`.
     pub(crate) fn for_gossip(&self, url: &str) -> Result<membership::Settings, membership::Error> {
-        let bind = self.bind.unwrap_or_else(|| ([127, 0, 0, 1], 7946).into());
+        let bind = self.bind.unwrap_or(DEFAULT_GOSSIP_ADDRESS);
         let mut gossip =
             membership::Settings::new(self.node(), bind).http(url).version(env!("CARGO_PKG_VERSION"));
         for seed in &self.seeds {
@@ -319,9 +326,9 @@ impl ClusterSettings {
         Ok(gossip)
     }
 
-    /// Returns the fingerprints of the secrets, or the single fingerprint `none` if there are no secrets.
-    /// They are stored with the entries in the list of pipelines, so that a server can recognize an entry of
-    /// another cluster.
+    /// Returns the fingerprints of the secrets, or the single fingerprint `none` if there are no secrets. The
+    /// cluster's list of pipelines stores them with each pipeline. A server uses them to tell its own
+    /// cluster's pipelines from those of another cluster with the same name.
     pub(crate) fn fingerprints(&self) -> Result<BTreeSet<String>, membership::Error> {
         if self.secrets.is_empty() {
             return Ok(BTreeSet::from(["none".to_owned()]));
@@ -332,8 +339,8 @@ impl ClusterSettings {
             .collect()
     }
 
-    /// Returns the settings for Raft, for a server that clients reach at `url`. `peers` are the configured
-    /// ones, or else those with which the server migrates, or has migrated, from NATS.
+    /// Returns the settings for Raft, for a server that clients reach at `url`. `peers` is normally
+    /// `options.peers`, but can also come from a migration from NATS to Raft.
     pub(crate) fn for_raft(
         &self,
         options: &ClusterOptions,
@@ -344,19 +351,24 @@ impl ClusterSettings {
         let mut raft = RaftSettings::new(self.node(), peers.clone(), directory);
         raft.cluster = self.name.clone().unwrap_or(raft.cluster);
         raft.lease = self.lease.map_or(raft.lease, |lease| lease.0);
-        // Peers couldn't find a random port, so with port 0, Raft listens at its address in `peers`.
-        raft.bind = self.bind.filter(|it| it.port() != 0);
+        // Port 0 means a random port, which peers couldn't find. With `None`, Raft listens at this server's
+        // address in `peers`.
+        raft.bind = match self.bind {
+            Some(address) if address.port() == 0 => None,
+            configured => configured,
+        };
         raft.url = url.to_owned();
-        // If `peers` isn't configured, the server comes from NATS. Ignore its `bootstrap_expect`, which there
-        // applied to creating a pipeline, and not to founding a cluster.
-        raft.bootstrap_expect = if options.peers.is_some() { options.bootstrap_expect } else { None };
+        // In a configuration for NATS, `bootstrap_expect` has another meaning: it applies to creating a
+        // pipeline, and not to founding a cluster.
+        let is_configured_for_nats = options.peers.is_none();
+        raft.bootstrap_expect = if is_configured_for_nats { None } else { options.bootstrap_expect };
         raft.secrets =
             self.secrets.iter().map(|it| membership::Secret::new(it.reveal())).collect::<Result<_, _>>()?;
         Ok(raft)
     }
 
-    /// Makes gossip use the addresses that Raft uses, and adds the other peers to its seeds. `own` is this
-    /// server's address in the peers.
+    /// Makes gossip listen at the address that Raft uses, and adds Raft's other peers to gossip's seeds.
+    /// `own` is this server's address in `raft.peers`, and is the default for both `bind` and `advertise`.
     pub(crate) fn gossip_with_peers(&mut self, raft: &RaftSettings, own: SocketAddr) {
         self.bind = raft.bind.or(Some(own));
         self.advertise = self.advertise.or(Some(own));

@@ -24,8 +24,9 @@ struct Note {
 
 pub(super) struct Ahead {
     stream: Stream,
-    name: String,
-    note: Note,
+    note_name: String,
+    /// What the stream's note holds.
+    saved: Note,
 }
 
 /// Returns the name of a stage's note. It has a hash of the stage's name, which itself may be too long.
@@ -38,18 +39,20 @@ fn fingerprint(target: &str, id: &str) -> u64 {
     u64::from_be_bytes(*Sha256::digest(format!("{target} {id}")).first_chunk().expect("it has 32 bytes"))
 }
 
-/// Forgets what a removed stage has routed. Another stage with its name starts from scratch.
+/// Forgets which events a removed stage has delivered, so that a new stage with its name starts from scratch.
+/// The list of these events is a note: a small named value that `stream` stores.
 pub(crate) fn forget_routed(stream: &Stream, stage: &str) -> Result<(), Error> {
     let name = note_name(stage);
-    // An empty note lists no events. Write one unless the stage is known to have no note, so that an
-    // unreadable note is overwritten too.
-    let has_no_note = stream.note(&name).is_ok_and(|note| note.is_none());
-    if has_no_note { Ok(()) } else { stream.save_note(&name, b"") }
+    if matches!(stream.note(&name), Ok(None)) {
+        return Ok(());
+    }
+    // The stage has a note, possibly an unreadable one. Replace it with an empty note, which lists no events.
+    stream.save_note(&name, b"")
 }
 
 impl Ahead {
-    /// Reads the stage's note, which lists the events that some targets have already received from an
-    /// unfinished batch. A missing or empty note lists none.
+    /// Loads the stage's note, a small named value that `stream` stores. The note lists the events of an
+    /// unfinished batch that the stage has already delivered. A missing or empty note lists no events.
     pub(super) fn load(stream: Stream, stage: &str) -> Result<Self, Failure> {
         // `Wait` makes the stage retry, without blaming an event.
         let failed =
@@ -61,40 +64,41 @@ impl Ahead {
             }
             _ => Note::default(),
         };
-        Ok(Self { stream, name, note })
+        Ok(Self { stream, note_name: name, saved: note })
     }
 
-    /// Whether the target has got the event with this id. The id is computed only if the note lists any
-    /// events.
+    /// Whether the event with this id is recorded as delivered to `target`. `id` isn't called if no delivery
+    /// is recorded at all.
     pub(super) fn has(&self, target: &str, id: impl FnOnce() -> String) -> bool {
-        !self.note.delivered.is_empty() && self.note.delivered.contains(&fingerprint(target, &id()))
+        !self.saved.delivered.is_empty() && self.saved.delivered.contains(&fingerprint(target, &id()))
     }
 
-    /// Records delivered events, each as its target and its id. `last` is the last event of their batch.
+    /// Adds `delivered` to the saved list of deliveries. Each item is the name of a target pipeline, and the
+    /// id of an event that was delivered there. `last` is the sequence of the last event in the batch.
     pub(super) fn add<'a>(&mut self, delivered: impl Iterator<Item = (&'a str, &'a str)>, last: Sequence) {
-        // Change a copy, because `save` keeps the old note in memory if the new one can't be written.
-        let mut note = self.note.clone();
+        // Change a copy, so that `self.saved` stays as it is if `save` fails.
+        let mut note = self.saved.clone();
         note.delivered.extend(delivered.map(|(target, id)| fingerprint(target, id)));
-        if note.delivered != self.note.delivered {
+        if note.delivered != self.saved.delivered {
             note.last = note.last.max(last);
             self.save(note);
         }
     }
 
-    /// Empties the note if its batch ends at or before the event `finished`. The caller must have stored a
-    /// position beyond `finished`, so that a restart can't send the batch again.
+    /// Forgets the recorded deliveries if their batch ends at or before the sequence `finished`. The caller
+    /// must have stored a position beyond `finished`, so that a restart can't send the batch again.
     pub(super) fn forget_up_to(&mut self, finished: Sequence) {
-        if !self.note.delivered.is_empty() && self.note.last <= finished {
+        if !self.saved.delivered.is_empty() && self.saved.last <= finished {
             self.save(Note::default());
         }
     }
 
-    /// Writes `note` to the stream, and keeps it in memory. A failure isn't reported: `self.note` then stays
-    /// as it was, so the next `add` or `forget_up_to` tries again.
+    /// Stores `note`, the new list of deliveries, in the stream. A failure isn't reported, but leaves
+    /// `self.saved` unchanged. So a caller that repeats its change still sees a difference, and saves again.
     fn save(&mut self, note: Note) {
         let text = serde_json::to_vec(&note).expect("it has only numbers");
-        if self.stream.save_note(&self.name, &text).is_ok() {
-            self.note = note;
+        if self.stream.save_note(&self.note_name, &text).is_ok() {
+            self.saved = note;
         }
     }
 }

@@ -15,12 +15,12 @@ pub(super) struct Check<'a> {
     pub(super) name: &'a str,
     pub(super) problems: Vec<Problem>,
     /// Set if the stage is a filter or a map. Downstream stages and readers evaluate it again.
-    pub(super) pure: Option<PureStage>,
+    pub(super) compiled: Option<PureStage>,
 }
 
 impl<'a> Check<'a> {
     pub(super) fn new(environment: &'a Environment, name: &'a str) -> Self {
-        Self { environment, name, problems: Vec::new(), pure: None }
+        Self { environment, name, problems: Vec::new(), compiled: None }
     }
 
     pub(super) fn error(&mut self, pointer: &str, text: impl Into<String>, help: impl Into<String>) {
@@ -41,7 +41,7 @@ impl<'a> Check<'a> {
     /// Rejects each secret whose value is the placeholder `***`, which servers show instead of secrets. That
     /// happens when a definition is read from a server and sent back unchanged. Each secret comes with its
     /// JSON pointer.
-    pub(super) fn secrets(&mut self, secrets: &[(String, &Secret)]) {
+    pub(super) fn reject_masked_secrets(&mut self, secrets: &[(String, &Secret)]) {
         for (pointer, _) in secrets.iter().filter(|(_, secret)| secret.reveal() == Secret::HIDDEN) {
             let problem = Problem::new("this secret is missing").at(pointer).code(Code::MissingSecret);
             self.problems.push(problem.help("provide the real value: servers show `***` in its place"));
@@ -67,7 +67,7 @@ impl<'a> Check<'a> {
     }
 
     /// Rejects a `url` whose host the operator doesn't allow.
-    pub(super) fn origin(&mut self, origin: &Origin) {
+    pub(super) fn reject_forbidden_host(&mut self, origin: &Origin) {
         if let Some(permissions) = self.permissions()
             && let Err(text) = permissions.targets.check(origin)
         {
@@ -80,7 +80,7 @@ impl<'a> Check<'a> {
 
     /// Compiles the jq program `text`, as a map if `is_map` is set, and otherwise as a filter. If it is
     /// invalid, this reports its errors at `pointer`, and returns `None`.
-    pub(super) fn filter(&mut self, pointer: &str, text: &str, is_map: bool) -> Option<PureStage> {
+    pub(super) fn compile_jq(&mut self, pointer: &str, text: &str, is_map: bool) -> Option<PureStage> {
         match PureStage::compile(self.name, text, is_map) {
             Ok(compiled) => Some(compiled),
             Err(problems) => {

@@ -163,8 +163,10 @@ impl<'a> Kind<'a> for Custom<'a> {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        // The index can't panic, because `check` has found this kind in the registry.
-        let make = Arc::clone(&context.environment.custom.0[self.0]);
+        let kind = self.0;
+        let makers_by_kind = &context.environment.custom.0;
+        // The indexing can't panic, because `check` has found `kind` in this map.
+        let make = Arc::clone(&makers_by_kind[kind]);
         Recipe::new(move || Ok(Own(make())))
     }
 

@@ -26,12 +26,11 @@ pub(super) struct Deliveries {
     /// The pipeline and the stage from which the events come.
     source: String,
     targets: BTreeMap<String, Target>,
-    /// The number of pending bytes.
-    size: usize,
+    pending_bytes: usize,
     /// Whether the position was stored after a delivery in this run. Until then, the events may be duplicates
     /// that are resent after a restart. A target accepted those earlier, so their ids are closer to leaving
     /// its window than `first_unstored` shows.
-    has_stored_a_delivery: bool,
+    has_stored_after_delivery: bool,
 }
 
 #[derive(Default)]
@@ -39,33 +38,39 @@ struct Target {
     inlet: Option<Inlet>,
     waiting: Vec<Delivery>,
     /// The ids of the events that this target has got since `Deliveries::send` last succeeded for all
-    /// targets.
+    /// targets. If another target fails, a `route` stage stores them, so that a restart doesn't send the
+    /// events here again.
     delivered_ids: Vec<String>,
     /// The target's sequence of the first event since the stage's position was stored.
     first_unstored: Option<Sequence>,
     /// The target's sequence of the last delivered event.
     last_in_target: Sequence,
-    /// The source sequences of the last pending event and of the last delivered event.
+    /// The source sequences of the last waiting event and of the last delivered event.
     last_waiting_in_source: Option<Sequence>,
     last_delivered_in_source: Option<Sequence>,
 }
 
 impl Deliveries {
     pub(super) fn new(neighbours: Arc<Neighbours>, source: String) -> Self {
-        Self { neighbours, source, targets: BTreeMap::new(), size: 0, has_stored_a_delivery: false }
+        Self {
+            neighbours,
+            source,
+            targets: BTreeMap::new(),
+            pending_bytes: 0,
+            has_stored_after_delivery: false,
+        }
     }
 
-    /// Returns the number of pending bytes.
-    pub(super) fn size(&self) -> usize {
-        self.size
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.pending_bytes
     }
 
-    /// Discards the pending events.
+    /// Discards the waiting events.
     pub(super) fn clear(&mut self) {
         for target in self.targets.values_mut() {
             target.waiting.clear();
         }
-        self.size = 0;
+        self.pending_bytes = 0;
     }
 
     /// Adds an event for a pipeline.
@@ -73,7 +78,7 @@ impl Deliveries {
         self.add_with_data(target, event, event.payload(), event.is_json());
     }
 
-    /// Adds an event that gets its data from [`replace`](Self::replace).
+    /// Adds an event that gets its data from [`replace_data`](Self::replace_data).
     pub(super) fn add_without_data(&mut self, target: &str, event: &Event<'_>) {
         let is_json = false;
         self.add_with_data(target, event, &[], is_json);
@@ -81,7 +86,7 @@ impl Deliveries {
 
     fn add_with_data(&mut self, target: &str, event: &Event<'_>, data: &[u8], is_json: bool) {
         let delivery = Delivery::new(&self.source, event, data, is_json);
-        self.size += data.len();
+        self.pending_bytes += data.len();
         if !self.targets.contains_key(target) {
             self.targets.insert(target.to_owned(), Target::default());
         }
@@ -94,7 +99,8 @@ impl Deliveries {
     /// own deduplication isn't enough: a batch is retried for as long as any other target fails, and this
     /// target may forget the ids in the meantime.
     pub(super) fn has_delivered(&self, target: &str, sequence: Sequence) -> bool {
-        self.targets.get(target).is_some_and(|target| target.last_delivered_in_source >= Some(sequence))
+        let last_delivered = self.targets.get(target).and_then(|target| target.last_delivered_in_source);
+        last_delivered.is_some_and(|last| sequence <= last)
     }
 
     /// Returns the id that an event gets.
@@ -104,13 +110,13 @@ impl Deliveries {
 
     /// Returns the target and the id of each event that was delivered since [`send`](Self::send) last
     /// succeeded for all targets. After a failure, these are the events that must not be sent again.
-    pub(super) fn ahead(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(super) fn partial_deliveries(&self) -> impl Iterator<Item = (&str, &str)> {
         self.targets
             .iter()
             .flat_map(|(name, target)| target.delivered_ids.iter().map(move |id| (&**name, &**id)))
     }
 
-    /// Gets an inlet, which is a handle for publishing, for each target that has pending events. If a target
+    /// Gets an inlet, which is a handle for publishing, for each target that has waiting events. If a target
     /// is missing, this fails with `Wait`, so that the batch is retried without limit.
     pub(super) fn find_targets(&mut self) -> Result<(), Failure> {
         for (name, target) in self.targets.iter_mut().filter(|(_, target)| !target.waiting.is_empty()) {
@@ -123,17 +129,19 @@ impl Deliveries {
 
     /// Replaces the data of the events that wait for `target`. `replacements` has one item for each event, in
     /// order. An event whose item is `None` or missing is dropped instead of published.
-    pub(super) fn replace(&mut self, target: &str, replacements: Vec<Option<Replacement>>) {
+    pub(super) fn replace_data(&mut self, target: &str, replacements: Vec<Option<Replacement>>) {
         let Some(target) = self.targets.get_mut(target) else { return };
         let mut replacements = replacements.into_iter();
-        target.waiting.retain_mut(|delivery| {
-            let Some(replacement) = replacements.next().flatten() else { return false };
-            delivery.replace_data(replacement);
-            true
+        target.waiting.retain_mut(|delivery| match replacements.next() {
+            Some(Some(replacement)) => {
+                delivery.replace_data(replacement);
+                true
+            }
+            Some(None) | None => false,
         });
     }
 
-    /// Publishes the pending events, and returns when they are on disk.
+    /// Publishes the waiting events, and returns when they are on disk.
     pub(super) fn send(&mut self) -> Result<(), Failure> {
         self.find_targets()?;
         for (name, target) in &mut self.targets {
@@ -145,16 +153,16 @@ impl Deliveries {
         for target in self.targets.values_mut() {
             target.delivered_ids.clear();
         }
-        self.size = 0;
+        self.pending_bytes = 0;
         Ok(())
     }
 
-    /// Whether the stage's position must be stored now. A restart sends the events after the stored position
-    /// again, and a target drops these duplicates only while it remembers their ids.
+    /// Whether the stage's position must be stored now. A restart resends all events after that position, and
+    /// a target recognizes duplicates only among its most recent events.
     pub(super) fn must_store(&self) -> bool {
-        if !self.has_stored_a_delivery {
-            // The first events after a start may be such duplicates already. Their ids may soon leave a
-            // target's window, so store the position as soon as they are delivered.
+        if !self.has_stored_after_delivery {
+            // The first deliveries after a start may be resent events, which a target has accepted long ago
+            // and may soon forget. So store the position right after them.
             return self.has_unstored_deliveries();
         }
         self.targets.values().any(|target| target.growth_since_first_unstored() > MAX_UNSTORED_EVENTS)
@@ -166,11 +174,9 @@ impl Deliveries {
     }
 
     /// Records that the stage's position was stored.
-    pub(super) fn stored(&mut self) {
-        // The first events after a start may be resent ones, so `must_store` asks for a store as soon as they
-        // are delivered. A store before any delivery doesn't cover these events, and so doesn't count.
+    pub(super) fn note_position_stored(&mut self) {
         if self.has_unstored_deliveries() {
-            self.has_stored_a_delivery = true;
+            self.has_stored_after_delivery = true;
         }
         for target in self.targets.values_mut() {
             target.first_unstored = None;
@@ -179,14 +185,14 @@ impl Deliveries {
 }
 
 impl Target {
-    /// Returns by how many events the target has grown between the first and the last event that was
-    /// delivered since the stage's position was stored.
+    /// Looks at the events that the stage has delivered since it last stored its position. Returns how far
+    /// apart the first and the last one are in the target pipeline, or 0 if there are no such events.
     fn growth_since_first_unstored(&self) -> Sequence {
         self.first_unstored.map_or(0, |first| self.last_in_target - first)
     }
 
-    /// Publishes the waiting events on this server, or else through the pipeline's leader. Returns the
-    /// sequence of the last event in the target.
+    /// Publishes the waiting events to the target pipeline `name`, on this server or else through the
+    /// target's leader. Returns the sequence that the target has given to the last event.
     fn publish(&mut self, name: &str, neighbours: &Neighbours) -> Result<Sequence, InletError> {
         let inlet = self.inlet.as_mut().expect("`find_targets` has resolved each target with waiting events");
         let published = inlet.publish(self.waiting.iter().map(Delivery::message));
@@ -207,14 +213,14 @@ impl Target {
     /// Publishes the waiting events, and records how far the target has got.
     fn send(&mut self, name: &str, neighbours: &Neighbours) -> Result<(), Failure> {
         match self.publish(name, neighbours) {
-            Ok(last) => {
-                self.note_delivered(last);
+            Ok(last_in_target) => {
+                self.note_delivered(last_in_target);
                 Ok(())
             }
             Err(error) => {
                 if error == InletError::Refused(PublishError::Closed) {
-                    // The target may be recreated under the same name. Its new sequences couldn't be compared
-                    // with `first_unstored`, which is a sequence of the closed target.
+                    // `first_unstored` is a sequence in the closed target. Forget it, because the target may
+                    // be recreated under the same name, with unrelated sequences.
                     self.first_unstored = None;
                 }
                 let reason = format!("cannot publish to the pipeline `{name}`: {error}");
@@ -225,14 +231,14 @@ impl Target {
         }
     }
 
-    /// Records that the target has all waiting events, of which the last has this sequence there.
+    /// Records that all waiting events were delivered. `last_in_target` is the sequence that the target has
+    /// given to the last one.
     fn note_delivered(&mut self, last_in_target: Sequence) {
-        let first_in_target = last_in_target + 1 - self.waiting.len() as Sequence;
+        let end_in_target = last_in_target + 1;
+        let first_in_target = end_in_target - self.waiting.len() as Sequence;
         self.first_unstored.get_or_insert(first_in_target);
         self.last_in_target = last_in_target;
         self.last_delivered_in_source = self.last_waiting_in_source;
-        // If another target fails, a `route` stage gets these ids from `Deliveries::ahead` and stores them,
-        // so that a restart doesn't send the events here again.
         self.delivered_ids.extend(self.waiting.drain(..).map(|delivery| delivery.id));
     }
 }

@@ -54,8 +54,8 @@ impl Delivery {
     pub(super) fn replace_data(&mut self, replacement: Replacement) {
         self.data = replacement.data;
         self.is_json = replacement.is_json;
-        // The original event's content type doesn't describe the new data. For JSON, readers correct the type
-        // themselves. For any other data they would trust it, so remove it. The type is one of the event's
+        // The original content type doesn't describe the new data. If that data is JSON, readers correct the
+        // content type themselves. Otherwise they would trust it, so remove it. It is one of the event's
         // attributes, which are stored in `correlation`.
         if !self.is_json {
             self.correlation = self.correlation.as_deref().and_then(Attributes::remove_content_type);
@@ -90,9 +90,9 @@ pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let Some(id) = id_from_routing else {
         return format!("{source}/{}/{time:x}", event.sequence);
     };
-    // The time isn't enough for an event that was routed here from another pipeline. Such an event keeps its
-    // original time, which it may share with others of its batch. If this pipeline is recreated, one of the
-    // others could arrive at the same sequence. A hash of the event's id tells the two apart.
+    // This event was routed here from another pipeline, and has kept its original time. Other events of its
+    // batch may have the same time, and if this pipeline is recreated, one of them could get the same
+    // sequence too. So add a hash of the event's own id, which tells the two events apart.
     let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
     format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }

@@ -23,15 +23,17 @@ impl<'a> Kind<'a> for Filter<'a> {
     }
 
     fn check(&self, check: &mut Check<'_>) {
-        // Compile the jq program, which `build` later gets as `context.pure`. The empty pointer reports
-        // errors at the stage's definition as a whole.
-        check.pure = check.filter("", self.text, self.is_map);
+        // Errors are reported at a JSON pointer. The empty one stands for the stage's whole definition.
+        let error_pointer = "";
+        check.compiled = check.compile_jq(error_pointer, self.text, self.is_map);
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        // A `View` runs a list of filters and maps. Here the list has only the program that `check` has
-        // compiled.
-        let view = View::new(context.pure.cloned().into_iter().collect());
+        // A `View` runs a list of filters and maps. Here the list has only this stage.
+        let view = match context.compiled {
+            Some(compiled) => View::new(vec![compiled.clone()]),
+            None => View::default(),
+        };
         Recipe::new(move || Ok(Pure { view: view.clone() }))
     }
 
@@ -63,7 +65,7 @@ impl Handler for Pure {
         MAX_BATCH_EVENTS
     }
 
-    fn views(&mut self) -> &mut [View] {
+    fn own_filters(&mut self) -> &mut [View] {
         std::slice::from_mut(&mut self.view)
     }
 
@@ -78,7 +80,7 @@ impl Handler for Pure {
         self.view.free_large_result();
         match passage {
             Passage::Passed => Ok(Taken::Passed),
-            Passage::Stopped(_) => Ok(Taken::Filtered),
+            Passage::Dropped(_) => Ok(Taken::Filtered),
             // `Failure::Event` makes the event a dead letter at once.
             Passage::Failed(_, reason) | Passage::TooLarge(_, reason) => Err(Failure::Event(reason)),
             // The evaluation was told to stop before it had a result. The event is delivered again.

@@ -21,15 +21,15 @@ pub(crate) trait Handler: Send {
         1
     }
 
-    /// Returns the size of the handler's *window*: how many events it may take beyond its position. Only a
-    /// handler that works on several events concurrently, instead of on batches, has a window. Only such a
-    /// handler implements `poll`, `has_reports`, `wake_within` and `drain`.
+    /// A handler that works on several events concurrently has a *window*: a limit on how many events it may
+    /// take beyond the stage's position. Returns that limit, or `None` if the handler works on batches. Only
+    /// a handler with a window implements `poll`, `has_reports`, `wake_within` and `drain`.
     fn window(&self) -> Option<usize> {
         None
     }
 
-    /// Starts the work on the events in the window, and returns what has happened since the last call. This
-    /// must not block.
+    /// Starts the work on the events that the handler has taken, and returns what has happened since the last
+    /// call. This must not block. Only a handler with a [window](Self::window) implements it.
     fn poll(&mut self) -> Vec<Report> {
         Vec::new()
     }
@@ -44,8 +44,9 @@ pub(crate) trait Handler: Send {
         None
     }
 
-    /// Empties the window before the stage stops, and returns the last reports. The first unfinished event
-    /// and all later events are redelivered when the stage resumes.
+    /// Finishes or abandons the events that the handler has taken, before the stage stops. Returns the last
+    /// reports. The first unfinished event and all later events are redelivered when the stage resumes. Only
+    /// a handler with a [window](Self::window) implements this.
     fn drain(&mut self) -> Vec<Report> {
         Vec::new()
     }
@@ -56,7 +57,7 @@ pub(crate) trait Handler: Send {
     }
 
     /// Returns the handler's own filters, so that they can be limited and stopped.
-    fn views(&mut self) -> &mut [View] {
+    fn own_filters(&mut self) -> &mut [View] {
         &mut []
     }
 
@@ -84,7 +85,7 @@ pub(crate) trait Handler: Send {
 
     /// Returns the events of the batch that [`finish`](Self::finish) rejected or dead-lettered. Downstream
     /// stages don't get them.
-    fn refused(&mut self) -> Vec<(Sequence, Outcome)> {
+    fn take_refused(&mut self) -> Vec<(Sequence, Outcome)> {
         Vec::new()
     }
 

@@ -15,7 +15,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns the name of the pipeline whose leader runs this pipeline's stages and consumer groups. That is
 /// usually the pipeline itself. But a service has two pipelines, its log `NAME` and `NAME-outputs`, and for
 /// both the result is `NAME`.
-pub(crate) fn led_with(definition: &Definition) -> &str {
+pub(crate) fn pipeline_to_lead(definition: &Definition) -> &str {
     definition.service.as_ref().unwrap_or(&definition.name)
 }
 
@@ -26,30 +26,30 @@ pub(crate) struct Lease {
     /// The pipeline that this server must lead. `None` if the stages always run on this server.
     pipeline: Option<String>,
     /// Until this time, `check` passes without asking the cluster.
-    until: Option<Instant>,
+    valid_until: Option<Instant>,
 }
 
 impl Lease {
     pub(crate) fn new(neighbours: &Arc<Neighbours>, definition: &Definition) -> Self {
-        // Whether another server can take over the stages. A service's outputs move with the service's log,
-        // although they are never replicated themselves.
+        // The stages of a replicated pipeline move to another server when the leader changes. So do those of
+        // a service's output pipeline: it isn't replicated, but follows the leader of the service's log.
         let may_move = definition.is_replicated() || definition.service.is_some();
-        let pipeline = if may_move { Some(led_with(definition).to_owned()) } else { None };
-        Self { neighbours: Arc::clone(neighbours), pipeline, until: None }
+        let pipeline = if may_move { Some(pipeline_to_lead(definition).to_owned()) } else { None };
+        Self { neighbours: Arc::clone(neighbours), pipeline, valid_until: None }
     }
 
-    /// Fails if another server may lead the pipeline by now. This may wait for the other servers. A pipeline
-    /// that Raft doesn't replicate passes, unless this server is stopping.
+    /// Fails if another server may lead the pipeline by now. This may wait for the other servers. If Raft
+    /// doesn't replicate the pipeline, this can fail only while this server is stopping.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
-        // `relay` is the stages' handle of the cluster. A server without a cluster has none.
+        // `relay` is set only if this server is part of a cluster.
         let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };
-        let must_renew = self.until.is_none_or(|until| Instant::now() >= until);
+        let must_renew = self.valid_until.is_none_or(|until| Instant::now() >= until);
         if must_renew {
-            // `confirm_lead` returns until when this server may rely on being the leader, or `None` if Raft
-            // doesn't replicate the pipeline. A migration from NATS can change that, so ask again later.
-            let until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
-            self.until = Some(until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
+            let leads_until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
+            // `None` means that Raft doesn't replicate the pipeline. Ask again later, because the pipeline
+            // may be migrated from NATS to Raft.
+            self.valid_until = Some(leads_until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
         }
         Ok(())
     }

@@ -124,7 +124,7 @@ pub(crate) struct Context<'a> {
     /// The stage's name.
     pub(crate) name: &'a str,
     /// What [`check`] has compiled, if the stage is a filter or a map.
-    pub(crate) pure: Option<&'a PureStage>,
+    pub(crate) compiled: Option<&'a PureStage>,
 }
 
 impl Context<'_> {
@@ -150,22 +150,22 @@ pub(crate) fn check(
     environment: &Environment,
 ) -> (Vec<Problem>, BTreeMap<String, PureStage>) {
     let mut problems = Vec::new();
-    let mut pure = BTreeMap::new();
-    // Report it if the pipelines would publish to each other in a cycle.
-    problems.extend(environment.neighbours.check(definition).err());
+    let mut compiled_by_name = BTreeMap::new();
+    if let Err(cycle) = environment.neighbours.check(definition) {
+        problems.push(cycle);
+    }
     for (name, stage) in &definition.stages {
         let kind = kind(stage);
         let mut check = Check::new(environment, name);
-        // Reject secrets that are only the placeholder `***`.
-        check.secrets(&kind.secrets());
+        check.reject_masked_secrets(&kind.secrets());
         kind.check(&mut check);
         let stage_pointer = format!("/stages/{name}/{}", kind.name());
         problems.extend(check.problems.into_iter().map(|problem| problem.within(&stage_pointer)));
-        if let Some(compiled) = check.pure {
-            pure.insert(name.clone(), compiled);
+        if let Some(compiled) = check.compiled {
+            compiled_by_name.insert(name.clone(), compiled);
         }
     }
-    (problems, pure)
+    (problems, compiled_by_name)
 }
 
 /// Returns how to create a stage of a definition that has passed [`check`]. A dry run, which only tries
@@ -191,8 +191,8 @@ pub(crate) fn targets(definition: &Definition) -> BTreeMap<String, String> {
 }
 
 /// Returns a problem for each part of a definition that a scoped token may not add. `covers` tells whether
-/// the token may use the pipeline with a given name. `existing` is the pipeline's current definition. A stage
-/// or input that is the same there is allowed, because the operator has put it there.
+/// the token may use the pipeline with a given name. `existing` is the pipeline's current definition. Stages
+/// and inputs that are unchanged from `existing` are always allowed, because the operator has added them.
 pub(crate) fn check_scope(
     definition: &Definition,
     existing: Option<&Definition>,
@@ -288,13 +288,14 @@ fn restore_secret(edited: &mut serde_json::Value, original: &serde_json::Value, 
     }
 }
 
-/// Returns the secret in an original definition that a `***` at this pointer stands for.
+/// An edited definition has the placeholder `***` at `secret_pointer`. Returns the secret that the
+/// placeholder stands for, from the `original` definition.
 fn find_secret<'a>(original: &'a serde_json::Value, secret_pointer: &str) -> Option<&'a serde_json::Value> {
     if let Some(secret) = original.pointer(secret_pointer) {
         return Some(secret);
     }
-    // To rotate a webhook's secret, an editor moves the `***` from `secret` to `previous_secret`. If the
-    // original has no `previous_secret`, that `***` stands for its `secret`.
+    // The original has nothing at that pointer. But to rotate a webhook's secret, a user moves the `***` from
+    // `secret` to `previous_secret`. So a `***` in `previous_secret` stands for the original's `secret`.
     let stage_pointer = secret_pointer.strip_suffix("/previous_secret")?;
     original.pointer(&format!("{stage_pointer}/secret"))
 }

@@ -22,7 +22,7 @@ use crate::util::lock;
 pub(crate) struct Neighbours {
     open: Mutex<BTreeMap<String, Neighbour>>,
     /// Distinguishes successive pipelines with the same name.
-    count: AtomicU64,
+    next_number: AtomicU64,
     /// Set if the server has scoped tokens, whose holders must not learn the names of other pipelines.
     hides_names: AtomicBool,
     pub(crate) relay: OnceLock<Box<dyn Relay>>,
@@ -57,17 +57,17 @@ pub(crate) struct Membership {
 
 impl Drop for Membership {
     fn drop(&mut self) {
-        let mut open = self.neighbours.open();
+        let mut pipelines = self.neighbours.pipelines();
         // A newer pipeline with the same name may have replaced the entry. It has another number, and stays.
-        if open.get(&self.name).is_some_and(|neighbour| neighbour.number == self.number) {
-            open.remove(&self.name);
+        if pipelines.get(&self.name).is_some_and(|neighbour| neighbour.number == self.number) {
+            pipelines.remove(&self.name);
         }
     }
 }
 
 impl Neighbours {
     /// Locks the map of the open pipelines.
-    fn open(&self) -> MutexGuard<'_, BTreeMap<String, Neighbour>> {
+    fn pipelines(&self) -> MutexGuard<'_, BTreeMap<String, Neighbour>> {
         lock(&self.open)
     }
 
@@ -77,7 +77,7 @@ impl Neighbours {
     }
 
     fn hides_names(&self) -> bool {
-        // Relaxed: as above.
+        // Relaxed: the flag guards no other data.
         self.hides_names.load(Ordering::Relaxed)
     }
 
@@ -88,35 +88,38 @@ impl Neighbours {
         definition: &Definition,
         inlet: Inlet,
     ) -> Result<Membership, Problem> {
-        let mut open = self.open();
-        check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))?;
+        let mut pipelines = self.pipelines();
+        let targets_of = |name: &str| pipelines.get(name).map(|neighbour| &neighbour.targets);
+        reject_cycle(definition, self.hides_names(), targets_of)?;
         // The number lets the guard tell this pipeline from a later one with the same name.
         // Relaxed: the numbers only have to differ.
-        let number = self.count.fetch_add(1, Ordering::Relaxed);
-        // Stages may not publish to a service's pipelines. They get the reason instead of the inlet.
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
+        // `inlet` is the handle with which stages publish to this pipeline. They may not publish to a
+        // service's pipeline, so for a service, store an error text in place of the handle.
         let inlet = match crate::services::write_protection(definition) {
             Some(problem) => Err(problem.text),
             None => Ok(inlet),
         };
         let neighbour = Neighbour { number, inlet, targets: targets(definition).into_keys().collect() };
-        open.insert(definition.name.clone(), neighbour);
+        pipelines.insert(definition.name.clone(), neighbour);
         Ok(Membership { neighbours: Arc::clone(self), name: definition.name.clone(), number })
     }
 
     /// Checks whether adding a pipeline would create a cycle.
     pub(crate) fn check(&self, definition: &Definition) -> Result<(), Problem> {
-        let open = self.open();
-        check(definition, self.hides_names(), |name| open.get(name).map(|neighbour| &neighbour.targets))
+        let pipelines = self.pipelines();
+        let targets_of = |name: &str| pipelines.get(name).map(|neighbour| &neighbour.targets);
+        reject_cycle(definition, self.hides_names(), targets_of)
     }
 
     /// Returns a handle for publishing to a pipeline. Fails if the pipeline doesn't exist, or belongs to a
     /// service. The error suggests a similar name, unless the names of other pipelines are secret.
     pub(crate) fn inlet(&self, name: &str) -> Result<Inlet, String> {
-        let open = self.open();
-        if let Some(neighbour) = open.get(name) {
+        let pipelines = self.pipelines();
+        if let Some(neighbour) = pipelines.get(name) {
             return neighbour.inlet.clone();
         }
-        let hint = match closest(name, open.keys().map(String::as_str)) {
+        let hint = match closest(name, pipelines.keys().map(String::as_str)) {
             Some(closest) if !self.hides_names() => format!("create it, or name `{closest}` instead"),
             _ => "create it".to_owned(),
         };
@@ -135,7 +138,7 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
     let hides_names = false;
     let mut problems = Vec::new();
     for (index, definition) in definitions.iter().enumerate() {
-        if let Err(problem) = check(definition, hides_names, |name| all.get(name)) {
+        if let Err(problem) = reject_cycle(definition, hides_names, |name| all.get(name)) {
             problems.push((index, problem));
         }
     }
@@ -144,7 +147,7 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
 
 /// Fails if events could return to a definition's pipeline. `targets_of` returns the pipelines to which
 /// another pipeline publishes. With `hides_names`, the error names only pipelines that the definition names.
-fn check<'a>(
+fn reject_cycle<'a>(
     definition: &Definition,
     hides_names: bool,
     targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
@@ -161,13 +164,15 @@ fn check<'a>(
     Ok(())
 }
 
-/// Shows a cycle as `own -> target -> other -> own`. `path` leads from the target back to `own`.
+/// Shows a cycle as `own -> target -> other -> own`. `path` has all names after the first `own`. With
+/// `hides_names`, the pipelines between `target` and the final `own` are replaced by `…`.
 fn show_cycle(own: &str, path: &[String], hides_names: bool) -> String {
     let names = std::iter::once(own).chain(path.iter().map(String::as_str));
     let mut cycle: Vec<_> = names.map(|name| format!("`{name}`")).collect();
-    // The user already knows `own` and `target` from the definition. They are the first two names and the
-    // last. With `hides_names`, one ellipsis replaces all names in between.
-    let other_pipelines = 2..cycle.len() - 1;
+    // `own` and `target` needn't be hidden, because the user's definition contains both names.
+    let after_target = 2;
+    let final_own = cycle.len() - 1;
+    let other_pipelines = after_target..final_own;
     if hides_names && !other_pipelines.is_empty() {
         cycle.splice(other_pipelines, ["…".to_owned()]);
     }
@@ -187,9 +192,12 @@ fn find_path<'a>(
         if last == to {
             return Some(path);
         }
-        for next in targets_of(last).into_iter().flatten() {
-            if seen.insert(next.clone()) {
-                paths.push(path.iter().chain([next]).cloned().collect());
+        let Some(next_pipelines) = targets_of(last) else { continue };
+        for next in next_pipelines {
+            let is_new = seen.insert(next.clone());
+            if is_new {
+                let longer_path = path.iter().chain([next]).cloned().collect();
+                paths.push(longer_path);
             }
         }
     }

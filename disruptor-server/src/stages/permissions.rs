@@ -49,8 +49,8 @@ pub(crate) struct Permissions {
 
 impl Permissions {
     /// Returns the permissions, and the problems of any invalid entries. The permissions are returned even if
-    /// there are problems, so that the caller can check the stages against them. With no permissions, each
-    /// stage would report errors that only follow from the same problems.
+    /// there are problems, so that the caller can still check the stages against them. If the caller had to
+    /// use empty permissions, one invalid entry would also cause errors in stages that are correct.
     pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
         let targets = match Targets::new(&allowed.targets) {
@@ -107,7 +107,7 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
             Ok(certificates) => authorities.extend(certificates),
             Err(reason) => {
                 let text = format!("cannot read certificates from {}: {reason}", path.display());
-                // `ca_files` is the name of `Allowed::authorities` in the configuration.
+                // In the configuration, the list `paths` has the key `ca_files`.
                 problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
             }
         }
@@ -117,12 +117,13 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
 
 /// Whether `path` is absolute, has no `..`, and lies in one of the allowed `directories`.
 ///
-/// A symlink could lead out of an allowed directory, but `path` needn't exist yet. So this resolves the
-/// symlinks of the first of `ancestors` that exists, and checks the result too.
+/// A symlink could lead out of an allowed directory, so symlinks must be resolved. But `path` may not exist
+/// yet. So this resolves the nearest ancestor that does exist, and checks that ancestor too.
 ///
-/// For a stage's directory, `ancestors` is `path.ancestors()`, which begins with `path` itself. For an
-/// input's file, it begins with the file's directory. If that file is a symlink, the input must check its
-/// target with `may_read_real`.
+/// The caller chooses where `ancestors` begins:
+/// - For a directory that a stage writes to, it begins with `path` itself.
+/// - For a file that an input reads, it begins with the file's directory. The file itself isn't resolved, so
+///   if it is a symlink, the input must check the link's target with `may_read_real`.
 pub(crate) fn is_below_any<'a>(
     path: &Path,
     mut ancestors: impl Iterator<Item = &'a Path>,
@@ -133,15 +134,17 @@ pub(crate) fn is_below_any<'a>(
     is_plain && directories.iter().any(|allowed| is_below(path, &real_ancestor, allowed))
 }
 
-/// Whether `path` lies in the directory `allowed`, or is `allowed` itself. `real_ancestor` is the nearest
-/// existing ancestor of `path`, with its symlinks resolved. A stage's directory counts as its own ancestor.
+/// Whether `path` is the directory `allowed` or lies in it, even after symlinks are resolved.
+///
+/// `path` may not exist yet, so the caller passes `real_ancestor`: the nearest existing directory on the way
+/// from `path` up to the root, with symlinks resolved. For an existing directory, that is `path` itself.
 fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
     if !path.starts_with(allowed) {
         return false;
     }
     match allowed.canonicalize() {
-        // The operator has allowed exactly this path. For a stage's directory, the two resolved paths are
-        // equal. For an input's file, `real_ancestor` is the file's directory, and so lies above `allowed`.
+        // The operator has allowed exactly this path. `real_ancestor` is then `allowed` itself or, for a
+        // file, its parent. So the comparison is the reverse of the usual one below.
         Ok(real_allowed) if path == allowed => real_allowed.starts_with(real_ancestor),
         // The usual case: no symlink may lead out of the allowed directory.
         Ok(real_allowed) => real_ancestor.starts_with(real_allowed),
@@ -157,8 +160,10 @@ fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
 /// the program's name has no `/`.
 fn check_program(command: &[String]) -> Result<(), String> {
     let program = command.first().ok_or("it has no command")?;
-    let is_executable =
-        |path: &Path| path.metadata().is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0);
+    let any_execute_bit: u32 = 0o111;
+    let is_executable = |path: &Path| {
+        path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & any_execute_bit != 0)
+    };
     let is_there = if program.contains('/') {
         is_executable(Path::new(program))
     } else {

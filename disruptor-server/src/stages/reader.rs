@@ -1,8 +1,8 @@
 //! Reads a pipeline's events through its filters and maps.
 //!
 //! The results of filters and maps aren't stored, so a reader runs them again. Its *view* is the list of
-//! those filters and maps. An event *passes* if no filter drops it, and none of them fails on it. `View::see`
-//! then returns the event with the output of the maps.
+//! those filters and maps. An event *passes* if no filter drops it, and none of them fails on it.
+//! `View::mapped` then returns the event with the output of the maps.
 
 use std::io;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -28,10 +28,10 @@ pub struct Reader {
     view: View,
     hides_service_entries: bool,
     /// Whether the consumer's current event still has to pass the view.
-    is_undecided: bool,
+    has_undecided_event: bool,
     /// Whether the last poll returned [`Polled::Busy`].
     is_busy: bool,
-    slice: Option<Slice>,
+    time_slice: Option<Slice>,
 }
 
 /// The time since a reader last yielded.
@@ -82,9 +82,9 @@ impl Reader {
             consumer,
             view,
             hides_service_entries: false,
-            is_undecided: false,
+            has_undecided_event: false,
             is_busy: false,
-            slice: None,
+            time_slice: None,
         }
     }
 
@@ -99,14 +99,14 @@ impl Reader {
         Self { consumer: self.consumer.with_key(key), ..self }
     }
 
-    /// Whether a poll may block its thread: by running filters, or by waiting for the index, in which a
-    /// reader with a key looks up its events.
+    /// Whether a poll may block its thread. Filters may run for long, and a reader that is limited to one key
+    /// may have to wait for the index of keys.
     pub(crate) fn may_block(&self) -> bool {
         self.has_filters() || self.consumer.has_key()
     }
 
-    /// Makes [`poll`](Self::poll) return [`Polled::Busy`] in the middle of a long evaluation, once `check`
-    /// returns true.
+    /// Once `check` returns true, a filter that runs for long is aborted, and [`poll`](Self::poll) returns
+    /// [`Polled::Busy`].
     pub(crate) fn stop_when(&mut self, check: StopCheck) {
         self.view.stop_when(check);
     }
@@ -120,30 +120,31 @@ impl Reader {
     /// Returns the sequence of the next event.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
-        // An event that still has to pass the view comes next, although the consumer has already read it.
-        self.consumer.next_sequence() - Sequence::from(self.is_undecided)
+        let next_unread = self.consumer.next_sequence();
+        // An event that the filters haven't finished with comes next, although the consumer has read it.
+        if self.has_undecided_event { next_unread - 1 } else { next_unread }
     }
 
-    /// As [`Consumer::wait_async`].
+    /// Waits in an async task until [`try_next`](Self::try_next) may have an event. Returns false if no more
+    /// events will arrive. See [`Consumer::wait_async`].
     ///
     /// # Errors
     /// As [`Consumer::next`].
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
-        // Waiting lets other tasks run, so the next poll begins a new time slice.
-        self.slice = None;
+        self.time_slice = None;
         if self.is_busy {
-            // The last poll was interrupted, so don't wait for a new event. Yield, because the caller's loop
-            // would otherwise monopolize the runtime's thread.
+            // The last `poll` stopped early, and may have left events unread, so don't wait for a new one.
+            // Yield, because the caller's loop would otherwise monopolize the runtime's thread.
             tokio::task::yield_now().await;
-            // If a filter needs more memory, wait until that memory is reserved.
-            self.view.reserve_async().await;
+            // This waits only if a filter needs more memory.
+            self.view.wait_for_grant_async().await;
             return Ok(true);
         }
         self.consumer.wait_async().await
     }
 
-    /// Returns the next event that has passed the stage, if one is available. This blocks while a filter
-    /// waits for memory.
+    /// Returns the next event that passes the reader's filters and maps, if one is available. The event has
+    /// the output of the maps as its data. This blocks while a filter waits for memory.
     ///
     /// # Errors
     /// As [`Consumer::next`].
@@ -152,12 +153,11 @@ impl Reader {
             return self.consumer.try_next();
         }
         loop {
-            match self.advance()? {
-                Found::Event => return Ok(Some(self.view.see(self.consumer.current()?))),
+            match self.find_next_passing()? {
+                Found::Event => return Ok(Some(self.view.mapped(self.consumer.current()?))),
                 Found::Nothing => return Ok(None),
-                // If a filter needs memory, `reserve` waits for it. If only the time slice is over, `reserve`
-                // returns at once, and the loop goes on.
-                Found::Interrupted => _ = self.view.reserve(),
+                // If the reason was that a filter needs memory, wait for it. Otherwise this returns at once.
+                Found::Interrupted => _ = self.view.wait_for_grant(),
             }
         }
     }
@@ -167,17 +167,17 @@ impl Reader {
         if self.view.is_empty() && !self.hides_service_entries {
             return Ok(self.consumer.try_next()?.map_or(Polled::Empty, Polled::Event));
         }
-        let found = self.advance();
+        let found = self.find_next_passing();
         self.is_busy = matches!(found, Ok(Found::Interrupted));
         Ok(match found? {
-            Found::Event => Polled::Event(self.view.see(self.consumer.current()?)),
+            Found::Event => Polled::Event(self.view.mapped(self.consumer.current()?)),
             Found::Nothing => Polled::Empty,
             Found::Interrupted => Polled::Busy,
         })
     }
 
     pub(crate) fn skip_to(&mut self, sequence: Sequence) -> Result<(), Error> {
-        self.is_undecided = false;
+        self.has_undecided_event = false;
         self.consumer.seek(Start::At(sequence))
     }
 
@@ -190,35 +190,39 @@ impl Reader {
         self.consumer.held_bytes() + self.view.result_bytes()
     }
 
-    /// Frees the reader's buffers. With `repeats`, the reader then returns its last event again, for a caller
-    /// that has sent only a part of that event and discarded the rest.
-    pub(crate) fn release_memory(&mut self, repeats: bool) {
+    /// Frees the reader's buffers. With `must_repeat`, the reader then returns its last event again. A caller
+    /// needs that if it has sent only a part of the event, and has discarded the rest.
+    pub(crate) fn release_memory(&mut self, must_repeat: bool) {
         self.view.free_result();
-        // An event that still has to pass the view hasn't been returned yet, so it is always read again.
-        let was_undecided = std::mem::take(&mut self.is_undecided);
-        if repeats || was_undecided {
+        // If the filters haven't finished with the current event, the caller hasn't got that event yet. So it
+        // must be read again, even without `must_repeat`.
+        let was_undecided = std::mem::take(&mut self.has_undecided_event);
+        if must_repeat || was_undecided {
             self.consumer.release_and_repeat()
         } else {
             self.consumer.release_memory()
         }
     }
 
-    /// Moves to the next event that passes. If an earlier call was interrupted in the filters, this begins
-    /// with the same event, which is still the consumer's current one.
-    fn advance(&mut self) -> Result<Found, ConsumeError> {
+    /// Moves the consumer to the next event that passes the filters. Returns `Interrupted` if the reader has
+    /// used up its time slice and must yield, or if the filters couldn't finish with an event. That event
+    /// stays the consumer's current one, and the next call tries it again.
+    fn find_next_passing(&mut self) -> Result<Found, ConsumeError> {
         loop {
-            // Read until there is an event to decide on.
-            while !self.is_undecided {
+            if !self.has_undecided_event {
                 let is_slice_over = self.count_and_check_slice();
                 if is_slice_over {
                     return Ok(Found::Interrupted);
                 }
                 let Some(event) = self.consumer.try_next()? else { return Ok(Found::Nothing) };
                 let is_hidden = self.hides_service_entries && disruptor_service::is_internal(&event);
-                self.is_undecided = !is_hidden;
+                if is_hidden {
+                    continue;
+                }
+                self.has_undecided_event = true;
             }
             let verdict = self.filter_current_event()?;
-            self.is_undecided = verdict == Verdict::Undecided;
+            self.has_undecided_event = verdict == Verdict::Undecided;
             match verdict {
                 Verdict::Passed => return Ok(Found::Event),
                 Verdict::Undecided => return Ok(Found::Interrupted),
@@ -227,14 +231,14 @@ impl Reader {
         }
     }
 
-    /// Runs the consumer's current event through the view, without waiting for memory.
+    /// Runs the consumer's current event through the reader's filters and maps, without waiting for memory.
     #[inline]
     fn filter_current_event(&mut self) -> Result<Verdict, ConsumeError> {
         let passage = self.view.try_pass(&self.consumer.current()?);
         match passage {
             Some(Passage::Passed) => Ok(Verdict::Passed),
-            Some(Passage::Stopped(_) | Passage::Failed(..)) => Ok(Verdict::Dropped),
-            // `None` means that a filter must wait for memory.
+            Some(Passage::Dropped(_) | Passage::Failed(..)) => Ok(Verdict::Dropped),
+            // A filter must wait for memory (`None`), or was told to stop.
             None | Some(Passage::Interrupted) => Ok(Verdict::Undecided),
             // The event passed when the stage handled it, but running the filter again exceeds the memory
             // budget. Return an error rather than silently skip the event.
@@ -250,11 +254,11 @@ impl Reader {
     /// call then begins a new slice.
     fn count_and_check_slice(&mut self) -> bool {
         let Slice { began, events } =
-            self.slice.get_or_insert_with(|| Slice { began: Instant::now(), events: 0 });
+            self.time_slice.get_or_insert_with(|| Slice { began: Instant::now(), events: 0 });
         *events += 1;
         let is_over = events.is_multiple_of(CLOCK_INTERVAL_EVENTS) && began.elapsed() >= TIME_SLICE;
         if is_over {
-            self.slice = None;
+            self.time_slice = None;
         }
         is_over
     }

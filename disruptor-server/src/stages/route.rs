@@ -40,10 +40,10 @@ impl<'a> Kind<'a> for &'a RouteStage {
 
     fn check(&self, check: &mut Check<'_>) {
         if let Some(when) = &self.when {
-            check.filter("/when", when, AS_FILTER);
+            check.compile_jq("/when", when, AS_FILTER);
         }
         if let Some(by) = &self.by {
-            check.filter("/by", by, AS_MAP);
+            check.compile_jq("/by", by, AS_MAP);
         }
         if self.by.is_some() && self.cases.is_empty() {
             let help = "add the pipeline for each value, as in `cases: {eu: orders-eu}`";
@@ -62,9 +62,15 @@ impl<'a> Kind<'a> for &'a RouteStage {
         let stream = context.stream.clone();
         let name = context.name.to_owned();
         Recipe::new(move || {
-            let ahead = Ahead::load(stream.clone(), &name)?;
+            let saved_deliveries = Ahead::load(stream.clone(), &name)?;
             let deliveries = Deliveries::new(Arc::clone(&neighbours), source.clone());
-            Ok(Route { router: router.clone(), deliveries, ahead, taken: NO_EVENT, finished: NO_EVENT })
+            Ok(Route {
+                router: router.clone(),
+                deliveries,
+                saved_deliveries,
+                last_taken: NO_EVENT,
+                last_finished: NO_EVENT,
+            })
         })
     }
 
@@ -89,11 +95,11 @@ enum Unrouted {
     Failed(String),
 }
 
-/// Returns whether a filter of a router has passed the event. `key` names the filter in an error.
-fn passes(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unrouted> {
+/// Runs a filter or map of a router, and returns whether the event has passed. `key` names it in an error.
+fn run_jq(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unrouted> {
     match view.pass(event) {
         Passage::Passed => Ok(true),
-        Passage::Stopped(_) => Ok(false),
+        Passage::Dropped(_) => Ok(false),
         Passage::Failed(_, reason) | Passage::TooLarge(_, reason) => {
             Err(Unrouted::Failed(format!("`{key}`: {reason}")))
         }
@@ -114,18 +120,18 @@ impl Router {
         Self { views: [when, by], cases: stage.cases.clone(), otherwise: stage.to.clone() }
     }
 
-    /// Returns the pipeline for an event: the case that `by` selects, or else the default, `otherwise`.
-    /// Returns `Unmatched` if `when` stops the event, or if there is neither such a case nor a default.
+    /// Returns the pipeline for an event. The jq filter `when` decides whether the event is routed at all.
+    /// The jq program `by` then computes a value, which is looked up in `cases`. The default is `otherwise`.
+    /// Returns `Unmatched` if `when` rejects the event, or if no case matches and there is no default.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
-        if !passes("when", when, event)? {
+        if !run_jq("when", when, event)? {
             return Err(Unrouted::Unmatched);
         }
-        // `by` is empty if the definition omits it. Otherwise `passes` runs it, and the view keeps the value.
-        let has_value = !by.is_empty() && passes("by", by, event)?;
+        let is_by_defined = !by.is_empty();
+        let has_value = is_by_defined && run_jq("by", by, event)?;
         if has_value {
-            // `see` returns the event with that value as its payload.
-            let case = find_case(&self.cases, by.see(*event).payload());
+            let case = find_case(&self.cases, by.mapped(*event).payload());
             by.free_large_result();
             if let Some(target) = case {
                 return Ok(target);
@@ -148,11 +154,11 @@ struct Route {
     router: Router,
     deliveries: Deliveries,
     /// A durable list of the events that some targets have already got from a batch that has failed.
-    ahead: Ahead,
+    saved_deliveries: Ahead,
     /// The last event of the open batch.
-    taken: Sequence,
+    last_taken: Sequence,
     /// The last event of the last batch that all targets have got.
-    finished: Sequence,
+    last_finished: Sequence,
 }
 
 impl Handler for Route {
@@ -161,14 +167,14 @@ impl Handler for Route {
     }
 
     fn is_full(&self) -> bool {
-        self.deliveries.size() >= MAX_BATCH_BYTES
+        self.deliveries.pending_bytes() >= MAX_BATCH_BYTES
     }
 
     fn begin(&mut self) {
         self.deliveries.clear();
     }
 
-    fn views(&mut self) -> &mut [View] {
+    fn own_filters(&mut self) -> &mut [View] {
         &mut self.router.views
     }
 
@@ -176,10 +182,9 @@ impl Handler for Route {
         match self.router.choose(event) {
             Ok(target) => {
                 // If one target fails, the whole batch is retried, so this target may already have the event.
-                // `deliveries` knows what this handler has delivered, and `ahead` what was delivered before a
-                // restart.
+                // `deliveries` is only in memory, whereas `saved_deliveries` survives a restart.
                 let is_delivered = self.deliveries.has_delivered(target, event.sequence)
-                    || self.ahead.has(target, || self.deliveries.id_of(event));
+                    || self.saved_deliveries.has(target, || self.deliveries.id_of(event));
                 if !is_delivered {
                     self.deliveries.add(target, event);
                 }
@@ -191,17 +196,17 @@ impl Handler for Route {
             Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
             Err(Unrouted::Failed(reason)) => return Err(Failure::Event(reason)),
         }
-        self.taken = event.sequence;
+        self.last_taken = event.sequence;
         Ok(Taken::Passed)
     }
 
     fn finish(&mut self) -> Result<(), Failure> {
         let sent = self.deliveries.send();
         match sent {
-            Ok(()) => self.finished = self.taken,
-            // A target has failed. Other targets might be *ahead*, which means that they have got their
-            // events. Store those deliveries durably, so that a restart doesn't repeat them.
-            Err(_) => self.ahead.add(self.deliveries.ahead(), self.taken),
+            Ok(()) => self.last_finished = self.last_taken,
+            // One target has failed, but others may have got their events. Save those deliveries, so that
+            // they aren't repeated after a restart.
+            Err(_) => self.saved_deliveries.add(self.deliveries.partial_deliveries(), self.last_taken),
         }
         sent
     }
@@ -211,9 +216,9 @@ impl Handler for Route {
     }
 
     fn stored(&mut self) {
-        self.deliveries.stored();
-        // The stored position is past the finished batches, so a restart won't send them again. Their
-        // deliveries needn't be remembered any longer.
-        self.ahead.forget_up_to(self.finished);
+        self.deliveries.note_position_stored();
+        // `saved_deliveries` keeps a restart from sending events twice. The stage's position has just been
+        // stored, so a restart will resume after the finished batches, and won't need their entries.
+        self.saved_deliveries.forget_up_to(self.last_finished);
     }
 }

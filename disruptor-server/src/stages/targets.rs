@@ -41,10 +41,11 @@ impl Host {
         let name = text.trim_end_matches('.').to_ascii_lowercase();
         let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let is_valid = |domain: &str| !domain.is_empty() && domain.bytes().all(is_name_byte);
-        if let Some(domain) = name.strip_prefix("*.") {
-            return is_valid(domain).then(|| Self::Below(format!(".{domain}")));
+        match name.strip_prefix("*.") {
+            Some(domain) if is_valid(domain) => Some(Self::Below(format!(".{domain}"))),
+            None if is_valid(&name) => Some(Self::Name(name)),
+            _ => None,
         }
-        is_valid(&name).then_some(Self::Name(name))
     }
 }
 
@@ -124,7 +125,7 @@ impl Origin {
     /// Returns the host and port of an HTTP or HTTPS URL. Fails for any other URL, and for one with
     /// credentials.
     pub(super) fn of(uri: &Uri) -> Result<Self, String> {
-        let standard = match uri.scheme_str() {
+        let default_port = match uri.scheme_str() {
             Some("https") => 443,
             Some("http") => 80,
             _ => return Err("the URL must begin with `http://` or `https://`".to_owned()),
@@ -133,15 +134,15 @@ impl Origin {
         if authority.as_str().contains('@') {
             return Err("the URL must not contain credentials; send the header `authorization`".to_owned());
         }
-        Ok(Self::new(authority, standard))
+        Ok(Self::new(authority, default_port))
     }
 
-    /// Takes the host and port from a URL's authority. The port defaults to `standard`.
-    pub(super) fn new(authority: &Authority, standard: u16) -> Self {
+    /// Takes the host and port from a URL's authority.
+    pub(super) fn new(authority: &Authority, default_port: u16) -> Self {
         // Normalize the host for comparisons: `[::1]` becomes `::1`, and `Example.com.` becomes
         // `example.com`.
         let host = authority.host().trim_start_matches('[').trim_end_matches([']', '.']).to_ascii_lowercase();
-        Self { host, port: authority.port_u16().unwrap_or(standard) }
+        Self { host, port: authority.port_u16().unwrap_or(default_port) }
     }
 }
 
@@ -179,7 +180,11 @@ impl Targets {
 
     /// Returns those of the addresses in `found` that stages may connect to. `found` is what the host of
     /// `origin` resolves to. If no address is left, the error explains why.
-    pub(super) fn select(&self, origin: &Origin, found: &[SocketAddr]) -> Result<Vec<SocketAddr>, String> {
+    pub(super) fn allowed_addresses(
+        &self,
+        origin: &Origin,
+        found: &[SocketAddr],
+    ) -> Result<Vec<SocketAddr>, String> {
         let allowed: Vec<_> = found.iter().copied().filter(|it| self.allows_resolved(*it)).collect();
         match found.first() {
             None => Err(format!("`{}` has no address", origin.host)),

@@ -51,8 +51,8 @@ impl PureStage {
         Ok(Self { name: name.to_owned(), program: Arc::new(program), is_map })
     }
 
-    /// Returns what a filter can read of an event besides its data. It stays empty if the filter reads none
-    /// of it.
+    /// Returns the event's metadata for this stage's program. If the program uses no metadata, the result is
+    /// left empty.
     fn metadata<'e>(&self, event: &'e Event<'_>) -> Metadata<'e> {
         let mut metadata = Metadata::default();
         if self.program.uses_metadata() {
@@ -72,7 +72,7 @@ pub(crate) enum Passage {
     /// The event passed all stages.
     Passed,
     /// The stage with this index filtered the event out.
-    Stopped(usize),
+    Dropped(usize),
     /// The stage with this index failed on the event.
     Failed(usize, String),
     /// The stage with this index needs more memory than this server's budget allows. Unlike the other
@@ -87,7 +87,8 @@ impl Passage {
     fn of_error(index: usize, error: &disruptor_filter::Error) -> Self {
         match error.kind() {
             ErrorKind::Stopped => Self::Interrupted,
-            // `try_pass` retries with larger grants, so users see this text only after the largest one.
+            // `try_pass` reruns the stage with more and more memory. Users see this text only if even the
+            // largest amount was too little.
             ErrorKind::NeedsMemory => {
                 let help = "the most that this server allows a filter; raise `server.memory`";
                 Self::TooLarge(index, format!("{error}, {help}"))
@@ -113,16 +114,16 @@ pub(crate) struct View {
     stages: Vec<PureStage>,
     has_maps: bool,
     /// The data of the last event, if a map has changed it.
-    data: String,
-    /// The output buffer for a map whose input is `data`.
-    spare: String,
+    mapped_data: String,
+    /// The output buffer for a map whose input is `mapped_data`.
+    output_buffer: String,
     allowance: Allowance,
     /// The size of the event as it was published, if the view gets the output of upstream maps.
     published_bytes: Option<usize>,
     /// Held only while a filter runs. A view never waits while it holds memory, so views can't deadlock.
     memory: Reservation,
     /// The grant that the current event is waiting for.
-    wanted_bytes: Option<usize>,
+    awaited_grant: Option<usize>,
 }
 
 /// A clone has the same stages, but no account and no stop check.
@@ -143,12 +144,12 @@ impl View {
         Self {
             has_maps: stages.iter().any(|stage| stage.is_map),
             stages,
-            data: String::new(),
-            spare: String::new(),
+            mapped_data: String::new(),
+            output_buffer: String::new(),
             allowance: Allowance::new(0),
             published_bytes: None,
             memory: Account::default().empty(Use::Filters),
-            wanted_bytes: None,
+            awaited_grant: None,
         }
     }
 
@@ -162,8 +163,8 @@ impl View {
         self.allowance.stop = Some(check);
     }
 
-    /// Sets the size that the next event had when it was published. A filter's limits depend on that size,
-    /// and the stage and its readers must use the same limits.
+    /// Tells the view the original size of the event that it gets next, before upstream maps changed it. A
+    /// filter's limits depend on that size, so they are the same whether a stage or a reader runs the filter.
     pub(crate) fn set_published_bytes(&mut self, bytes: usize) {
         self.published_bytes = Some(bytes);
     }
@@ -181,8 +182,8 @@ impl View {
         &self.stages[index].name
     }
 
-    /// Runs an event through all stages, and blocks if they must wait for memory. [`see`](Self::see) then
-    /// returns the event as downstream stages see it.
+    /// Runs an event through all stages, and blocks if they must wait for memory. Afterwards,
+    /// [`mapped`](Self::mapped) returns the event as downstream stages see it.
     #[inline]
     pub(crate) fn pass(&mut self, event: &Event<'_>) -> Passage {
         if self.stages.is_empty() {
@@ -192,38 +193,41 @@ impl View {
             if let Some(passage) = self.try_pass(event) {
                 return passage;
             }
-            // The budget has no room for the filters. Block until it has, or until the view is stopped.
-            if !self.reserve() {
+            // The server's memory budget has no room for the stages now.
+            let has_memory = self.wait_for_grant();
+            if !has_memory {
                 return Passage::Interrupted;
             }
         }
     }
 
-    /// Like [`pass`](Self::pass), but returns `None` instead of waiting for memory. The caller then reserves
-    /// the memory, and tries the same event again.
+    /// Runs an event through all stages. If a filter runs out of its *grant*, the memory that it may use,
+    /// this reruns the event with a larger grant.
+    ///
+    /// Returns `None` if the server's budget has no room for a grant. The caller then calls
+    /// [`wait_for_grant`](Self::wait_for_grant), and tries the same event again.
     pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
         // A filter's limits grow with the size of the event as it was published, before any map changed it.
         self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
-        // If the caller has waited for memory, continue with that grant. Otherwise begin with a multiple of
-        // the event's size, because a large event usually needs more.
-        let mut wanted = self.wanted_bytes.take().unwrap_or(event.payload().len() * GRANT_FACTOR);
+        // Begin with a multiple of the event's size, because a large event usually needs more memory.
+        let first_guess = event.payload().len() * GRANT_FACTOR;
+        let mut wanted = self.awaited_grant.take().unwrap_or(first_guess);
         loop {
-            // If the budget has no room, this stores the grant in `wanted_bytes`, and returns to the caller.
             let grant = self.try_grant(wanted)?;
-            match self.apply_with_grant(event, grant) {
-                // A filter has run out of memory, and a larger grant is possible. Multiply what the filter
-                // really had: `apply_with_grant` raises a small `grant` to `UNRESERVED_BYTES`.
-                Passage::TooLarge(..) if grant < self.max_grant() => {
-                    wanted = self.allowance.granted_bytes * GRANT_FACTOR;
-                }
-                passage => return Some(passage),
+            let passage = self.apply_with_grant(event, grant);
+            let is_out_of_memory = matches!(passage, Passage::TooLarge(..));
+            let may_retry_with_more = is_out_of_memory && grant < self.max_grant();
+            if !may_retry_with_more {
+                return Some(passage);
             }
+            // `granted_bytes` is what the filter really had: `grant`, but at least `UNRESERVED_BYTES`.
+            wanted = self.allowance.granted_bytes * GRANT_FACTOR;
         }
     }
 
-    /// Returns the grant, which is the memory that a filter may use: `wanted`, up to a limit. A large grant
-    /// is reserved first. If the budget has no room, this notes the grant in `wanted_bytes`, and returns
-    /// `None`.
+    /// Returns how many bytes a filter may use: usually `wanted`. A request above `UNRESERVED_BYTES` is cut
+    /// to `max_grant`, and reserved from the server's memory budget. If the budget has no room, this returns
+    /// `None`, and leaves the amount in `awaited_grant` for `wait_for_grant`.
     #[inline]
     fn try_grant(&mut self, wanted: usize) -> Option<usize> {
         if wanted <= UNRESERVED_BYTES {
@@ -231,18 +235,18 @@ impl View {
         }
         let grant = wanted.min(self.max_grant());
         if !self.memory.try_resize(grant) {
-            self.wanted_bytes = Some(grant);
+            self.awaited_grant = Some(grant);
             return None;
         }
         Some(grant)
     }
 
-    /// Runs an event through all stages once with a grant of this many bytes, and then gives the reserved
-    /// memory back.
+    /// Runs an event through all stages once, and then gives the reserved memory back. A filter may use
+    /// `grant` bytes, and always at least the `UNRESERVED_BYTES` that need no reservation.
     fn apply_with_grant(&mut self, event: &Event<'_>, grant: usize) -> Passage {
         self.allowance.granted_bytes = grant.max(UNRESERVED_BYTES);
         let passage = self.apply(event);
-        // The maps' output is read only if the event has passed. Otherwise, don't keep large buffers for it.
+        // If the event hasn't passed, nobody will read the maps' output, so free any large buffers.
         if passage != Passage::Passed {
             self.free_large_result();
         }
@@ -250,8 +254,8 @@ impl View {
         passage
     }
 
-    /// Returns the most memory that a filter may get for the current event: the filter's own limit, which
-    /// grows with the event's size, up to a cap that depends on the server's budget.
+    /// Returns the most memory that a filter may get for the current event. A filter's limit grows with the
+    /// event's size, but the server's memory budget caps it.
     fn max_grant(&self) -> usize {
         // The filters' share is a quarter of the budget, so twice that share is half of it.
         let half_of_budget = self.memory.account().share(Use::Filters).saturating_mul(2);
@@ -261,21 +265,26 @@ impl View {
         self.allowance.max_memory_bytes().min(cap)
     }
 
-    /// Blocks until the memory that [`try_pass`](Self::try_pass) wanted is reserved. Returns false if the
-    /// view was stopped first.
-    pub(crate) fn reserve(&mut self) -> bool {
-        while !self.memory.resize_within(self.wanted_bytes.unwrap_or(0), STOP_CHECK_INTERVAL) {
-            if self.allowance.stop.as_ref().is_some_and(|must_stop| must_stop()) {
-                self.wanted_bytes = None;
+    /// Blocks until `awaited_grant` bytes, if that is set, are reserved from the server's memory budget.
+    /// Returns false if the view is told to stop first.
+    pub(crate) fn wait_for_grant(&mut self) -> bool {
+        let wanted = self.awaited_grant.unwrap_or(0);
+        loop {
+            let is_reserved = self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
+            if is_reserved {
+                return true;
+            }
+            let is_stopped = self.allowance.stop.as_ref().is_some_and(|must_stop| must_stop());
+            if is_stopped {
+                self.awaited_grant = None;
                 return false;
             }
         }
-        true
     }
 
-    /// Like [`reserve`](Self::reserve), for an async task.
-    pub(crate) async fn reserve_async(&mut self) {
-        self.memory.resize_async(self.wanted_bytes.unwrap_or(0)).await;
+    /// Like [`wait_for_grant`](Self::wait_for_grant), for an async task.
+    pub(crate) async fn wait_for_grant_async(&mut self) {
+        self.memory.resize_async(self.awaited_grant.unwrap_or(0)).await;
     }
 
     /// Runs the consumer's current event through all stages without blocking the task's thread for long.
@@ -288,15 +297,17 @@ impl View {
         let first_try = self.try_pass(&consumer.current().ok()?);
         // Replace that check with one that says "stop" once this future has ended or is dropped.
         let _stop = self.stop_on_drop();
-        if let Some(passage) = first_try.filter(|it| *it != Passage::Interrupted) {
+        if let Some(passage) = first_try
+            && passage != Passage::Interrupted
+        {
             return Some((self, passage));
         }
         // The filters take long, or must wait for memory. Rerun them on a blocking thread.
         loop {
-            // Reserve memory before starting the thread, even if the filters are only slow and have asked for
-            // none. The budget then also limits the number of these threads.
-            self.wanted_bytes.get_or_insert(UNRESERVED_BYTES * GRANT_FACTOR);
-            self.reserve_async().await;
+            // `awaited_grant` is `None` if the filters are slow but don't lack memory. Reserve some memory
+            // anyway, so that the memory budget also limits the number of blocking threads.
+            self.awaited_grant.get_or_insert(UNRESERVED_BYTES * GRANT_FACTOR);
+            self.wait_for_grant_async().await;
             let (passage, returned_view, returned_consumer) = unblock(move || {
                 let passage = self.try_pass(&consumer.current().expect("it was decoded before"));
                 (passage, self, consumer)
@@ -304,6 +315,7 @@ impl View {
             .await;
             self = returned_view;
             consumer = returned_consumer;
+            // `None` means that the filters must wait for more memory, which the next round reserves.
             if let Some(passage) = passage {
                 return Some((self, passage));
             }
@@ -321,26 +333,26 @@ impl View {
 
     /// Runs an event through all stages once, within the memory that is granted now.
     fn apply(&mut self, event: &Event<'_>) -> Passage {
-        // A map passes its output on as JSON text, which the next filter or map parses again. The running
-        // pipeline does the same between the threads of its stages, so a view gets identical results.
+        // A map writes its output as JSON text, which the next filter or map parses again. A running pipeline
+        // also passes JSON text between its stages' threads, so this view gets the same results as they do.
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
-            let data = if is_mapped { self.data.as_bytes() } else { event.payload() };
+            let data = if is_mapped { self.mapped_data.as_bytes() } else { event.payload() };
             let program = &stage.program;
             let metadata = &stage.metadata(event);
             let passes = if stage.is_map {
-                program.map_within(data, metadata, &mut self.spare, &mut self.allowance)
+                program.map_within(data, metadata, &mut self.output_buffer, &mut self.allowance)
             } else {
                 program.passes_within(data, metadata, &mut self.allowance)
             };
             match passes {
                 Ok(true) if stage.is_map => {
-                    // The map has written its output to `spare`. Make that the input of the next stage.
-                    mem::swap(&mut self.data, &mut self.spare);
+                    // Make the map's output the input of the next stage.
+                    mem::swap(&mut self.mapped_data, &mut self.output_buffer);
                     is_mapped = true;
                 }
                 Ok(true) => {}
-                Ok(false) => return Passage::Stopped(index),
+                Ok(false) => return Passage::Dropped(index),
                 Err(error) => return Passage::of_error(index, &error),
             }
         }
@@ -348,18 +360,18 @@ impl View {
     }
 
     /// Returns the event that has just passed, with its data replaced by the output of the maps.
-    pub(crate) fn see<'a>(&'a self, event: Event<'a>) -> Event<'a> {
-        if self.has_maps { event.with_json(&self.data) } else { event }
+    pub(crate) fn mapped<'a>(&'a self, event: Event<'a>) -> Event<'a> {
+        if self.has_maps { event.with_json(&self.mapped_data) } else { event }
     }
 
     /// Returns the size of the buffers for the output of the maps.
     pub(crate) fn result_bytes(&self) -> usize {
-        self.data.capacity() + self.spare.capacity()
+        self.mapped_data.capacity() + self.output_buffer.capacity()
     }
 
     pub(crate) fn free_result(&mut self) {
-        self.data = String::new();
-        self.spare = String::new();
+        self.mapped_data = String::new();
+        self.output_buffer = String::new();
     }
 
     /// Frees the output of the maps if it is large. Call this once the event has been used.
@@ -404,7 +416,7 @@ mod tests {
             drop(other);
             let _ = budget.take_peak_bytes();
             assert_eq!(greedy.pass(event), Passage::Passed);
-            assert_eq!(greedy.see(*event).payload(), b"1000000");
+            assert_eq!(greedy.mapped(*event).payload(), b"1000000");
             assert_eq!((budget.take_peak_bytes(), budget.usage().total_bytes()), (2 << 20, 0));
         });
     }

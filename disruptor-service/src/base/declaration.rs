@@ -56,8 +56,8 @@ pub trait Declaration: 'static {
     #[doc(hidden)]
     #[inline]
     fn written_reply(event: &mut Self::Event) -> Option<&Self::Reply> {
-        // This default is for a reply that always has a value. The macro overrides it when it generates the
-        // event's type, whose fields are `Option`s.
+        // This default never returns `None`. If the macro generates the event's type, the reply's field is an
+        // `Option`, and the macro overrides this method.
         Some(Self::reply(event))
     }
 }
@@ -67,9 +67,8 @@ pub(crate) fn effect_stages<D: Declaration>() -> impl Iterator<Item = usize> {
     (0..D::STAGES.len()).filter(|stage| D::STAGES[*stage].kind == StageKind::Effect)
 }
 
-/// Returns the number of workers of the ring's stage with this index. An index beyond `D::STAGES` is one of
-/// the built-in stages that follow the user's: the collector, or the stage of the setting `clear`. Each of
-/// those has one worker.
+/// Returns the number of workers of the stage with this index. `D::STAGES` has only the user's stages. A
+/// higher index means one of the built-in stages that follow them, and each of those has one worker.
 pub(crate) fn workers_of<D: Declaration>(stage: usize) -> usize {
     D::STAGES.get(stage).map_or(1, |info| info.workers)
 }

@@ -153,23 +153,24 @@ impl Identities {
         Self { capacity: ring_slots + 1, recent: Mutex::default(), added: Condvar::new() }
     }
 
-    /// Adds an identity, and returns the index by which slots refer to it. At the capacity, this drops the
-    /// oldest identity, which no slot in the ring can still refer to.
+    /// Adds an identity, and returns its index, which a slot of the ring then stores. If the list is full,
+    /// this drops the oldest identity. The list is longer than the ring, so no slot still has that index.
     pub(crate) fn push(&self, identity: Identity) -> u64 {
         let mut recent = lock(&self.recent);
         if recent.identities.len() == self.capacity {
             recent.identities.pop_front();
             recent.first += 1;
         }
+        let index = recent.first + recent.identities.len() as u64;
         recent.identities.push_back(identity);
         if recent.waiters > 0 {
             self.added.notify_all();
         }
-        recent.first + recent.identities.len() as u64 - 1
+        index
     }
 
-    /// Reads the identity with this index. This may wait if the stage runs in a process of its own. That
-    /// process gets identities through a socket, so a slot can arrive before its identity.
+    /// Calls `read` with the identity at `index`, which comes from a slot of the ring. A stage in a separate
+    /// process gets the identities through a socket, so it may see the slot first. This then waits.
     ///
     /// # Panics
     /// Panics if the identity will never arrive, so that no handler continues with a wrong caller.

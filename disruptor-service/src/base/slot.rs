@@ -83,6 +83,12 @@ impl Header {
         self.flags & flags != 0
     }
 
+    /// Returns where the ports' identities hold the entry's caller and session, if it has either.
+    #[inline(always)]
+    pub(crate) fn identity_index(&self) -> Option<u64> {
+        self.has(Self::IDENTIFIED).then_some(self.timer)
+    }
+
     #[inline(always)]
     pub(crate) fn stamp(&self) -> Stamp {
         Stamp::new(self.sequence, self.time)
@@ -97,8 +103,9 @@ impl Header {
 
     /// Returns the value of an effect's argument `effect_key`, which identifies the call.
     ///
-    /// The key includes the time, because a restored log uses its sequences again. A scheduled call can even
-    /// get the same time again, so its key also includes the timer.
+    /// The sequence alone isn't unique: a log that was restored from a backup gives old sequences to new
+    /// calls. So the key includes the time. A scheduled call can even get the same time again, so its key
+    /// also includes the timer.
     #[must_use]
     pub fn effect_key(&self) -> String {
         let Self { sequence, time, timer, .. } = self;

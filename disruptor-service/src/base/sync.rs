@@ -10,12 +10,12 @@ pub(crate) use disruptor_engine::lock;
 
 /// Wakes one thread. If the thread isn't waiting, its next wait returns immediately.
 #[derive(Debug, Default)]
-pub(crate) struct Waker {
+pub(crate) struct ThreadWaker {
     is_woken: Mutex<bool>,
     changed: Condvar,
 }
 
-impl Waker {
+impl ThreadWaker {
     pub(crate) fn wake(&self) {
         let was_woken = std::mem::replace(&mut *lock(&self.is_woken), true);
         if !was_woken {
@@ -31,9 +31,9 @@ impl Waker {
     }
 }
 
-impl Wake for Waker {
+impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
-        Waker::wake(&self);
+        ThreadWaker::wake(&self);
     }
 }
 
@@ -42,31 +42,36 @@ pub(crate) fn block_on<T>(
     deadline: Option<Instant>,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Option<T> {
-    let signal = Arc::<Waker>::default();
-    let waker = Arc::clone(&signal).into();
+    let thread_waker = Arc::<ThreadWaker>::default();
+    let task_waker = std::task::Waker::from(Arc::clone(&thread_waker));
     loop {
-        if let Poll::Ready(result) = poll(&mut Context::from_waker(&waker)) {
+        if let Poll::Ready(result) = poll(&mut Context::from_waker(&task_waker)) {
             return Some(result);
         }
         let time_left = match deadline {
             None => Duration::MAX,
             Some(deadline) => deadline.checked_duration_since(Instant::now())?,
         };
-        signal.wait(time_left);
+        thread_waker.wait(time_left);
     }
 }
 
 /// Runs the user's code, and turns a panic into a description that starts with "panicked".
 #[inline(always)]
-pub(crate) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(describe_panic)
 }
 
 #[cold]
 fn describe_panic(payload: Box<dyn Any + Send>) -> String {
-    let text = payload.downcast_ref::<String>().map(String::as_str);
-    let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-    text.map_or_else(|| "panicked".to_owned(), |text| format!("panicked: {text}"))
+    // `panic!` carries a `String` if it has formatted its message, and a `&str` otherwise.
+    if let Some(text) = payload.downcast_ref::<String>() {
+        return format!("panicked: {text}");
+    }
+    match payload.downcast_ref::<&str>() {
+        Some(text) => format!("panicked: {text}"),
+        None => "panicked".to_owned(),
+    }
 }
 
 /// Converts a time to nanoseconds since 1970. Times outside the range of `u64` are clamped.

@@ -7,6 +7,7 @@
 //! A call's `Receipt` tells whether its journal has failed, and from which sequence on.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 
 use disruptor_engine::Receipt;
@@ -31,11 +32,11 @@ pub(crate) enum Target<R> {
 
 /// Calls with consecutive sequences, whose replies have one target.
 struct Caller<R> {
-    /// The sequence of the next call that needs a reply, and the sequence after the last call.
-    next: Sequence,
-    end: Sequence,
-    /// True if a disk failure has lost the calls from `end` on.
-    is_cut: bool,
+    /// The sequences of the calls that still need a reply. The range is empty if no call does.
+    awaited: Range<Sequence>,
+    /// True if a disk failure has lost the calls from `awaited.end` on. They fail when the caller is removed,
+    /// after its surviving calls have got their replies.
+    has_lost_calls: bool,
     /// The receipt of any of the calls. The same journal took them all.
     receipt: Receipt,
     target: Target<R>,
@@ -43,33 +44,32 @@ struct Caller<R> {
 
 impl<R> Caller<R> {
     fn awaits_replies(&self) -> bool {
-        self.next < self.end
+        !self.awaited.is_empty()
     }
 
-    /// Passes on this caller's replies. The first of `replies` belongs to the call at `sequence`, which must
-    /// be at most `self.next`. Replies before `self.next` have no caller, and are dropped. Replies beyond the
-    /// caller's last call stay in `replies`.
-    fn take_replies(&mut self, sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
-        let calls_without_caller = (self.next - sequence) as usize;
+    /// Passes on this caller's replies. `replies` begin at the sequence `start`, which must be at most
+    /// `self.awaited.start`. Replies before the awaited ones are dropped, and later ones stay in `replies`.
+    fn take_replies(&mut self, start: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
+        let calls_without_caller = (self.awaited.start - start) as usize;
         replies.by_ref().take(calls_without_caller).for_each(drop);
-        let awaited = (self.end - self.next) as usize;
-        self.answer(replies.by_ref().take(awaited));
+        let awaited_calls = (self.awaited.end - self.awaited.start) as usize;
+        self.answer(replies.by_ref().take(awaited_calls));
     }
 
-    /// Passes on the replies to the next calls.
+    /// Passes `replies` to `self.target`. They belong to the first calls in `self.awaited`, in order.
     fn answer(&mut self, replies: impl ExactSizeIterator<Item = R>) {
-        let first = self.next;
+        let first = self.awaited.start;
         let count = replies.len();
-        self.next += count as Sequence;
+        self.awaited.start += count as Sequence;
         match &mut self.target {
             Target::Singles(promise) => promise.answer(first, replies),
             Target::Batch { promise, so_far } => {
                 so_far.extend(replies);
-                // A batch is answered only as a whole. If a disk failure has lost some of its calls,
-                // `remove_oldest` fails it instead.
-                let has_all_replies = self.next == self.end && !self.is_cut;
+                // A batch is answered only as a whole. If a disk failure has lost some of its calls, the
+                // batch gets no answer here, and fails later.
+                let has_all_replies = self.awaited.start == self.awaited.end && !self.has_lost_calls;
                 if has_all_replies {
-                    let first_of_batch = self.end - so_far.len() as Sequence;
+                    let first_of_batch = self.awaited.end - so_far.len() as Sequence;
                     promise.answer(first_of_batch, [std::mem::take(so_far)].into_iter());
                 }
             }
@@ -81,12 +81,12 @@ impl<R> Caller<R> {
     }
 
     /// Stops expecting replies to the calls that a disk failure has lost.
-    fn cut_lost_calls(&mut self) {
+    fn stop_awaiting_lost_calls(&mut self) {
         if let Some(first_lost) = self.receipt.lost_from()
-            && first_lost < self.end
+            && first_lost < self.awaited.end
         {
-            self.end = first_lost;
-            self.is_cut = true;
+            self.awaited.end = first_lost;
+            self.has_lost_calls = true;
         }
     }
 
@@ -94,9 +94,9 @@ impl<R> Caller<R> {
     /// unanswered calls before it with `interrupted`. Does nothing for a batch or a connection.
     fn refuse_single(&mut self, refused: Sequence, refusal: &CallError, interrupted: &CallError) {
         let Target::Singles(promise) = &mut self.target else { return };
-        if (self.next..self.end).contains(&refused) {
+        if self.awaited.contains(&refused) {
             // Calls get their outcomes in order, so the earlier ones must be interrupted first.
-            let calls_before_refused = (refused - self.next) as usize;
+            let calls_before_refused = (refused - self.awaited.start) as usize;
             promise.fail(calls_before_refused, interrupted.clone());
             promise.fail(1, refusal.clone());
         }
@@ -105,10 +105,7 @@ impl<R> Caller<R> {
     /// Fails the calls that have no reply.
     fn fail(self, error: &CallError) {
         match self.target {
-            Target::Singles(mut promise) => {
-                let all_remaining = usize::MAX;
-                promise.fail(all_remaining, error.clone());
-            }
+            Target::Singles(mut promise) => promise.fail_remaining(error.clone()),
             Target::Batch { promise, .. } => promise.complete(Err(error.clone())),
             // This ends the connection. Its client then connects again, and resends its unanswered calls.
             Target::Connection { mailbox, .. } => mailbox.close(),
@@ -116,10 +113,10 @@ impl<R> Caller<R> {
     }
 }
 
-/// A request that the collector answers once it has seen the entries below `end`.
+/// A request that the collector answers once it has seen the entry at `for_sequence`.
 pub(crate) struct Waiting<T> {
-    pub(crate) end: Sequence,
-    /// The receipt of the entry before `end`, or of a later one.
+    pub(crate) for_sequence: Sequence,
+    /// The receipt of that entry, or of a later one.
     pub(crate) receipt: Receipt,
     pub(crate) request: T,
 }
@@ -150,16 +147,16 @@ impl<R> Callers<R> {
 
     /// Registers `target` for the replies to the calls with the sequences `first..=receipt.sequence()`.
     pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, target: Target<R>) {
-        // Later single calls must not join a block that began before these calls.
-        self.seal();
+        // Only consecutive single calls can share a block of answers, so the open block ends here.
+        self.close_block_and_start_timeouts();
         let end = receipt.sequence() + 1;
         assert!(first < end, "a caller waits for at least one call");
         let receipt = receipt.clone();
-        self.new_calls.push_back(Caller { next: first, end, is_cut: false, receipt, target });
+        self.new_calls.push_back(Caller { awaited: first..end, has_lost_calls: false, receipt, target });
     }
 
-    /// Adds the caller of the receipt's call. Consecutive single calls share a block of answers, so most of
-    /// them allocate nothing.
+    /// Registers the caller of the single call that `receipt` belongs to. Consecutive single calls share one
+    /// `Promise`, called a block, so most of them allocate nothing. A block is open while calls may join it.
     #[inline]
     pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
         let sequence = receipt.sequence();
@@ -167,41 +164,44 @@ impl<R> Callers<R> {
             self.push(sequence, receipt, Target::Singles(Promise::new()));
             self.has_open_block = true;
         }
-        let Some(Caller { end, target: Target::Singles(promise), .. }) = self.new_calls.back_mut() else {
+        let Some(Caller { awaited, target: Target::Singles(promise), .. }) = self.new_calls.back_mut() else {
             unreachable!("the last caller has an open block")
         };
-        *end = sequence + 1;
+        awaited.end = sequence + 1;
         promise.add(deadline)
     }
 
-    /// Whether the single call with this sequence and receipt can share the block of the calls before it.
+    /// Whether the single call with this sequence and receipt can join the open block, which is the `Promise`
+    /// that holds the answers of the single calls just before it.
     #[inline]
     fn can_join_open_block(&self, sequence: Sequence, receipt: &Receipt) -> bool {
         if !self.has_open_block {
             return false;
         }
         let Some(last) = self.new_calls.back() else { return false };
-        let is_consecutive = last.end == sequence;
-        let has_room = last.end - last.next < MAX_BLOCK_CALLS;
-        // A block has only one receipt to tell which of its calls are lost, so it can't span two journals.
+        let is_consecutive = last.awaited.end == sequence;
+        let has_room = last.awaited.end - last.awaited.start < MAX_BLOCK_CALLS;
+        // After a disk failure, the log reopens its journal, and earlier receipts can't report later losses.
+        // A block keeps only one receipt, so all its calls must have gone to the same journal.
         is_consecutive && has_room && !last.receipt.is_of_other_journal(receipt)
     }
 
     /// Closes the block of answers that the latest single calls share, so that the next call begins a new
     /// block. This starts the timeouts of the block's calls.
-    pub(crate) fn seal(&mut self) {
-        let had_open_block = std::mem::take(&mut self.has_open_block);
-        if had_open_block && let Some(Caller { target: Target::Singles(promise), .. }) = self.new_calls.back()
-        {
-            promise.seal();
+    pub(crate) fn close_block_and_start_timeouts(&mut self) {
+        if !self.has_open_block {
+            return;
+        }
+        self.has_open_block = false;
+        if let Some(Caller { target: Target::Singles(promise), .. }) = self.new_calls.back() {
+            promise.start_timeouts();
         }
     }
 
     /// Moves all callers of `later`, whose calls follow those of this list, to the end of this list.
     pub(crate) fn append(&mut self, later: &mut Self) {
-        // Close the open block of `later`, which starts the timeouts of its calls. No call can join that
-        // block once it has moved.
-        later.seal();
+        // After the move, no call can join the block of answers that the last single calls in `later` share.
+        later.close_block_and_start_timeouts();
         self.new_calls.append(&mut later.new_calls);
         self.retries.append(&mut later.retries);
         self.connects.append(&mut later.connects);
@@ -211,27 +211,27 @@ impl<R> Callers<R> {
     /// must happen before any later reply is passed on.
     pub(crate) fn fail_lost(&mut self) {
         self.fail_lost_new_calls();
-        for retry in self.retries.extract_if(.., |it| it.receipt.is_lost()) {
+        for retry in self.retries.extract_if(.., |retry| retry.receipt.is_lost()) {
             retry.request.complete(Err(CallError::lost()));
         }
-        for connect in self.connects.extract_if(.., |it| it.receipt.is_lost()) {
+        for connect in self.connects.extract_if(.., |connect| connect.receipt.is_lost()) {
             connect.request.promise.complete(Err(CallError::Recovering));
         }
     }
 
-    /// The part of `fail_lost` for the callers of new calls.
+    /// Stops expecting replies to the calls in `new_calls` that a disk failure has lost, and fails each
+    /// caller that then has no reply left to wait for.
     fn fail_lost_new_calls(&mut self) {
         let Some(oldest) = self.new_calls.front() else { return };
-        // A failed journal is replaced by a new one. So if the oldest caller's journal hasn't failed, no
-        // later caller has lost a call either.
+        // A receipt's `lost_from` is `None` as long as the log has had no disk failure since the call was
+        // published. If that holds for the oldest caller, it holds for all later callers too.
         if oldest.receipt.lost_from().is_none() {
             return;
         }
         for mut caller in std::mem::take(&mut self.new_calls) {
-            caller.cut_lost_calls();
+            caller.stop_awaiting_lost_calls();
             if caller.awaits_replies() {
-                // The caller's remaining calls are in the log, and still get replies. After the last of those
-                // replies, `remove_oldest` fails any lost calls.
+                // The surviving calls still get their replies. Any lost calls fail after that.
                 self.new_calls.push_back(caller);
             } else {
                 caller.fail(&CallError::lost());
@@ -240,37 +240,41 @@ impl<R> Callers<R> {
     }
 
     /// Returns the sequence of the first call that needs a reply, or `Sequence::MAX` if nobody waits.
-    pub(crate) fn next(&self) -> Sequence {
-        self.new_calls.front().map_or(Sequence::MAX, |caller| caller.next)
+    pub(crate) fn first_awaited(&self) -> Sequence {
+        self.new_calls.front().map_or(Sequence::MAX, |caller| caller.awaited.start)
     }
 
-    /// Passes on the replies to consecutive calls, starting with the call at `sequence`. Some of these calls
-    /// may have no caller.
-    pub(crate) fn answer(&mut self, mut sequence: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
-        while let Some(caller) = self.new_calls.front_mut()
-            && caller.next < sequence + replies.len() as Sequence
-        {
-            if caller.next < sequence {
-                // The replies have passed this caller's next call without answering it. A caller gets its
-                // replies in order, so it can get no more. `remove_oldest` fails its calls as lost.
-                self.remove_oldest();
+    /// Passes each of `replies` to the caller that awaits it. They are the replies to consecutive calls, from
+    /// the sequence `first` on. Some of these calls may have no caller.
+    pub(crate) fn answer(&mut self, first: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
+        let mut replies_start = first;
+        while let Some(caller) = self.new_calls.front_mut() {
+            let replies_end = replies_start + replies.len() as Sequence;
+            if caller.awaited.start >= replies_end {
+                // The remaining replies are for calls without a caller.
+                return;
+            }
+            if caller.awaited.start < replies_start {
+                // The reply that this caller needs next was left out. A caller gets its replies only in
+                // order, so this one can get no more.
+                self.remove_oldest_and_fail_unanswered();
                 continue;
             }
-            caller.take_replies(sequence, replies);
+            caller.take_replies(replies_start, replies);
             if caller.awaits_replies() {
                 // The replies have run out.
                 return;
             }
-            sequence = caller.next;
-            self.remove_oldest();
+            // This caller is done. The remaining replies begin right after the ones that it took.
+            replies_start = caller.awaited.start;
+            self.remove_oldest_and_fail_unanswered();
         }
     }
 
     /// Removes the oldest caller of new calls. Any of its calls that have no reply fail as lost.
-    fn remove_oldest(&mut self) {
+    fn remove_oldest_and_fail_unanswered(&mut self) {
         let caller = self.new_calls.pop_front().expect("the queue isn't empty");
-        let has_lost_calls_in_disk_failure = caller.is_cut;
-        if has_lost_calls_in_disk_failure || caller.awaits_replies() {
+        if caller.has_lost_calls || caller.awaits_replies() {
             caller.fail(&CallError::lost());
         }
     }
@@ -279,7 +283,8 @@ impl<R> Callers<R> {
     /// Open connections are closed, and clients that are connecting get `Recovering`.
     ///
     /// `refused` is the sequence of a call that the service has skipped, and that certainly had no effect.
-    /// Its retries get `Invalid` instead. So does its caller, if it was a single call.
+    /// Retries of the refused call get `Invalid` instead of `Interrupted`. The refused call itself gets
+    /// `Invalid` only if it was a single call, and not part of a batch or a connection.
     pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let interrupted = CallError::interrupted(reason);
         let refusal = CallError::Invalid { reason: reason.to_string() };
@@ -289,9 +294,7 @@ impl<R> Callers<R> {
             }
             caller.fail(&interrupted);
         }
-        for Waiting { end, request, .. } in self.retries {
-            // A retry waits for the entries up to and including its original call.
-            let retried_call = end - 1;
+        for Waiting { for_sequence: retried_call, request, .. } in self.retries {
             let error = if Some(retried_call) == refused { &refusal } else { &interrupted };
             request.complete(Err(error.clone()));
         }

@@ -41,7 +41,7 @@ pub(crate) type Outcome<T> = Result<Answer<T>, CallError>;
 pub(crate) enum Deadline {
     At(Option<Instant>),
     /// A timeout. To save reading the clock for each call, it doesn't count from the call itself. It counts
-    /// from when the block is [sealed](Promise::seal), or from the caller's first wait if that is earlier.
+    /// from [`Promise::start_timeouts`], or from the caller's first wait if that is earlier.
     After(Duration),
 }
 
@@ -61,22 +61,28 @@ impl Deadline {
 /// order: first the values, and then errors for the calls that get no value.
 struct Block<T> {
     /// The sequence of the first value.
-    first: Sequence,
+    first_sequence: Sequence,
     /// The values that have arrived. Each caller takes its own.
     values: Vec<Option<T>>,
-    /// The errors of the calls that follow the values. One error covers a run of calls, and is stored with
-    /// the index after the last of them.
-    errors: Vec<(usize, CallError)>,
+    /// The errors of the calls that follow the values.
+    errors: Vec<FailedRun>,
     /// The threads and tasks that wait, each with the index of its call.
     waiters: Vec<(usize, Waiter)>,
     /// When the block stopped taking calls. A timeout counts from then, unless its caller has begun to wait
     /// earlier.
-    sealed_at: Option<Instant>,
+    timeouts_started_at: Option<Instant>,
+}
+
+/// Consecutive calls of a block that have failed with the same error.
+struct FailedRun {
+    /// The index after the last of these calls.
+    end: usize,
+    error: CallError,
 }
 
 impl<T> Block<T> {
     fn has_outcome(&self, index: usize) -> bool {
-        index < self.values.len() || self.errors.last().is_some_and(|(end, _)| index < *end)
+        index < self.values.len() || self.errors.last().is_some_and(|run| index < run.end)
     }
 
     /// Takes the outcome of the call with this index, if it has arrived.
@@ -84,11 +90,10 @@ impl<T> Block<T> {
     fn take(&mut self, index: usize) -> Option<Outcome<T>> {
         if let Some(slot) = self.values.get_mut(index) {
             let value = slot.take()?;
-            return Some(Ok(Answer::new(self.first + index as Sequence, value)));
+            return Some(Ok(Answer::new(self.first_sequence + index as Sequence, value)));
         }
-        // Each error covers a run of calls, which ends before the index `end`.
-        let (_, error) = self.errors.iter().find(|(end, _)| index < *end)?;
-        Some(Err(error.clone()))
+        let run = self.errors.iter().find(|run| index < run.end)?;
+        Some(Err(run.error.clone()))
     }
 }
 
@@ -117,9 +122,9 @@ pub struct Pending<T> {
 /// The sending side of a block. If it is dropped, the calls without an answer fail.
 pub(crate) struct Promise<T> {
     block: Arc<Mutex<Block<T>>>,
-    calls: usize,
+    added_calls: usize,
     /// The number of calls that have a value or an error.
-    settled: usize,
+    settled_calls: usize,
 }
 
 /// Creates the two ends for a single answer: the `Promise` gives the answer, and the `Pending` waits for it
@@ -132,19 +137,24 @@ pub(crate) fn promise<T>(deadline: Option<Instant>) -> (Promise<T>, Pending<T>) 
 
 impl<T> Promise<T> {
     pub(crate) fn new() -> Self {
-        let block =
-            Block { first: 0, values: Vec::new(), errors: Vec::new(), waiters: Vec::new(), sealed_at: None };
-        Self { block: Arc::new(Mutex::new(block)), calls: 0, settled: 0 }
+        let block = Block {
+            first_sequence: 0,
+            values: Vec::new(),
+            errors: Vec::new(),
+            waiters: Vec::new(),
+            timeouts_started_at: None,
+        };
+        Self { block: Arc::new(Mutex::new(block)), added_calls: 0, settled_calls: 0 }
     }
 
-    /// Adds a call to the block, and returns the handle with which its caller waits. The call's sequence must
-    /// follow that of the previous call.
+    /// Adds a call to those that this promise answers, and returns the handle with which its caller waits. In
+    /// the log, the call must directly follow the previous call that was added.
     #[inline]
     pub(crate) fn add(&mut self, deadline: Deadline) -> Pending<T> {
-        self.calls += 1;
+        self.added_calls += 1;
         Pending {
             block: Arc::clone(&self.block),
-            index: self.calls - 1,
+            index: self.added_calls - 1,
             deadline,
             is_waiting: false,
             delay: None,
@@ -152,25 +162,31 @@ impl<T> Promise<T> {
     }
 
     /// Starts the timeouts of the calls. No further call may be added.
-    pub(crate) fn seal(&self) {
-        lock(&self.block).sealed_at.get_or_insert_with(Instant::now);
+    pub(crate) fn start_timeouts(&self) {
+        lock(&self.block).timeouts_started_at.get_or_insert_with(Instant::now);
     }
 
-    /// Answers the next calls. `first` is the sequence of the first of them.
-    pub(crate) fn answer(&mut self, first: Sequence, values: impl ExactSizeIterator<Item = T>) {
-        let earlier_calls = self.settled;
+    /// Answers the oldest unanswered calls with `values`. The first value belongs to the call at `sequence`.
+    pub(crate) fn answer(&mut self, sequence: Sequence, values: impl ExactSizeIterator<Item = T>) {
+        let earlier_calls = self.settled_calls;
         self.settle(values.len(), |block| {
             assert_eq!(block.values.len(), earlier_calls, "no value follows an error");
-            // The calls have consecutive sequences, so count back to the block's first call.
-            block.first = first - earlier_calls as Sequence;
+            // The calls have consecutive sequences, so count back to the promise's first call.
+            block.first_sequence = sequence - earlier_calls as Sequence;
             block.values.extend(values.map(Some));
         });
     }
 
     /// Fails this many of the next calls, or as many as are left.
     pub(crate) fn fail(&mut self, calls: usize, error: CallError) {
-        let end = self.settled.saturating_add(calls).min(self.calls);
-        self.settle(end - self.settled, |block| block.errors.push((end, error)));
+        let requested_end = self.settled_calls.saturating_add(calls);
+        let end = requested_end.min(self.added_calls);
+        let failed_calls = end - self.settled_calls;
+        self.settle(failed_calls, |block| block.errors.push(FailedRun { end, error }));
+    }
+
+    pub(crate) fn fail_remaining(&mut self, error: CallError) {
+        self.fail(usize::MAX, error);
     }
 
     /// Gives the outcome to a promise that has only one call or query.
@@ -181,22 +197,23 @@ impl<T> Promise<T> {
         }
     }
 
-    /// Lets `store` add the outcomes of the next `calls` calls to the block, and wakes the callers that wait
-    /// for them.
-    fn settle(&mut self, calls: usize, store: impl FnOnce(&mut Block<T>)) {
-        if calls == 0 {
+    /// Settles the next `count` calls, and wakes the callers that wait for them. `store` must add the calls'
+    /// outcomes to the `Block` that this promise shares with the callers.
+    fn settle(&mut self, count: usize, store: impl FnOnce(&mut Block<T>)) {
+        if count == 0 {
             return;
         }
-        self.settled += calls;
+        self.settled_calls += count;
         let mut block = lock(&self.block);
         store(&mut block);
-        let woken = if self.settled == self.calls {
+        let are_all_settled = self.settled_calls == self.added_calls;
+        let to_wake = if are_all_settled {
             std::mem::take(&mut block.waiters)
         } else {
-            block.waiters.extract_if(.., |(index, _)| *index < self.settled).collect()
+            block.waiters.extract_if(.., |(index, _)| *index < self.settled_calls).collect()
         };
         drop(block);
-        for (_, waiter) in woken {
+        for (_, waiter) in to_wake {
             match waiter {
                 Waiter::Thread(thread) => thread.unpark(),
                 Waiter::Task(waker) => waker.wake(),
@@ -207,8 +224,8 @@ impl<T> Promise<T> {
 
 impl<T> Drop for Promise<T> {
     fn drop(&mut self) {
-        if self.settled < self.calls {
-            self.fail(usize::MAX, CallError::interrupted("the service stopped"));
+        if self.settled_calls < self.added_calls {
+            self.fail_remaining(CallError::interrupted("the service stopped"));
         }
     }
 }
@@ -243,7 +260,8 @@ impl<T> Pending<T> {
         }
     }
 
-    /// Takes the outcome if it has arrived. Otherwise registers a waiter, and returns the deadline.
+    /// Takes this call's outcome if it has arrived. Otherwise registers `waiter`, the thread or task to wake
+    /// when the outcome arrives, and returns the call's deadline.
     #[inline]
     fn take_or_register(&mut self, waiter: impl FnOnce() -> Waiter) -> Progress<T> {
         let mut block = lock(&self.block);
@@ -256,9 +274,8 @@ impl<T> Pending<T> {
         }
         self.is_waiting = true;
         block.waiters.push((self.index, waiter()));
-        let deadline = self.deadline.to_instant(block.sealed_at);
-        // A timeout counts from now if the block isn't sealed yet. Store the resulting time, so that a later
-        // wait doesn't restart the timeout.
+        // Replace a timeout with a fixed time, so that a later wait doesn't restart it.
+        let deadline = self.deadline.to_instant(block.timeouts_started_at);
         self.deadline = Deadline::At(deadline);
         Progress::Waiting { deadline }
     }
@@ -273,7 +290,8 @@ impl<T> Future for Pending<T> {
             Progress::Waiting { deadline: None } => return Poll::Pending,
             Progress::Waiting { deadline: Some(deadline) } => deadline,
         };
-        // The block wakes this task when the answer arrives. Also poll a timer, to wake it at the deadline.
+        // The task is now registered to be woken by the answer. Also poll a timer, so that the task is woken
+        // at the deadline.
         let start_delay = || Delay::new(deadline.saturating_duration_since(Instant::now()));
         let delay = self.delay.get_or_insert_with(start_delay);
         Pin::new(delay).poll(context).map(|()| Err(CallError::Timeout))

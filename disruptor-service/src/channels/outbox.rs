@@ -1,8 +1,8 @@
 //! The sender's end of a channel. It does no I/O.
 //!
-//! A `Position` is a place between two messages. It has the number of earlier messages (`next`), the time of
-//! the last one, and a hash of them all. A channel *halts* if the receiver's position isn't a place in the
-//! outbox, as after one of the two services was restored from a backup.
+//! A `Position` is a place between two messages. It has the number of earlier messages, the time of the last
+//! one, and a hash of them all. A channel *halts* if the receiver's position isn't a place in the outbox,
+//! as after one of the two services was restored from a backup.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Whether a receiver at this position is assumed to have applied this message, because the message is no
-    /// newer than the last one that the receiver has applied. The messages that a sender has sent since it
-    /// was restored have later times, so they don't count as applied.
+    /// Whether to assume that a receiver has already applied this message. `receiver` is the position after
+    /// the last message that it has applied, and any message that is no newer counts as applied. Messages
+    /// that were sent after a restore from a backup have later times, so they never count.
     fn counts_as_applied(&self, receiver: Position) -> bool {
-        // Compare the times first, and the numbers only if the times are equal. After an operator has
-        // accepted a divergence, a replay may send more or fewer messages, which shifts their numbers.
-        (self.end.time, self.end.next) <= (receiver.time, receiver.next)
+        // Compare the times first, because `message_count` is less reliable: a replay whose results differ,
+        // with the operator's consent, may send more or fewer messages than the original run.
+        (self.end.time, self.end.message_count) <= (receiver.time, receiver.message_count)
     }
 }
 
@@ -60,6 +60,16 @@ impl Outbox {
         self.messages.back().map_or(self.start, |last| last.end)
     }
 
+    /// The number of messages that the channel has ever had.
+    pub(crate) fn total_sent(&self) -> u64 {
+        self.end().message_count
+    }
+
+    /// The number of messages that have left the outbox, because their delivery is logged.
+    pub(crate) fn total_logged_as_delivered(&self) -> u64 {
+        self.start.message_count
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.messages.len()
     }
@@ -76,28 +86,32 @@ impl Outbox {
 
     /// Removes the messages that are among the first `delivered` ones of the channel.
     pub(crate) fn forget_delivered(&mut self, delivered: u64) {
-        while self.start.next < delivered
+        while self.start.message_count < delivered
             && let Some(first) = self.messages.pop_front()
         {
             self.start = first.end;
             self.bytes -= first.input.len();
         }
-        let numbered = self.end().next.wrapping_sub(self.start.next);
+        let numbered = self.end().message_count.wrapping_sub(self.start.message_count);
         assert_eq!(numbered, self.len() as u64, "the messages of an outbox are numbered without gaps");
         assert!(self.bytes == 0 || !self.messages.is_empty(), "an empty outbox counts no bytes");
     }
 
-    /// Returns how many of the outbox's messages a receiver at this position has already got. Fails if the
-    /// position isn't a place in the outbox, because one of the two ends has lost or changed messages.
-    pub(crate) fn find(&self, receiver: Position) -> Result<usize, Mismatch> {
+    /// Returns how many of the outbox's messages the receiver has already got. Its position `receiver` must
+    /// be the outbox's start, or the position after one of the outbox's messages. Otherwise this fails,
+    /// because the sender or the receiver has lost or changed messages.
+    pub(crate) fn count_received(&self, receiver: Position) -> Result<usize, Mismatch> {
         if receiver == self.start {
             return Ok(0);
         }
-        if receiver.next < self.start.next {
-            return Err(Mismatch::ReceiverLost(self.start.next - receiver.next));
+        if receiver.message_count < self.start.message_count {
+            let lost_messages = self.start.message_count - receiver.message_count;
+            return Err(Mismatch::ReceiverLost(lost_messages));
         }
-        let count = usize::try_from(receiver.next - self.start.next).unwrap_or(usize::MAX);
-        // A restored sender uses its numbers again, so the position's time and hash must agree too.
+        let messages_past_start = receiver.message_count - self.start.message_count;
+        let count = usize::try_from(messages_past_start).unwrap_or(usize::MAX);
+        // A sender that was restored from a backup gives old numbers to new messages. So compare the whole
+        // position, which includes a time and a hash.
         if self.position_after(count) == Some(receiver) { Ok(count) } else { Err(Mismatch::SenderLost) }
     }
 
@@ -106,33 +120,32 @@ impl Outbox {
         if count == 0 { Some(self.start) } else { self.messages.get(count - 1).map(|last| last.end) }
     }
 
-    /// Returns the next messages for a receiver at this position, up to the limits of a batch. Returns none
-    /// if the position isn't a place in the outbox.
+    /// Returns the messages that follow the position `receiver`, up to the limits of a batch. The batch is
+    /// empty if that position doesn't match this outbox.
     pub(crate) fn batch(&self, receiver: Position) -> Vec<Message> {
-        let Ok(first) = self.find(receiver) else { return Vec::new() };
+        let Ok(already_received) = self.count_received(receiver) else { return Vec::new() };
         let mut batch = Vec::new();
         let mut bytes = 0;
-        for message in self.messages.range(first..).take(MAX_BATCH_MESSAGES) {
+        for message in self.messages.range(already_received..).take(MAX_BATCH_MESSAGES) {
             bytes += message.input.len();
-            // The first message is always taken, so that one above the limit still gets sent.
+            // Always take the first message. Otherwise a message above `MAX_BATCH_BYTES` would never be sent.
             if bytes > MAX_BATCH_BYTES && !batch.is_empty() {
                 break;
             }
             batch.push(message.clone());
         }
         if let Some(first) = batch.first() {
-            assert_eq!(
-                first.end.next.wrapping_sub(receiver.next),
-                1,
-                "a batch continues the receiver's position"
-            );
+            let messages_ahead = first.end.message_count.wrapping_sub(receiver.message_count);
+            assert_eq!(messages_ahead, 1, "a batch continues the receiver's position");
         }
         batch
     }
 
-    /// Returns the position from which a halted channel continues. It skips the messages at the outbox's
-    /// start that count as applied by the receiver. A sender that was restored from a backup may still hold
-    /// such messages.
+    /// Returns the position from which to continue a channel that has halted because the receiver's position,
+    /// `receiver`, doesn't match this outbox.
+    ///
+    /// If the sender was restored from a backup, its outbox may begin with messages that the receiver has
+    /// already applied. The returned position is just after those messages.
     pub(crate) fn resume_at(&self, receiver: Position) -> Position {
         let applied = self.messages.iter().take_while(|message| message.counts_as_applied(receiver));
         applied.last().map_or(self.start, |message| message.end)
@@ -142,8 +155,7 @@ impl Outbox {
         self.start.encode(into);
         into.extend((self.messages.len() as u64).to_le_bytes());
         for message in &self.messages {
-            // Of a message's position, only the time is stored. `decode` computes the number and the hash
-            // again.
+            // Of a message's position, only the time is stored. `decode` computes the rest again.
             into.extend(message.end.time.to_le_bytes());
             put_bytes(into, &message.input);
         }
@@ -151,8 +163,11 @@ impl Outbox {
 
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
         let mut outbox = Self { start: Position::decode(fields)?, ..Self::default() };
-        for _ in 0..fields.u64()? {
-            outbox.push(fields.u64()?, fields.bytes()?);
+        let message_count = fields.u64()?;
+        for _ in 0..message_count {
+            let time = fields.u64()?;
+            let input = fields.bytes()?;
+            outbox.push(time, input);
         }
         Some(outbox)
     }
@@ -171,10 +186,10 @@ mod tests {
     #[test]
     fn a_receiver_gets_what_follows_its_position() {
         let outbox = sent_at(&[10, 20, 30]);
-        let numbers = |receiver| Vec::from_iter(outbox.batch(receiver).iter().map(|it| it.end.next));
+        let numbers = |receiver| Vec::from_iter(outbox.batch(receiver).iter().map(|it| it.end.message_count));
         assert_eq!(numbers(Position::default()), [1, 2, 3]);
         assert_eq!(numbers(sent_at(&[10, 20]).end()), [3]);
-        assert_eq!(outbox.find(outbox.end()), Ok(3));
+        assert_eq!(outbox.count_received(outbox.end()), Ok(3));
     }
 
     #[test]
@@ -182,7 +197,7 @@ mod tests {
         let receiver = sent_at(&[10, 20, 30]).end();
         for times in [&[10][..], &[10, 40, 50], &[10, 40, 50, 60]] {
             let restored = sent_at(times);
-            assert_eq!(restored.find(receiver), Err(Mismatch::SenderLost));
+            assert_eq!(restored.count_received(receiver), Err(Mismatch::SenderLost));
             assert_eq!(restored.batch(receiver), []);
             assert_eq!(restored.resume_at(receiver), sent_at(&[10]).end());
         }
@@ -192,9 +207,9 @@ mod tests {
     fn a_restored_receiver_is_noticed_once_its_messages_are_forgotten() {
         let receiver = sent_at(&[10]).end();
         let mut outbox = sent_at(&[10, 20, 30, 40]);
-        assert_eq!(outbox.find(receiver), Ok(1));
+        assert_eq!(outbox.count_received(receiver), Ok(1));
         outbox.forget_delivered(3);
-        assert_eq!(outbox.find(receiver), Err(Mismatch::ReceiverLost(2)));
+        assert_eq!(outbox.count_received(receiver), Err(Mismatch::ReceiverLost(2)));
         assert_eq!(outbox.resume_at(receiver), sent_at(&[10, 20, 30]).end());
     }
 

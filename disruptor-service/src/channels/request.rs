@@ -46,11 +46,11 @@ impl<'a> Batch<'a> {
         Self { start, messages: messages.iter().map(|it| (it.end.time, &*it.input)).collect() }
     }
 
-    /// Returns the entries that the receiver must log for the batch's messages. `inbox` is the receiver's
-    /// position.
+    /// Returns the entries that the receiver must log for the batch's messages. `inbox` is the position in
+    /// the channel up to which the receiver has accepted messages.
     ///
-    /// The entries end before the first message that is too large or can't be decoded. If that is the batch's
-    /// first message, this fails with the reason.
+    /// Stops at the first message that is too large or can't be decoded. If the batch begins with such a
+    /// message, this fails with the reason.
     pub(crate) fn entries<D: Declaration>(
         &self,
         sender: &'a str,
@@ -60,23 +60,24 @@ impl<'a> Batch<'a> {
         let mut entries = Vec::new();
         if self.start != inbox {
             // The batch doesn't continue where the receiver is, for example because it is a repeat. Log none
-            // of it. The answer has the receiver's position, from which the courier sends again.
+            // of it. The sender is told the receiver's position, and sends again from there.
             return Ok(entries);
         }
         let mut checker = InputChecker::<D>::new();
-        let mut end = inbox;
+        let mut position = inbox;
         for &(time, input) in &self.messages {
             if let Err(reason) = check_input(&mut checker, input, max_input_bytes) {
                 if entries.is_empty() {
-                    return Err(format!("the receiver can't take message {}: {reason}", end.next));
+                    let number = position.message_count;
+                    return Err(format!("the receiver can't take message {number}: {reason}"));
                 }
-                // Log the messages before this one. The next batch then begins with it, and gets the error.
+                // Log only the earlier messages. The next batch begins with this message, and gets the error.
                 break;
             }
-            end = end.after(time, input);
-            // Each entry stores the position after its message, so the receiver's log determines its
-            // position.
-            let origin = Origin::Message(end);
+            position = position.after(time, input);
+            // Each entry stores the position after its message, so that the receiver can recover its position
+            // from its log.
+            let origin = Origin::Message(position);
             entries.push(Entry::Call { input, has_id: false, origin, caller: Some(sender) });
         }
         Ok(entries)

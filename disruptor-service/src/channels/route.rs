@@ -54,8 +54,8 @@ pub(crate) fn resolve(
     ))
 }
 
-/// Returns the index of the service that `target` names. A service with exactly that name goes first, and
-/// then one whose name has `-` for `_`. The error is a sentence without its subject, which the caller adds.
+/// Returns the index of the service that `target` names. If no name matches exactly, a `_` in `target` may
+/// stand for a `-`. The error's text begins with "sends to", so the caller must prefix who sends.
 fn find_target(services: &[&str], target: &str) -> Result<usize, String> {
     let exact = services.iter().position(|name| *name == target);
     let found = exact.or_else(|| services.iter().position(|name| is_same_name(target, name)));
@@ -73,16 +73,16 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Brings an encoded request to the target, and returns the encoded answer. If the target's replica in
-    /// this process doesn't lead and there is a relay, the relay takes the request to the leader in another
-    /// process.
+    /// Brings an encoded request to the service `target`, and returns the encoded answer.
     pub(crate) fn deliver(&self, target: &str, request: &[u8]) -> Result<Vec<u8>, String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
-        // This build's targets were checked when the services were connected. So an unknown target can only
-        // come from an outbox that an earlier build has left.
+        // The targets that this build declares were checked when the services were connected. So an unknown
+        // target means that an earlier build of the program has left messages for it.
         let index = find_target(&names, target).map_err(|reason| format!("an earlier build {reason}"))?;
         let endpoint = self.members[index].endpoint.upgrade().ok_or("the receiver was dropped")?;
         match &self.relay {
+            // `endpoint` is the target's replica in this process. If it isn't the leader, `relay` takes the
+            // request to the leader in another process.
             Some(relay) if !endpoint.leads() => relay(names[index], request),
             _ => Ok(endpoint.receive(request)),
         }

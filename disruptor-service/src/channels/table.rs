@@ -36,10 +36,10 @@ pub(crate) struct SavedChannels {
 }
 
 impl SavedChannels {
-    /// Leaves out the outboxes that never had a message, so that a build without channels can load the
-    /// snapshot.
+    /// Prepares the channels for a snapshot. Leaves out the outboxes that never had a message, so that a
+    /// build without channels can load the snapshot.
     pub(crate) fn new(inboxes: Inboxes, mut outboxes: Outboxes) -> Self {
-        outboxes.retain(|_, outbox| outbox.end().next > 0);
+        outboxes.retain(|_, outbox| outbox.total_sent() > 0);
         Self { inboxes, outboxes }
     }
 
@@ -63,10 +63,12 @@ impl SavedChannels {
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
         let read_name = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
         let mut saved = Self::default();
-        for _ in 0..fields.u64()? {
+        let inbox_count = fields.u64()?;
+        for _ in 0..inbox_count {
             saved.inboxes.insert(read_name(fields)?, Position::decode(fields)?);
         }
-        for _ in 0..fields.u64()? {
+        let outbox_count = fields.u64()?;
+        for _ in 0..outbox_count {
             saved.outboxes.insert(read_name(fields)?, Outbox::decode(fields)?);
         }
         Some(saved)
@@ -99,7 +101,7 @@ pub(crate) struct ChannelPorts {
     deliveries: Mutex<VecDeque<(String, u64)>>,
     pub(crate) progress: Mutex<BTreeMap<String, Progress>>,
     /// The receipt of the last entry that was logged for each sender.
-    pub(crate) received: Mutex<BTreeMap<String, Receipt>>,
+    pub(crate) last_receipts: Mutex<BTreeMap<String, Receipt>>,
     /// Wakes the couriers.
     pub(crate) changed: Event,
 }
@@ -123,23 +125,28 @@ impl ChannelPorts {
     }
 
     /// Returns the position after the last message that this service has accepted from the sender.
-    pub(crate) fn inbox(&self, sender: &str) -> Position {
+    pub(crate) fn accepted_until(&self, sender: &str) -> Position {
         lock(&self.inboxes).get(sender).copied().unwrap_or_default()
     }
 
-    /// Moves the sender's inbox past a message, if it is the next one. Returns whether it was. `input` is the
-    /// message, and `end` is the position after it.
-    pub(crate) fn accept(&self, sender: &str, end: Position, input: &[u8]) -> bool {
-        // A position counts and hashes all earlier messages, and holds the time of the last one. So adding
-        // this message to the inbox's position gives `end` only if the inbox is directly before the message.
-        let message_time = end.time;
-        let is_next_message = |inbox: Position| inbox.after(message_time, input) == end;
-        self.move_inbox(sender, end, is_next_message)
+    /// Accepts the message `input` if it is the next one from `sender`, and returns whether it was. The
+    /// sender's inbox, which is a position in the channel, then moves to `after_message`.
+    pub(crate) fn accept(&self, sender: &str, after_message: Position, input: &[u8]) -> bool {
+        // A position counts and hashes all earlier messages, and holds the time of the last one. So the inbox
+        // plus this message equals `after_message` only if the inbox is directly before the message.
+        let message_time = after_message.time;
+        let is_next_message = |inbox: Position| inbox.after(message_time, input) == after_message;
+        self.move_inbox_if(sender, after_message, is_next_message)
     }
 
     /// Moves a sender's inbox to `to`, if `may_move` accepts its current position. Returns true if it has
     /// moved.
-    pub(crate) fn move_inbox(&self, sender: &str, to: Position, may_move: impl Fn(Position) -> bool) -> bool {
+    pub(crate) fn move_inbox_if(
+        &self,
+        sender: &str,
+        to: Position,
+        may_move: impl Fn(Position) -> bool,
+    ) -> bool {
         let mut inboxes = lock(&self.inboxes);
         let inbox = inboxes.get_mut(sender);
         // A sender without an inbox is at the start.
@@ -163,14 +170,14 @@ impl ChannelPorts {
         is_full(outbox, max_backlog)
     }
 
-    /// Queues the fact that the target has got the first `delivered` messages of its channel. The collector
-    /// calls `apply_delivery` when it reaches the entry that says so.
+    /// Notes a log entry which says that `target` has got the first `delivered` messages of its channel. The
+    /// messages stay in the outbox until that entry has passed the stages, and `apply_delivery` is called.
     pub(crate) fn queue_delivery(&self, target: &str, delivered: u64) {
         lock(&self.deliveries).push_back((target.to_owned(), delivered));
     }
 
-    /// Takes the oldest delivery that `queue_delivery` has queued, and removes the delivered messages from
-    /// the target's outbox.
+    /// Removes delivered messages from an outbox. The oldest item that `queue_delivery` has queued says which
+    /// outbox, and how many of the channel's messages were delivered in total.
     pub(crate) fn apply_delivery(&self) {
         let (target, delivered) = lock(&self.deliveries).pop_front().expect("the sequencer has queued it");
         if let Some(outbox) = lock(&self.outboxes).get_mut(&target) {
@@ -178,39 +185,39 @@ impl ChannelPorts {
         }
     }
 
-    /// Returns the deliveries that the leader has yet to log. Each is a target's name, and the total number
-    /// of messages that the target has confirmed.
-    pub(crate) fn confirmations(&self) -> Vec<(String, u64)> {
+    /// Returns each target that has confirmed more messages than the log records as delivered, with the total
+    /// number of messages that it has confirmed.
+    pub(crate) fn unlogged_deliveries(&self) -> Vec<(String, u64)> {
         let outboxes = lock(&self.outboxes);
-        let mut confirmations = Vec::new();
+        let mut deliveries = Vec::new();
         for (target, progress) in lock(&self.progress).iter() {
-            // A logged delivery removes its messages from the outbox, so the number of the outbox's first
-            // message is the count that is already logged.
-            let logged_as_delivered = outboxes[target].start().next;
-            if progress.confirmed > logged_as_delivered {
-                confirmations.push((target.clone(), progress.confirmed));
+            if progress.confirmed > outboxes[target].total_logged_as_delivered() {
+                deliveries.push((target.clone(), progress.confirmed));
             }
         }
-        confirmations
+        deliveries
     }
 
     /// Returns the error for clients' calls while a channel is full, or `None` if no channel is. The error is
     /// `ChannelFull` if a full channel can't deliver its messages. Otherwise it is `Busy`, which only makes
     /// the calls wait.
-    pub(crate) fn refusal(&self, max_backlog: usize) -> Option<CallError> {
+    pub(crate) fn full_channel_error(&self, max_backlog: usize) -> Option<CallError> {
         let outboxes = lock(&self.outboxes);
         let progress = lock(&self.progress);
-        let mut refusal = None;
-        for (target, _) in outboxes.iter().filter(|(_, outbox)| is_full(outbox, max_backlog)) {
-            if let Some(problem) = progress.get(target).and_then(|it| it.problem.as_ref()) {
+        let mut error = None;
+        for (target, outbox) in outboxes.iter() {
+            if !is_full(outbox, max_backlog) {
+                continue;
+            }
+            if let Some(Progress { problem: Some(problem), .. }) = progress.get(target) {
                 return Some(CallError::ChannelFull {
                     target: target.clone(),
                     reason: problem.reason.clone(),
                 });
             }
-            refusal = Some(CallError::Busy);
+            error = Some(CallError::Busy);
         }
-        refusal
+        error
     }
 
     /// Returns the status of each outgoing channel that this build declares, or that still has messages.
@@ -220,21 +227,22 @@ impl ChannelPorts {
         let mut channels = Vec::new();
         for (target, outbox) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, targets)) {
             let Progress { confirmed, problem } = progress.get(target).cloned().unwrap_or_default();
-            // Messages are numbered from 0, and the outbox holds those whose delivery isn't logged yet. So
-            // the numbers at its two ends are counts.
-            let sent = outbox.end().next;
-            let logged_as_delivered = outbox.start().next;
-            // `confirmed` may be ahead of the log. But only the leader's courier sets it, so it is 0 on a
-            // standby and at the start of a run.
-            let delivered = confirmed.max(logged_as_delivered);
+            let sent = outbox.total_sent();
+            // Either count can be the higher one. `confirmed` is ahead until the delivery is logged. But only
+            // a leader sets `confirmed`, so it is 0 on a standby, and right after a start or a recovery.
+            let delivered = confirmed.max(outbox.total_logged_as_delivered());
+            let (state, stalled) = match &problem {
+                Some(problem) => (problem.state, problem.since.elapsed()),
+                None => (ChannelState::Running, Duration::ZERO),
+            };
             channels.push(ChannelStatus {
                 target: target.clone(),
-                state: problem.as_ref().map_or(ChannelState::Running, |it| it.state),
+                state,
                 sent,
                 backlog: sent - delivered,
                 is_full: is_full(outbox, max_backlog),
-                stalled: problem.as_ref().map_or(Duration::ZERO, |it| it.since.elapsed()),
-                problem: problem.map(|it| it.reason),
+                stalled,
+                problem: problem.map(|problem| problem.reason),
             });
         }
         channels

@@ -59,7 +59,8 @@ pub fn filled<T>(field: &mut Option<T>) -> &mut T {
     field.as_mut().expect("the field has no initial value, and hasn't been written")
 }
 
-/// Returns the error for a field of a generated event that has no value.
+/// Returns the error for a stage that needs an event's `field`, but finds it without a value. That happens
+/// for a call that was logged before the service had the stage that fills the field.
 ///
 /// # Errors
 /// Always fails.

@@ -54,6 +54,7 @@ macro_rules! bytes {
         impl<$($parameter)*> ShardKey for $bytes {
             #[inline]
             fn number(&self) -> u64 {
+                // `$slice` is an expression that gets the bytes from the variable `$key`.
                 let $key = self;
                 XxHash64::oneshot(0, $slice)
             }
@@ -79,10 +80,13 @@ bytes! {
 /// Returns the worker of a key. The multiplication spreads consecutive keys evenly (Fibonacci hashing).
 #[inline(always)]
 pub fn worker_of<K: ShardKey>(key: &K, workers: usize) -> usize {
-    // The factor is 2^64 divided by the golden ratio.
-    let mixed = key.number().wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    // Scale the upper 32 bits to `0..workers`, which needs no division.
-    (((mixed >> 32) * workers as u64) >> 32) as usize
+    // 2^64 divided by the golden ratio.
+    const FIBONACCI_FACTOR: u64 = 0x9E37_79B9_7F4A_7C15;
+    let hash = key.number().wrapping_mul(FIBONACCI_FACTOR);
+    // Read the upper 32 bits as a fraction of 2^32. Scaling that to `0..workers` needs no division.
+    let fraction = hash >> 32;
+    let worker = (fraction * workers as u64) >> 32;
+    worker as usize
 }
 
 /// Returns the worker of a call in a shard without a key. The workers take turns, by the call's sequence.

@@ -70,37 +70,36 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
 
 /// Returns the CPU cores for the threads that a service launches.
 ///
-/// `list` has the cores for the threads in the declaration. A service may split such a declared thread into
-/// several launched threads, which share its core. `threads` has one element for each launched thread. The
-/// element identifies the declared thread, by the index of that thread's first stage.
+/// `list` has the cores for the threads in the declaration. A service may split a declared thread into
+/// several launched threads, which share its core. For each launched thread, `first_stages` has the index of
+/// the stage at which its declared thread begins.
 ///
 /// For example, two declared threads without shards begin at the stages 0 and 2, and `list` is `[4, 5]`. If
-/// the first thread is split, `threads` may be `[0, 2, 0]`, which gives `[4, 5, 4]`.
+/// the first thread is split, `first_stages` may be `[0, 2, 0]`, which gives `[4, 5, 4]`.
 ///
 /// If `list` is too short, so is the result.
-pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, threads: &[usize]) -> Vec<usize> {
-    let list: Vec<_> = list.into_iter().collect();
-    let mut cores = Vec::new();
-    for &first_stage in threads {
+pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, first_stages: &[usize]) -> Vec<usize> {
+    let declared_cores: Vec<_> = list.into_iter().collect();
+    let mut launched_cores = Vec::new();
+    for &first_stage in first_stages {
         // A declared thread has one core, or one for each worker if it is a shard.
         let count = workers_of::<D>(first_stage);
-        let start = cores_before::<D>(first_stage, threads);
-        cores.extend(list.iter().skip(start).take(count).copied());
+        let start = cores_before::<D>(first_stage, first_stages);
+        launched_cores.extend(declared_cores.iter().skip(start).take(count).copied());
     }
-    cores
+    launched_cores
 }
 
-/// Returns how many cores go to the declared threads that begin before the stage `end`. `first_stages` has
-/// the first stage of each thread.
-fn cores_before<D: Declaration>(end: usize, first_stages: &[usize]) -> usize {
-    // Go through the stages, so that a thread counts only once even if `first_stages` repeats it.
-    let earlier_threads = (0..end).filter(|stage| first_stages.contains(stage));
+/// Returns how many cores the declared threads before `stage` use together: one for each worker. A thread is
+/// identified by the index of its first stage, and `first_stages` lists those indices.
+fn cores_before<D: Declaration>(stage: usize, first_stages: &[usize]) -> usize {
+    // `first_stages` may list a thread twice. Filtering the range counts each thread only once.
+    let earlier_threads = (0..stage).filter(|earlier| first_stages.contains(earlier));
     earlier_threads.map(workers_of::<D>).sum()
 }
 
-/// Turns a step into a stage of the ring, for which a slot counts as handled as soon as the step returns.
-///
-/// So if the stage fails, later stages still get every slot before the failure.
+/// Turns a step (a handler, and the closure that calls it) into a stage of the ring. A slot counts as handled
+/// as soon as the closure returns. So if the stage fails, later stages still get every earlier slot.
 ///
 /// # Safety
 /// The step must only read the header, and access the parts of the event that its stage declares.
@@ -121,7 +120,7 @@ where
         if (end_of_batch || handled.is_err())
             && let Some(peers) = ports.peers.get()
         {
-            peers.send(&ports)?;
+            peers.send_changes(&ports)?;
         }
         handled
     };
@@ -129,7 +128,8 @@ where
     unsafe { each(event(), |slot| slot, given(handler), call_and_send) }
 }
 
-/// Turns a step into a stage of the ring, for which slots count as handled only at the end of their batch.
+/// Turns a step (a handler, and the closure that calls it) into a stage of the ring. Unlike with [`stage`], a
+/// slot counts as handled only at the end of its batch.
 ///
 /// # Safety
 /// The same as for [`stage`].
@@ -210,6 +210,7 @@ impl<M: Memory, S: StageConfig<M>, const WORKERS: usize> ShardConfig<M> for Shar
     where
         Self: 'a,
     {
+        // Each worker publishes its progress in its own word of memory. `word` is the index of the first one.
         let mut workers = Vec::new();
         for (at, stage) in self.0.into_iter().enumerate() {
             // SAFETY: the caller upholds the same contract, and the shard has a word for each of its workers.

@@ -77,8 +77,8 @@ impl<T: Stored> ByFromBytes<T> for &Probe<T> {}
 
 /// The method for a type that can't be stored at all, which [`Stored`] reports.
 pub trait NotDecode<T> {
-    /// Never called, because a declaration with such a type doesn't compile. The method exists so that rustc
-    /// doesn't also report a missing method.
+    /// Never called. This is the fallback for a `T` that can't be stored, which is already a compile error.
+    /// The method exists so that rustc doesn't also report a missing method.
     fn disruptor_decoder(&self) -> Decoder<T> {
         unreachable!("the declaration doesn't compile")
     }
@@ -103,8 +103,8 @@ pub fn decode_input<D: Declaration>(
     }
 }
 
-/// Decodes a reply. `Decode` can only overwrite an existing value, so this starts from `default`. That is
-/// `None` if the reply's type lacks `Default`, and the reply field of a new event is used instead.
+/// Decodes a reply. `Decode` can only overwrite an existing value, so this starts from `default`. If the
+/// reply's type lacks `Default`, `default` is `None`, and this starts from the reply field of a new event.
 ///
 /// # Errors
 /// Returns the error of the reply's [`Decode`].

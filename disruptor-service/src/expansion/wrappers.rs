@@ -41,7 +41,7 @@ impl<S> InitialState<S, Elsewhere> for Elsewhere {
 
 /// Returns true if this process runs the stage. Fails if it must run the stage, but lacks the handler.
 fn runs_here<D: Declaration>(wiring: &Wiring<D>, stage: usize, has_handler: bool) -> Result<bool, Failure> {
-    let is_here = !wiring.elsewhere.contains(&stage);
+    let is_here = !wiring.stages_elsewhere.contains(&stage);
     if is_here && !has_handler {
         let reason = "the stage is `Elsewhere`, but this run needs all handlers in one process";
         return Err(Failure::storage(reason).in_stage(D::STAGES[stage].name));
@@ -62,7 +62,8 @@ pub fn plain<D: Declaration>(
     Ok(if is_here { Some(wiring.plain(stage)) } else { None })
 }
 
-/// Creates a worker of a stateful stage, unless the stage runs in another process.
+/// Creates a worker of a stateful stage, unless the stage runs in another process. `initial` is the stage's
+/// initial state, or `None` if the program has passed `Elsewhere` for it.
 ///
 /// # Errors
 /// Fails if no process can run the stage, or if its state can't be loaded.
@@ -93,9 +94,9 @@ pub fn effect<D: Declaration>(
     Ok(if is_here { Some(wiring.effect(stage, takes_end_of_batch)) } else { None })
 }
 
-/// Creates the collector, the built-in last stage that releases replies and outputs. Returns `None` if
-/// another process has the log, because the collector runs in that process.
+/// Creates the collector, the built-in last stage that releases replies and outputs. Only the process that
+/// has the log gets the collector's settings, so this returns `None` in any other process.
 pub fn collector<D: Declaration>(wiring: &mut Wiring<D>) -> Option<Collector<D>> {
-    // The field holds the collector's settings, and the method takes them to build the collector.
-    if wiring.collector.is_some() { Some(wiring.collector()) } else { None }
+    let has_collector_settings = wiring.collector.is_some();
+    if has_collector_settings { Some(wiring.collector()) } else { None }
 }

@@ -17,7 +17,7 @@ thread_local! {
 /// Runs the user's code for an input, a timer or an effect. With `panic = "abort"`, it notes the sequence and
 /// the kind meanwhile, so that the panic hook can print where the service stopped.
 #[inline(always)]
-pub(crate) fn at<T>(sequence: Sequence, kind: FailureKind, call: impl FnOnce() -> T) -> T {
+pub(crate) fn with_sequence_noted<T>(sequence: Sequence, kind: FailureKind, call: impl FnOnce() -> T) -> T {
     if !cfg!(panic = "abort") {
         return call();
     }
@@ -27,7 +27,8 @@ pub(crate) fn at<T>(sequence: Sequence, kind: FailureKind, call: impl FnOnce() -
     result
 }
 
-/// Makes a panic also print the sequence that [`at`] has noted. Only the first call has an effect.
+/// Makes a panic also print the sequence that [`with_sequence_noted`] has noted. Only the first call has an
+/// effect.
 pub(crate) fn install_hook() {
     static INSTALLED: Once = Once::new();
     if !cfg!(panic = "abort") {

@@ -59,7 +59,7 @@ impl InputEncoder {
 /// The state of the generator after the last random number.
 #[derive(Clone, Copy, Debug)]
 struct Random {
-    drawn_at: Sequence,
+    last_sequence: Sequence,
     state: u64,
 }
 
@@ -98,7 +98,7 @@ pub struct Context {
     pub(crate) fault: Option<Fault>,
     pub(crate) firing: Option<Firing>,
     /// The `Firing::depth` of each pending timer that another timer has set for the same instant, by id.
-    pub(crate) depths: BTreeMap<u64, u32>,
+    pub(crate) chain_depths: BTreeMap<u64, u32>,
     /// True if the current entry has changed the timers, added to `outputs` or caused a fault. The stage then
     /// passes those changes on after the handler returns.
     pub(crate) has_changes: bool,
@@ -131,10 +131,10 @@ impl Context {
             outputs: Vec::new(),
             fault: None,
             firing: None,
-            depths: BTreeMap::new(),
+            chain_depths: BTreeMap::new(),
             has_changes: false,
-            // No entry has the sequence -1, so the first random number starts from a fresh state.
-            random: Random { drawn_at: -1, state: 0 },
+            // -1 means that no entry has drawn a random number yet. The first draw sets `state`.
+            random: Random { last_sequence: -1, state: 0 },
             random_shift_nanos: 0,
             seed: XxHash64::oneshot(worker as u64, stage.id.as_bytes()),
             worker: worker as u64,
@@ -156,8 +156,8 @@ impl Context {
         self.identity(|identity| identity.caller.clone())
     }
 
-    /// Returns true if a client has made the call, with or without an identity. Use this to refuse clients
-    /// the inputs that only your scheduled calls, follow-up calls and other services may have.
+    /// Returns true if a client has made the call, with or without an identity. Use this to reject a client's
+    /// input if it is meant to come only from scheduled calls, follow-up calls or other services.
     #[must_use]
     pub fn is_from_client(&self) -> bool {
         // While a timer fires, `header` belongs to the entry that comes next, which didn't cause the timer.
@@ -175,17 +175,17 @@ impl Context {
     #[inline]
     pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
         // While a timer fires, `header` belongs to the entry that comes next, which didn't cause the timer.
-        if !self.header.has(Header::IDENTIFIED) || self.firing.is_some() {
+        if self.firing.is_some() {
             return None;
         }
-        // In an `IDENTIFIED` entry, the header's field `timer` holds an index in `identities` instead.
-        let index = self.header.timer;
+        let index = self.header.identity_index()?;
         self.identities.read(index, read)
     }
 
     /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after
     /// the replies to this and all earlier calls, and before later ones. A message to a closed session is
-    /// counted and dropped. One that can't be serialized fails like an [output](Self::emit).
+    /// counted and dropped. A message that can't be serialized has the same consequences as an
+    /// [output](Self::emit) that can't be stored.
     pub fn send(&mut self, session: Session, message: &(impl Serialize + ?Sized)) {
         self.has_changes = true;
         if let Err(error) = self.add_session_message(session, message) {
@@ -242,8 +242,10 @@ impl Context {
     }
 
     /// Returns the time at which the leader wrote the current entry. This time never decreases, even if the
-    /// leader's clock is set back. It doesn't pass the due time of this worker's
-    /// [scheduled call](Self::schedule) before that call has arrived.
+    /// leader's clock is set back.
+    ///
+    /// If this worker has [scheduled a call](Self::schedule), the time stops just short of the call's due
+    /// time, and moves on once the call arrives.
     #[inline]
     #[must_use]
     pub fn time(&self) -> SystemTime {
@@ -268,21 +270,23 @@ impl Context {
     /// Returns a new id. A stage's ids start at 1 and are unique, even across the workers of a shard.
     #[inline]
     pub fn next_id(&mut self) -> u64 {
-        self.check_workers("next_id");
+        self.fail_if_before_reshard("next_id");
+        let earlier_ids = self.ids;
         self.ids += 1;
         // The workers' ids interleave: the first worker of three has 1, 4, 7 and so on.
-        (self.ids - 1) * self.workers + self.worker + 1
+        let first_id = self.worker + 1;
+        first_id + earlier_ids * self.workers
     }
 
     /// Returns a pseudorandom number, seeded by the entry's time and sequence. Don't use it for secrets.
     pub fn random(&mut self) -> u64 {
-        self.check_workers("random");
+        self.fail_if_before_reshard("random");
         // Each number is the hash of a counter, which starts from a new value for each entry. Stored logs
         // depend on this exact algorithm, so it must never change.
         let sequence = self.header.sequence;
-        let is_first_of_entry = self.random.drawn_at != sequence;
+        let is_first_of_entry = self.random.last_sequence != sequence;
         let state = if is_first_of_entry { self.first_random_state() } else { self.random.state };
-        self.random = Random { drawn_at: sequence, state: state.wrapping_add(1) };
+        self.random = Random { last_sequence: sequence, state: state.wrapping_add(1) };
         XxHash64::oneshot(self.seed, &state.to_le_bytes())
     }
 
@@ -290,16 +294,16 @@ impl Context {
     /// exact formula.
     #[inline]
     fn first_random_state(&self) -> u64 {
-        // The shift is 0, except when the simulator moves all times of a log. Subtracting it gives the same
-        // random numbers as before the move.
+        // The simulator may shift all times in a log by `random_shift_nanos`, which is otherwise 0. Undo the
+        // shift, so that the random numbers stay the same.
         let time = self.header.time.wrapping_sub_signed(self.random_shift_nanos);
         XxHash64::oneshot(self.seed ^ time, &self.header.sequence.to_le_bytes())
     }
 
-    /// Fails the stage if the current entry is from before the stage's last reshard. The results of `method`
-    /// depend on the worker, so a replay with the new workers couldn't reproduce them.
+    /// Fails the stage if the current entry is from before the stage's last reshard. `method` names the
+    /// calling method, whose results depend on the worker. The new workers couldn't reproduce those results.
     #[inline]
-    fn check_workers(&mut self, method: &'static str) {
+    fn fail_if_before_reshard(&mut self, method: &'static str) {
         if self.header.sequence < self.resharded_at {
             self.fail(Fault::Resharded(method));
         }
@@ -321,8 +325,8 @@ impl Context {
 
     /// Sets a timer that is due this long after the current [time](Self::time).
     pub fn set_timer_after(&mut self, id: u64, delay: Duration) {
-        // A timer that sets itself again gets a delay of at least 1 ns, so that it fires at most once for
-        // each entry.
+        // If a timer's handler sets the same timer again, the delay is at least 1 ns. That keeps the timer
+        // from firing twice before the same entry.
         let is_repeating = self.firing.is_some_and(|firing| firing.id == id);
         let delay_nanos = if is_repeating { duration_nanos(delay).max(1) } else { duration_nanos(delay) };
         self.set_timer_nanos(id, self.header.time.saturating_add(delay_nanos));
@@ -330,11 +334,13 @@ impl Context {
 
     /// Sets a timer that calls `on_timer`, in place of any timer with this id.
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
-        // Forget the depth of the timer that this one replaces. It has one if `chain_timer` has set it.
-        self.depths.remove(&id);
-        let is_from_earlier_release = !self.header.has(Header::STRICT);
-        if is_from_earlier_release {
-            // That release made an overdue timer wait for a later entry, and a replay must do the same.
+        // `chain_depths` counts how many timers in a row have set one another without time passing. The new
+        // timer must not inherit that count from the timer that it replaces.
+        self.chain_depths.remove(&id);
+        let replays_earlier_release = !self.header.has(Header::STRICT);
+        if replays_earlier_release {
+            // The current entry was written by an earlier release, which made an overdue timer wait for a
+            // later entry. A replay must do the same.
             self.replace_timer(id, due.max(self.just_after_now()));
             return;
         }
@@ -354,7 +360,7 @@ impl Context {
             self.replace_timer(id, self.just_after_now());
             return;
         }
-        self.depths.insert(id, setter.depth + 1);
+        self.chain_depths.insert(id, setter.depth + 1);
         self.replace_timer(id, setter.due);
     }
 
@@ -363,7 +369,7 @@ impl Context {
     fn replace_timer(&mut self, id: u64, due: u64) {
         // `cancel_timer` also sets `has_changes`, and records the cancellation of a scheduled call.
         self.cancel_timer(id);
-        self.timers.set(id, due, None);
+        self.timers.set_plain(id, due);
     }
 
     /// Returns the nanosecond after the current time.
@@ -375,8 +381,9 @@ impl Context {
     /// Adds the new due time of a scheduled call to the entry's outputs, with `NEVER` for a cancellation.
     /// This output is never published, but only hashed. The hash lets other builds and replicas check that
     /// they expect the same scheduled calls in the log.
-    fn note_schedule(&mut self, id: u64, due: u64) {
-        let payload = (u128::from(id) << 64 | u128::from(due)).to_le_bytes();
+    fn add_schedule_change(&mut self, id: u64, due: u64) {
+        let id_and_due = u128::from(id) << 64 | u128::from(due);
+        let payload = id_and_due.to_le_bytes();
         let output =
             Output { sequence: self.header.sequence, recipient: Recipient::Schedule, payload: &payload };
         output.encode(&mut self.outputs);
@@ -389,17 +396,16 @@ impl Context {
     /// If the value isn't of the service's input type, or can't be stored, the stage fails when its handler
     /// returns.
     pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
-        self.check_workers("schedule");
+        self.fail_if_before_reshard("schedule");
         let encoded = self.encode_scheduled(input);
-        // Until the call arrives, `advance_time` in `stages/stateful.rs` stops this worker's time just before
-        // `due`. If the call is already overdue, that would turn the time back. So record the current time in
-        // `clock`, below which the worker's time never falls.
-        self.timers.clock = self.header.time;
+        // Until the call arrives, this worker's time can't reach `due`. If `due` is in the past, that would
+        // turn the time back. So make the current time the lower bound.
+        self.timers.time_floor = self.header.time;
         match encoded {
             Ok(bytes) => {
                 let due = self.due_of_scheduled(nanos(due));
-                self.timers.set(id, due, Some(bytes));
-                self.note_schedule(id, due);
+                self.timers.set_call(id, due, bytes);
+                self.add_schedule_change(id, due);
             }
             Err(error) => self.fail(Fault::Unstorable(format!("a scheduled call can't be logged: {error}"))),
         }
@@ -420,8 +426,7 @@ impl Context {
     #[inline]
     fn due_of_scheduled(&self, wanted: u64) -> u64 {
         let is_in_scheduled_call = self.header.has(Header::SCHEDULED);
-        let latest_arrived_due = self.timers.arrived;
-        if is_in_scheduled_call && wanted <= latest_arrived_due {
+        if is_in_scheduled_call && wanted <= self.timers.latest_arrived_due {
             // The handler of a scheduled call is scheduling another call, due no later than one that has
             // already arrived. Due calls are logged before the clients' calls, so a chain of such calls could
             // keep the clients waiting forever. Postpone the new call to just after the current time.
@@ -434,7 +439,7 @@ impl Context {
     pub fn cancel_timer(&mut self, id: u64) -> bool {
         self.has_changes = true;
         if self.timers.is_call(id) {
-            self.note_schedule(id, NEVER);
+            self.add_schedule_change(id, NEVER);
         }
         self.timers.cancel(id)
     }
@@ -460,8 +465,8 @@ impl Context {
     }
 
     /// Adds an event to the service's output stream, exactly once. If the event is too large or wouldn't read
-    /// back the same, the service refuses the client's call, and no stage keeps its changes. In a timer or a
-    /// call of the service's own, such an event stops the service.
+    /// back the same, the service refuses the client's call, and no stage keeps that call's changes. In a
+    /// timer, or in a call that no client has made, such an event stops the service.
     pub fn emit(&mut self, output: &(impl Encode + ?Sized)) {
         self.emit_any(None, output);
     }
@@ -482,13 +487,12 @@ impl Context {
     /// Adds an event for the output stream to the entry's outputs, or returns why it can't be stored.
     #[inline]
     fn add_event(&mut self, key: Option<&str>, event: &(impl Encode + ?Sized)) -> Result<(), String> {
-        // `codec::checked` verifies that the encoded event would decode to the same value. That is skipped
-        // for an entry from an earlier release, which isn't `STRICT`, and for a `CHECKED` entry, whose
-        // outputs a leader has already verified.
-        let needs_check = self.header.has(Header::STRICT) && !self.header.has(Header::CHECKED);
+        let is_from_earlier_release = !self.header.has(Header::STRICT);
+        let is_checked_by_leader = self.header.has(Header::CHECKED);
+        let needs_check = !is_from_earlier_release && !is_checked_by_leader;
         let buffer = &mut self.buffer;
         let encoded =
-            if needs_check { codec::checked(|| buffer.encode(event)) } else { buffer.encode(event) };
+            if needs_check { codec::with_read_back(|| buffer.encode(event)) } else { buffer.encode(event) };
         let payload = encoded.map_err(|error| format!("an output can't be stored: {error}"))?;
         check_output_size(key, payload, self.limits.max_output_bytes)?;
         let output = Output { sequence: self.header.sequence, recipient: Recipient::Stream(key), payload };

@@ -8,7 +8,7 @@ use disruptor_journal::Sequence;
 
 use super::abort;
 use crate::base::failure::FailureKind;
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 
 /// Remembers across restarts where a service has crashed the process. The server implements this trait for
 /// the services that it hosts. See [`Service::isolate`](crate::Service::isolate).
@@ -43,8 +43,8 @@ pub trait Isolation: fmt::Debug + Send + Sync {
 #[derive(Clone)]
 pub(crate) struct Guard {
     isolation: Option<Arc<dyn Isolation>>,
-    /// A hash of the stage's name.
-    stage: u64,
+    /// The id of the stage's handler, which is a hash of the stage's name.
+    handler_id: u64,
 }
 
 const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
@@ -57,11 +57,11 @@ fn mix(hash: u64, value: u64) -> u64 {
 impl Guard {
     pub(crate) fn new(isolation: Option<Arc<dyn Isolation>>, stage: &str) -> Self {
         let name_hash = stage.bytes().map(u64::from).fold(FNV_OFFSET_BASIS, mix);
-        Self { isolation, stage: name_hash }
+        Self { isolation, handler_id: name_hash }
     }
 
     /// Runs a handler for an input, a timer or an effect. `kind` says which of these it is. Returns an error
-    /// if the handler panics, or if the isolation doesn't let it run.
+    /// if the handler panics, or if the [`Isolation`], which traces crashes, doesn't let it run.
     #[inline(always)]
     pub(crate) fn run<T>(
         &self,
@@ -71,28 +71,33 @@ impl Guard {
     ) -> Result<T, String> {
         // Each timer gets its own handler id, because several timers and an input can share a sequence, and
         // an operator can skip each of them separately.
-        let handler = if let FailureKind::Timer(id) = kind { mix(self.stage, id) } else { self.stage };
-        // `abort::at` only runs `call`. In a build with `panic = "abort"`, it also makes a panic print the
-        // sequence.
-        self.isolate(handler, Some(sequence), || abort::at(sequence, kind, call))
+        let handler = match kind {
+            FailureKind::Timer(timer_id) => mix(self.handler_id, timer_id),
+            _ => self.handler_id,
+        };
+        // With `panic = "abort"`, a panic can't be caught. Note `sequence`, so that the panic hook prints it.
+        self.isolate(handler, Some(sequence), || abort::with_sequence_noted(sequence, kind, call))
     }
 
-    /// Like [`run`](Self::run), for the code that copies or saves the stage's state.
-    pub(crate) fn save<T>(&self, call: impl FnOnce() -> T) -> Result<T, String> {
-        // `self.stage` is the id of the stage's handler. Inverting its bits gives saving an id of its own.
-        let saving_id = !self.stage;
+    /// Runs code that copies, saves or checks a state for snapshots. Returns an error if that code panics, or
+    /// if the [`Isolation`], which traces crashes of the process, doesn't let it run.
+    pub(crate) fn run_snapshot_code<T>(&self, call: impl FnOnce() -> T) -> Result<T, String> {
+        // A crash while saving must be told apart from a crash of the handler. Inverting the bits of the
+        // handler's id gives a different id.
+        let saving_id = !self.handler_id;
         self.isolate(saving_id, None, call)
     }
 
-    /// Runs `call`, and turns a panic into an error. The isolation, if there is one, is told before and
-    /// after, so that it can trace a crash of the process to this handler. It may also refuse to let the
-    /// handler run.
+    /// Runs `call`, and turns a panic into an error.
+    ///
+    /// The program that hosts the service may provide an [`Isolation`], which traces a crash of the process
+    /// to the `handler` that was running. Its `enter` may also return an error, to keep `call` from running.
     #[inline(always)]
     fn isolate<T>(&self, handler: u64, at: Option<Sequence>, call: impl FnOnce() -> T) -> Result<T, String> {
         if let Some(isolation) = &self.isolation {
             isolation.enter(handler, at)?;
         }
-        let result = catch(call);
+        let result = catch_panic(call);
         if let Some(isolation) = &self.isolation {
             isolation.leave();
         }

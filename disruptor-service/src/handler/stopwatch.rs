@@ -29,12 +29,12 @@ impl HandlerTime {
     fn add(&self, sample: Duration) {
         // A sample counts as at least 1 ns, because an average of 0 means that there is no sample yet.
         let sample_nanos = i64::try_from(sample.as_nanos()).unwrap_or(i64::MAX).max(1);
-        // Relaxed: as in `get`.
+        // Relaxed: the average guards no other data.
         let average = match self.0.load(Ordering::Relaxed) {
             0 => sample_nanos,
             average => average + (sample_nanos - average) / SAMPLE_WEIGHT_DIVISOR,
         };
-        // Relaxed: as in `get`.
+        // Relaxed: as for the load above.
         self.0.store(average, Ordering::Relaxed);
     }
 }
@@ -54,7 +54,7 @@ impl Stopwatch {
     /// Runs the handler for a call, and times it if a sample is due.
     #[inline(always)]
     pub(crate) fn time<T>(&mut self, header: &Header, handler: impl FnOnce() -> T) -> T {
-        // `header.time` is the call's time in the log. Deciding by that time needs no read of the clock.
+        // Use the call's time in the log to decide whether a sample is due, which avoids reading the clock.
         let started = if header.time >= self.next_sample_nanos { Some(Instant::now()) } else { None };
         let result = handler();
         if let Some(started) = started {

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 
 use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::CallError;
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 use crate::calls::pending::{Answer, Outcome, Pending, promise};
 use crate::config::Config;
 use crate::handler::state::State;
@@ -46,7 +46,7 @@ pub trait Query: Serialize + DeserializeOwned + Send + Sync + 'static {
 
 /// Returns a type's name without its module path. The path can differ between two programs that include the
 /// same file.
-fn name<Q>() -> String {
+fn short_type_name<Q>() -> String {
     // A generic type has several paths: `a::Get<b::Key>` becomes `Get<Key>`. So split the name after each
     // character that can precede a path, and keep the last segment of each piece.
     let paths = type_name::<Q>().split_inclusive(['<', ',', '(', '[', '&']);
@@ -54,17 +54,17 @@ fn name<Q>() -> String {
 }
 
 /// Decodes a query from JSON, runs it on the state, and returns its result as JSON.
-fn run<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
-    let mismatch = |error: &dyn fmt::Display| QueryError::Invalid(differs::<Q>(error));
+fn run_encoded<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
+    let mismatch = |error: &dyn fmt::Display| QueryError::Invalid(describe_mismatch::<Q>(error));
     let state = state.downcast_ref().ok_or_else(|| mismatch(&"it expects a different state type"))?;
     let query: Q = serde_json::from_slice(query).map_err(|error| mismatch(&error))?;
-    let encoded = catch(|| serde_json::to_vec(&query.run(state))).map_err(QueryError::Panicked)?;
+    let encoded = catch_panic(|| serde_json::to_vec(&query.run(state))).map_err(QueryError::Panicked)?;
     encoded.map_err(|error| QueryError::Invalid(format!("the result can't be encoded as JSON: {error}")))
 }
 
 /// Describes a query or a result that one process has sent, and that the other can't use.
-fn differs<Q>(error: &dyn fmt::Display) -> String {
-    format!("the two processes don't agree on the query `{}`: {error}", name::<Q>())
+fn describe_mismatch<Q>(error: &dyn fmt::Display) -> String {
+    format!("the two processes don't agree on the query `{}`: {error}", short_type_name::<Q>())
 }
 
 /// In a stage process, runs a query of the main process, and sends the answer back. If the worker is in the
@@ -72,7 +72,7 @@ fn differs<Q>(error: &dyn fmt::Display) -> String {
 ///
 /// `id` lets the main process match the answer to its query. `worker` is an index in `ports.workers`, `name`
 /// is the name of the query's type, and `query` is its JSON.
-pub(super) fn queue(
+pub(super) fn queue_query(
     config: &Config,
     uplink: &Arc<Uplink>,
     ports: &Arc<Ports>,
@@ -86,19 +86,18 @@ pub(super) fn queue(
         return uplink.tell(ports, &Up::Answer { id, outcome: Err(QueryError::Invalid(reason)) }, &[]);
     };
     let uplink = Arc::clone(uplink);
-    // The ports own the query, so a strong reference from the query to the ports would create a cycle.
+    // `ports` will own the closure below, so a strong reference in the closure would create a cycle.
     let weak_ports = Arc::downgrade(ports);
-    // A worker's `desk` queues its queries, and holds its state between two batches. The closure gets that
-    // state, and the last sequence that the state includes.
-    ports.workers[worker].desk.push(Box::new(move |state, sequence| {
+    // The closure gets the worker's state, and the last sequence that the state includes.
+    ports.workers[worker].query_desk.push(Box::new(move |state, sequence| {
         let Some(ports) = weak_ports.upgrade() else { return };
         match run_query(state, &query) {
             Ok(result) => uplink.tell(&ports, &Up::Answer { id, outcome: Ok(sequence) }, &result),
             Err(error) => uplink.tell(&ports, &Up::Answer { id, outcome: Err(error) }, &[]),
         }
     }));
-    // Run the query now if the worker is between two batches.
-    ports.workers[worker].desk.serve();
+    // `push` has only queued the query. Run it now if the worker is parked, that is, between two batches.
+    ports.workers[worker].query_desk.run_if_parked();
 }
 
 impl<D: Declaration> Builder<D> {
@@ -108,12 +107,12 @@ impl<D: Declaration> Builder<D> {
     /// Panics if a query with the same name has already been registered.
     pub fn answers<Q: Query>(mut self) -> Self {
         let queries = &mut self.config.queries;
-        let name = name::<Q>();
+        let name = short_type_name::<Q>();
         assert!(
             queries.iter().all(|(known, _)| *known != name),
             "two queries are named `{name}`: rename one"
         );
-        queries.push((name, run::<Q>));
+        queries.push((name, run_encoded::<Q>));
         self
     }
 }
@@ -167,8 +166,8 @@ impl<D: Declaration> Request<'_, D> {
         let pending: Vec<_> = self.retry(|deadline| {
             workers.clone().map(|worker| self.try_ask(STAGE, worker, &query, deadline)).collect()
         })?;
-        // `combine` collects the workers' results into one answer, which has the lowest of their sequences.
-        pending.into_iter().map(Pending::wait).collect::<Result<_, _>>().map(combine)
+        let answers = pending.into_iter().map(Pending::wait).collect::<Result<Vec<_>, CallError>>()?;
+        Ok(combine(answers))
     }
 
     /// Tries once to send a query to a worker: over the link if another process runs the stage, and otherwise
@@ -183,10 +182,10 @@ impl<D: Declaration> Request<'_, D> {
         let ports = self.queried_ports()?;
         let query = Arc::clone(query);
         if let Some(link) = link_to(&ports, stage) {
-            return ask_over_link::<Q>(&link, ports.worker(stage, worker), &query, deadline);
+            return ask_over_link::<Q>(&link, ports.worker_index(stage, worker), &query, deadline);
         }
-        // `try_query` takes the closure in an `Option`, so that other callers can retry with the same one.
-        // Here, each attempt creates a new closure.
+        // If `try_query` fails, it leaves `read` in the `Option` for a retry. That isn't needed here, because
+        // each attempt creates a new closure.
         let read = move |state: &Q::State| query.run(state);
         self.try_query(stage, worker, &mut Some(read), deadline)
     }
@@ -201,10 +200,10 @@ fn link_to(ports: &Ports, stage: usize) -> Option<Arc<Link>> {
     links.of(stage).cloned()
 }
 
-/// Sends a query as JSON to the worker with the index `port`, which runs in another process.
+/// Sends a query as JSON to a worker in another process. `worker` is an index into `Ports::workers`.
 fn ask_over_link<Q: Query>(
     link: &Link,
-    port: usize,
+    worker: usize,
     query: &Q,
     deadline: Option<Instant>,
 ) -> Result<Pending<Q::Output>, CallError> {
@@ -215,7 +214,7 @@ fn ask_over_link<Q: Query>(
     let (promise, pending) = promise(deadline);
     let complete =
         Box::new(move |outcome, result: &[u8]| promise.complete(decode_answer::<Q>(outcome, result)));
-    link.ask(port, &name::<Q>(), &encoded, complete);
+    link.ask(worker, &short_type_name::<Q>(), &encoded, complete);
     Ok(pending)
 }
 
@@ -228,7 +227,7 @@ fn decode_answer<Q: Query>(outcome: Result<Sequence, QueryError>, result: &[u8])
     })?;
     match serde_json::from_slice(result) {
         Ok(value) => Ok(Answer::new(sequence, value)),
-        Err(error) => Err(CallError::Invalid { reason: differs::<Q>(&error) }),
+        Err(error) => Err(CallError::Invalid { reason: describe_mismatch::<Q>(&error) }),
     }
 }
 
@@ -238,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_name_has_no_modules() {
-        assert_eq!(name::<Config>(), "Config");
-        assert_eq!(name::<Vec<(String, Config)>>(), "Vec<(String,Config)>");
+        assert_eq!(short_type_name::<Config>(), "Config");
+        assert_eq!(short_type_name::<Vec<(String, Config)>>(), "Vec<(String,Config)>");
     }
 }

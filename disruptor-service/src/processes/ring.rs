@@ -18,7 +18,7 @@ use disruptor_pipeline::{Batch, Topology};
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::slot::{Header, Slot};
-use crate::ring::link::downlink::{Link, Links, lost, status};
+use crate::ring::link::downlink::{Link, Links, process_gone, status};
 use crate::ring::link::message::{Down, Start};
 use crate::ring::link::{Role, STOP_POLL_INTERVAL, stopping};
 use crate::ring::ports::Ports;
@@ -86,52 +86,56 @@ impl<E: Shareable> Starter<E> {
         match wiring.role.take() {
             // No other process takes part, so an ordinary ring is enough.
             None => Launched::new(pipeline.spawn()),
+            // This is the main process, which creates the ring in shared memory.
             Some(Role::Main { ring, links, is_stopping }) => {
                 // Replace an earlier ring of this name even if stage processes still use it. They keep that
                 // ring until they are told to detach.
-                let options = options(&ring, wiring, pipeline.topology()).replace();
+                let options = ring_options(&ring, wiring, pipeline.topology()).replace();
                 let created = pipeline.create(options).map_err(Failure::storage)?;
                 let launched = Launched::new(Ok(created))?;
-                connect(launched, wiring, &ring, links, &is_stopping)
+                attach_stage_processes(launched, wiring, &ring, links, &is_stopping)
             }
+            // This process only runs stages. It attaches to the main process's ring, and publishes nothing.
             Some(Role::Stages { ring }) => {
-                let options = options(&ring, wiring, pipeline.topology());
-                let running = pipeline.attach(options).map_err(not_attached)?;
+                let options = ring_options(&ring, wiring, pipeline.topology());
+                let running = pipeline.attach(options).map_err(attach_failure)?;
                 let monitor = running.monitor();
                 let join = Box::new(move |timeout| drop(running.halt_within(timeout)));
-                Ok(Launched { feed: Box::new(NoProducer), monitor, join, host: None, replicate: None })
+                let feed = Box::new(NoProducer);
+                Ok(Launched { feed, monitor, join, feeder_sender: None, replicate: None })
             }
         }
     }
 }
 
-/// Returns options for the ring that select the stages of this process, and make the run end if any process
-/// dies.
-fn options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) -> Options {
+/// Returns the options with which this process opens the shared ring. They name the stages that run here, and
+/// make the run end if any process dies.
+fn ring_options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topology) -> Options {
     // The user's stages have the lowest indices. The service's internal stages follow, and always run in the
     // main process.
     let is_here = |stage: usize| {
         if stage < D::STAGES.len() {
-            !wiring.elsewhere.contains(&stage)
+            !wiring.stages_elsewhere.contains(&stage)
         } else {
             !wiring.ports.is_stage_process()
         }
     };
-    let stages = topology.stages;
-    let names_here = (0..stages.len()).filter(|index| is_here(*index)).map(|index| stages[index].name);
+    let all_stages = topology.stages;
+    let indices_here = (0..all_stages.len()).filter(|&index| is_here(index));
+    let names_here = indices_here.map(|index| all_stages[index].name);
     let mut options = Options::new(ring).stages(names_here).on_producer_death(OnDeath::End);
-    for stage in stages {
+    for stage in all_stages {
         options = options.on_death(stage.name, OnDeath::End);
     }
     options
 }
 
 /// Converts the error of a stage process that can't attach to the ring.
-fn not_attached(error: disruptor_ipc::Error) -> Failure {
+fn attach_failure(error: disruptor_ipc::Error) -> Failure {
     use disruptor_ipc::Error::{Differs, Ended, NoRing, NotARing, OtherUser, Owned};
     let kind = match error {
-        // The ring belongs to another build or another user. The kind `Version` makes the stage process give
-        // up. After any other kind, it only reports the failure to the main process.
+        // The ring belongs to another build or another user. `Version` makes the stage process give up. After
+        // any other kind of failure, the stage process tells the main process, and tries again.
         Differs { .. } | NotARing { .. } | OtherUser { .. } => FailureKind::Version,
         Ended { .. } | Owned { .. } => FailureKind::Process,
         NoRing { .. } => {
@@ -142,9 +146,10 @@ fn not_attached(error: disruptor_ipc::Error) -> Failure {
     Failure::new(kind, error)
 }
 
-/// Tells the stage processes to attach to the new ring, and waits until they are ready. Returns the ring with
-/// a `join` that also closes the links to these processes. After a failure, the ring is halted.
-fn connect<D: Declaration>(
+/// Tells the stage processes to attach to the new ring, and waits until they are ready. If that fails, the
+/// ring is halted. Otherwise the ring is returned with a new `join` closure, which stops the ring and also
+/// closes the `links` to the stage processes.
+fn attach_stage_processes<D: Declaration>(
     Launched { feed, monitor, join: join_ring, .. }: Launched<D>,
     wiring: &Wiring<D>,
     ring: &str,
@@ -167,7 +172,7 @@ fn connect<D: Declaration>(
         join(Duration::ZERO);
         return Err(failure);
     }
-    Ok(Launched { feed, monitor, join, host: None, replicate: None })
+    Ok(Launched { feed, monitor, join, feeder_sender: None, replicate: None })
 }
 
 /// Tells each stage process to start its stages, and spawns a thread for its link. Returns the threads. A
@@ -175,7 +180,7 @@ fn connect<D: Declaration>(
 fn start_all<D: Declaration>(links: &[Arc<Link>], ring: &str, wiring: &Wiring<D>) -> Vec<JoinHandle<()>> {
     let mut threads = Vec::new();
     for link in links {
-        match start(link, ring, wiring).and_then(|()| spawn_link_thread(link, wiring)) {
+        match send_states_and_start(link, ring, wiring).and_then(|()| spawn_link_thread(link, wiring)) {
             Ok(thread) => threads.push(thread),
             Err(failure) => wiring.ports.fail(failure),
         }
@@ -206,7 +211,7 @@ fn announce_stop(ports: &Ports, links: &[Arc<Link>]) {
 /// Adds the last data that the stage processes have sent to `ports`, closes their links, and waits for the
 /// links' threads.
 fn close_links(ports: &Ports, links: &[Arc<Link>], threads: Vec<JoinHandle<()>>) {
-    ports.receive();
+    ports.receive_from_stage_processes();
     for link in links {
         link.close();
     }
@@ -239,10 +244,10 @@ fn wait_until_ready(
 }
 
 /// Sends a stage process the saved states of its stages, and tells it to attach to the ring.
-fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
+fn send_states_and_start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
     for saved in wiring.states.iter().filter(|saved| runs_stage(link, &saved.stage, wiring)) {
         link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes)
-            .map_err(|error| lost(link, &error))?;
+            .map_err(|error| process_gone(link, &error))?;
     }
     let start = Start {
         ring: ring.to_owned(),
@@ -250,7 +255,7 @@ fn start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<
         basis: wiring.basis.clone(),
         status: status(&wiring.ports),
     };
-    link.send(&Down::Start(Box::new(start)), &[]).map_err(|error| lost(link, &error))
+    link.send(&Down::Start(Box::new(start)), &[]).map_err(|error| process_gone(link, &error))
 }
 
 /// Whether the link's process runs the stage with this id.

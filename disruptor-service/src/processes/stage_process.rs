@@ -14,11 +14,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::Duration;
 
-use super::query::queue;
+use super::query::queue_query;
 use crate::base::declaration::Declaration;
 use crate::base::error::Error;
 use crate::base::failure::{Failure, FailureKind};
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 use crate::config::Config;
 use crate::ring::effect_port::EffectPort;
 use crate::ring::link::Role;
@@ -92,17 +92,17 @@ impl<D: Declaration> Builder<D> {
                 "this process has no stage to run: pass a handler instead of `Elsewhere`".into(),
             ));
         }
-        let hello = Hello { build: message::build::<D>(self.config.version), stages };
+        let hello = Hello { build: message::describe_build::<D>(self.config.version), stages };
         let forever = || true;
         self.join_runs(&Offer { directory, hello }, &forever).map_err(rejected)
     }
 
-    /// Connects to the main process, and joins one run after the other. Returns `Ok` once `goes_on`, which is
-    /// checked before each attempt to connect, returns false.
+    /// Takes part in one run of the service after the other, with a new connection to the main process for
+    /// each run. Checks `goes_on` before each attempt to connect, and returns `Ok` once it is false.
     fn join_runs(&self, offer: &Offer<'_>, goes_on: &dyn Fn() -> bool) -> Result<(), String> {
         while goes_on() {
             match connect(offer.directory) {
-                Ok(stream) => self.join(&stream, offer)?,
+                Ok(stream) => self.join_one_run(&stream, offer)?,
                 Err(error) if is_temporary(&error) => {}
                 Err(error) => {
                     return Err(format!("cannot connect to {}: {error}", offer.directory.display()));
@@ -115,7 +115,7 @@ impl<D: Declaration> Builder<D> {
 
     /// Offers this process's stages to the main process. Runs the accepted stages until the connection
     /// closes.
-    fn join(&self, stream: &UnixStream, offer: &Offer<'_>) -> Result<(), String> {
+    fn join_one_run(&self, stream: &UnixStream, offer: &Offer<'_>) -> Result<(), String> {
         let mut reader = BufReader::new(stream);
         let mut states = Vec::new();
         // Ignore a write error, because the read below then fails too.
@@ -124,7 +124,7 @@ impl<D: Declaration> Builder<D> {
             match message::read(&mut reader) {
                 // The saved states from the snapshot arrive first, and then `Start`.
                 Ok((Down::Saved { stage }, bytes)) => states.push(Saved { stage, bytes }),
-                Ok((Down::Start(start), _)) => return self.run(offer, reader, *start, states),
+                Ok((Down::Start(start), _)) => return self.run_accepted(offer, reader, *start, states),
                 Ok((Down::Refused { build }, _)) => {
                     let own = &offer.hello.build;
                     return Err(format!(
@@ -137,9 +137,9 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
-    /// Runs the accepted stages for one run. Their failures go to the main process. An error is returned only
-    /// if this process must give up, for example because its ring differs from that of the main process.
-    fn run(
+    /// Runs the stages that the main process has accepted from `offer`, until the service's current run ends.
+    /// A stage's failure is reported to the main process. `Err` means that this process must give up.
+    fn run_accepted(
         &self,
         offer: &Offer<'_>,
         reader: BufReader<&UnixStream>,
@@ -151,13 +151,15 @@ impl<D: Declaration> Builder<D> {
         let (sender, parts) = channel();
         // The main process stores the effects' positions, so this process keeps them only in memory.
         let effects = EffectPort::unstored::<D>();
-        let ports = Arc::new(Ports::new::<D>(effects, Default::default(), Arc::default(), sender));
+        let (sessions, signals) = (Default::default(), Arc::default());
+        let ports = Arc::new(Ports::new::<D>(effects, sessions, signals, sender));
         let uplink = open_uplink(stream, &ports)?;
         copy_status(&start.status, &ports);
         let interval = progress_interval(&start.stages, &ports);
         let launched = match self.launch_accepted(start, states, &ports) {
             Ok(launched) => launched,
-            // This process doesn't fit the service, as when its ring differs. Another run would fail too.
+            // `Version` means that this process doesn't fit the service, for example because it expects a
+            // different ring. Every later run would fail too.
             Err(failure) if failure.kind == FailureKind::Version => return Err(failure.reason),
             Err(failure) => {
                 uplink.tell(&ports, &Up::Failed(failure), &[]);
@@ -166,9 +168,9 @@ impl<D: Declaration> Builder<D> {
         };
         thread::scope(|scope| {
             Self::spawn_part_sender(scope, parts, &uplink, &ports, interval);
-            let followed = self.follow(scope, offer, reader, &uplink, &ports);
+            let outcome = self.handle_messages(scope, offer, reader, &uplink, &ports);
             end_run(stream, &ports, launched.join);
-            followed
+            outcome
         })
     }
 
@@ -180,16 +182,17 @@ impl<D: Declaration> Builder<D> {
         ports: &Arc<Ports>,
     ) -> Result<Launched<D>, Failure> {
         let mut wiring = Wiring::new(Arc::clone(ports), start.basis, states, &self.config);
-        wiring.elsewhere = (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
+        wiring.stages_elsewhere =
+            (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
         // Attach to the ring that the main process has created.
         wiring.role = Some(Role::Stages { ring: start.ring });
-        let caught = catch(|| (self.recipe.launch)(&mut wiring));
+        let caught = catch_panic(|| (self.recipe.launch)(&mut wiring));
         drop(wiring);
         caught.unwrap_or_else(|panic| Err(Failure::storage(format!("creating the stages {panic}"))))
     }
 
-    /// Starts the thread that runs `send_parts`. Then tells the main process that this process is ready, or
-    /// why the thread couldn't start.
+    /// Starts the thread that forwards the stages' `parts` of snapshots to the main process. Then tells the
+    /// main process that this process is ready, or why the thread couldn't start.
     fn spawn_part_sender<'scope>(
         scope: &'scope thread::Scope<'scope, '_>,
         parts: Receiver<Part>,
@@ -204,9 +207,11 @@ impl<D: Declaration> Builder<D> {
         }
     }
 
-    /// Acts on the main process's messages until the run ends. If the main process sets the run aside because
-    /// an effect is stuck, `follow_side_run` takes over.
-    fn follow<'scope>(
+    /// Acts on the main process's messages until the run ends.
+    ///
+    /// If an effect is stuck, the main process may turn this run into a *side run*, which goes on only for
+    /// its effects. A new run then takes over the other work, and this process must serve both runs.
+    fn handle_messages<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
         offer: &Offer<'_>,
@@ -214,19 +219,19 @@ impl<D: Declaration> Builder<D> {
         uplink: &'scope Arc<Uplink>,
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
-        while !ports.side_run.is_aside() {
+        while !ports.is_side_run() {
             let goes_on = handle_next(&self.config, &mut reader, uplink, ports);
             if !goes_on {
                 return Ok(());
             }
         }
-        self.follow_side_run(scope, offer, reader, uplink, ports)
+        self.serve_side_run_and_new_runs(scope, offer, reader, uplink, ports)
     }
 
-    /// Follows a side run on a new thread, and meanwhile joins the service's other runs on this thread.
-    ///
-    /// A side run is a run with a stuck effect, beside which the main process starts other runs.
-    fn follow_side_run<'scope>(
+    /// Serves two runs at once. The current run has a stuck effect, and goes on as a *side run* while the
+    /// main process starts new runs. A new thread handles the side run's messages. Until that thread ends,
+    /// this thread takes part in the new runs.
+    fn serve_side_run_and_new_runs<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
         offer: &Offer<'_>,
@@ -235,7 +240,7 @@ impl<D: Declaration> Builder<D> {
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
         let config = &self.config;
-        // The other runs must be joined here, because joining clones the handlers, which stay on this thread.
+        // This thread keeps the new runs, because each run clones the handlers, which can't change threads.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
         match thread.spawn_scoped(scope, move || handle_until_end(config, reader, uplink, ports)) {
             Ok(side_thread) => self.join_runs(offer, &|| !side_thread.is_finished()),
@@ -261,18 +266,20 @@ fn progress_interval(stages: &[usize], ports: &Ports) -> Duration {
     if has_effect { PROGRESS_INTERVAL } else { Duration::MAX }
 }
 
-/// Closes a run's connection, and ends its stages and `send_parts`. `join_stages` waits for the stages, up to
-/// a timeout.
+/// Closes a run's connection, and stops its stages and its `send_parts` thread. `join_stages` waits for the
+/// stages, up to a timeout.
 fn end_run(stream: &UnixStream, ports: &Ports, join_stages: impl FnOnce(Duration)) {
     ports.is_stopping.set(true);
     drop(stream.shutdown(Shutdown::Both));
-    // Wake any stage that waits for a slot's caller, which would have come through the connection.
+    // The callers' identities come through the connection, so no more will arrive. Wake any stage that is
+    // waiting for one.
     ports.identities.close();
-    // A side run's stages get less time: the main process has waited for them already, unless it has died.
-    let timeout = if ports.side_run.is_aside() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
+    // A side run is an old run that went on because an effect was stuck. It gets a shorter timeout, because
+    // the main process has already waited for its stages, unless that process has died.
+    let timeout = if ports.is_side_run() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
     join_stages(timeout);
     // This makes `send_parts` return.
-    ports.contribute(Part::End);
+    ports.send_snapshot_part(Part::StopThread);
 }
 
 /// Returns true if the main process isn't running, or doesn't need any stage at the moment.
@@ -293,14 +300,15 @@ fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>
 fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) -> bool {
     match message::read(reader) {
         Ok((Down::Status(status), _)) => copy_status(&status, ports),
-        // The caller and the session of a slot. They come through the socket, because the slot has only an
-        // index.
+        // An entry's caller and session. The entry's slot in the ring has only an index into `identities`.
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
-        // A query, which is queued for the worker that has the state.
-        Ok((Down::Ask { id, worker, name }, query)) => queue(config, uplink, ports, id, worker, &name, query),
+        Ok((Down::Ask { id, worker, name }, query)) => {
+            queue_query(config, uplink, ports, id, worker, &name, query);
+        }
         // The connection has closed, or the message belongs before the start of a run.
         Ok((Down::Refused { .. } | Down::Saved { .. } | Down::Start(_), _)) | Err(_) => {
-            // A stuck effect must not continue with its batch, because the next run repeats that batch.
+            // If an effect is stuck in a batch and resumes later, this flag makes it stop. The next run
+            // repeats that batch.
             ports.has_ended.set(true);
             return false;
         }
@@ -310,39 +318,39 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
 
 /// Copies the main process's status into this process's ports.
 fn copy_status(status: &Status, ports: &Ports) {
-    for (port, (next, is_unknown_to_leader)) in ports.effects.iter().zip(&status.effects) {
-        port.advance(*next);
-        port.is_unknown_to_leader.set(*is_unknown_to_leader);
+    for (effect, (position, is_unknown_to_leader)) in ports.effects.iter().zip(&status.effects) {
+        effect.advance(*position);
+        effect.is_unknown_to_leader.set(*is_unknown_to_leader);
     }
     ports.signals.leads.set(status.leads);
     ports.is_live.set(status.is_live);
     ports.has_side_run.set(status.has_side_run);
     if status.is_aside {
-        // `set_aside` records how far the run's collector has come. Only the main process reads that number,
-        // so any value will do here.
-        let processed = || 0;
-        ports.side_run.set_aside(processed);
+        // An effect is stuck, so the main process has made this run a side run, which only runs the effects.
+        // `set_aside` records that here too. The progress that it asks for matters only in the main process.
+        let dummy_progress = || 0;
+        ports.side_run.set_aside(dummy_progress);
     }
     if status.is_stopping {
         ports.is_stopping.set(true);
     }
 }
 
-/// Sends the stages' parts of each snapshot to the main process, until the run ends. Whenever no part comes
-/// for `interval`, it reports the progress of the effects instead.
+/// Forwards `parts`, which the stages contribute to snapshots, to the main process until the run ends.
+/// Whenever no part comes for `interval`, it reports the progress of the effects.
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
     loop {
         match parts.recv_timeout(interval) {
             Ok(Part::State(state)) => send_state(state, uplink, ports),
-            Ok(Part::Effect { effect, is_in_batch }) => {
+            Ok(Part::Effect { effect, has_unfinished_batch: is_in_batch }) => {
                 uplink.tell(ports, &Up::Effect { effect, is_in_batch }, &[])
             }
             Err(RecvTimeoutError::Timeout) => {
                 // No part has come, so send what has changed in the ports, such as the positions of effects.
-                // After an error, the thread that reads from the connection ends the run.
-                drop(uplink.send(ports));
+                // Ignore an error: the thread that reads from the connection then ends the run.
+                drop(uplink.send_changes(ports));
             }
-            // `end_run` sends `Part::End`.
+            // The only other part that comes is `Part::StopThread`, from `end_run`.
             Ok(_) | Err(RecvTimeoutError::Disconnected) => return,
         }
     }
@@ -351,8 +359,8 @@ fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: 
 /// Serializes the state that a worker has captured for a snapshot, and sends it in chunks. Doing that here
 /// keeps the work off the stages' threads.
 fn send_state(state: FrozenState, uplink: &Uplink, ports: &Ports) {
-    let FrozenState { worker, frozen: serialize, pause } = state;
-    let serialized = serialize();
+    let FrozenState { worker, encode, pause } = state;
+    let serialized = encode();
     if let Ok(bytes) = &serialized {
         for chunk in bytes.chunks(CHUNK_BYTES) {
             uplink.tell(ports, &Up::StateChunk { worker }, chunk);

@@ -17,7 +17,7 @@ use crate::base::declaration::{StageInfo, StageKind};
 use crate::base::failure::{Failure, FailureKind};
 use crate::config::{Config, RenamedStage};
 use crate::ring::plan::Plan;
-use crate::snapshot::{Age, Snapshot};
+use crate::snapshot::{Recency, Snapshot};
 use crate::stored::contract::{Rollback, STATE_PREFIX};
 use crate::stored::cursor::check_version;
 use crate::stored::effect_names::{EFFECT_PREFIX, position_name};
@@ -37,23 +37,22 @@ pub(crate) fn judge(
         survey: &survey,
         chosen: chosen.as_ref(),
         // A standby can't rely on an empty log, because it may just not have received the entries yet.
-        is_empty: leads && survey.log.end == 0,
+        is_log_empty: leads && survey.log.end == 0,
         // `replace_stages` fills in the stages.
         manifest: Manifest { stages: Vec::new(), ..survey.manifest.clone() },
         resharded: Vec::new(),
         rebuilds: config.ignores_snapshots,
     };
     draft.replace_stages(stages)?;
-    judge_types(&mut draft.manifest, config, draft.is_empty)?;
+    admit_schemas(&mut draft.manifest, config, draft.is_log_empty)?;
     draft.outdate_snapshots();
     // Only a leader knows how far the effects have got, and where the log ends.
     if leads {
-        // Fail if this build drops an effect that still has calls to handle.
-        pending_effect(&survey.manifest, &draft.manifest, &survey.pending_effects, config)?;
-        // The changes that are still `UNRECORDED` take effect at the end of the log.
-        draft.manifest = draft.manifest.recorded_at(survey.log.end);
+        check_dropped_effects(&survey.manifest, &draft.manifest, &survey.pending_effects, config)?;
+        // The planned changes have no sequence yet. Make them take effect at the end of the log.
+        draft.manifest = draft.manifest.effective_by(survey.log.end);
     }
-    draft.count_generation();
+    draft.advance_generation();
     Ok(Plan {
         needs_snapshot: draft.needs_snapshot(),
         manifest: draft.manifest,
@@ -69,7 +68,7 @@ struct Draft<'a> {
     survey: &'a Survey,
     chosen: Option<&'a Candidate>,
     /// True if a leader has an empty log, so that nothing depends on the stored stages.
-    is_empty: bool,
+    is_log_empty: bool,
     manifest: Manifest,
     /// The stages whose saved states must be divided among other workers.
     resharded: Vec<String>,
@@ -83,26 +82,25 @@ impl Draft<'_> {
     fn replace_stages(&mut self, stages: &[StageInfo]) -> Result<(), Failure> {
         let survey = self.survey;
         let declared: Vec<_> = stages.iter().filter(|info| info.kind != StageKind::Plain).collect();
-        let Matches { continued, vanished } =
-            match_stages(&declared, &survey.manifest, self.config, self.is_empty)?;
-        self.retire(&vanished);
-        // Fail if the replay would lose messages that a removed stage has sent to other services.
-        check_messages(&self.manifest, self.chosen)?;
+        let Matches { continued, unmatched_stored: removed } =
+            match_stages(&declared, &survey.manifest, self.config, self.is_log_empty)?;
+        self.retire(&removed);
+        check_replay_loses_no_messages(&self.manifest, self.chosen)?;
         for (info, stored) in declared.iter().zip(continued) {
             self.add_stage(info, stored)?;
         }
         Ok(())
     }
 
-    /// Records in the manifest which stateful stages this build has removed. `UNRECORDED` stands for the end
-    /// of the log, until a leader fills in that sequence.
-    fn retire(&mut self, vanished: &[&Stage]) {
-        for stage in vanished.iter().filter(|stage| !stage.is_effect) {
+    /// Records in the manifest which stateful stages this build has removed. `UNRECORDED` is a placeholder,
+    /// which a leader replaces with the end of the log.
+    fn retire(&mut self, removed: &[&Stage]) {
+        for stage in removed.iter().filter(|stage| !stage.is_effect) {
             // Older snapshots may hold a state under this id, so no other stage may ever get it.
             self.manifest.retired.push(stage.id.clone());
             // Without the stage, a replay can't reproduce the results of the entries so far.
             self.manifest.replays_from = UNRECORDED;
-            if stage.sends && !self.is_empty {
+            if stage.sends && !self.is_log_empty {
                 // Nor can it reproduce the messages that the stage may have sent to other services.
                 self.manifest.messages_from = UNRECORDED;
             }
@@ -120,9 +118,10 @@ impl Draft<'_> {
         if is_renamed {
             // The new name may be a former one, if an earlier rename is undone.
             stage.former_names.retain(|former| former != info.name);
-            stage.former_names.push(std::mem::replace(&mut stage.name, info.name.to_owned()));
+            let old_name = std::mem::replace(&mut stage.name, info.name.to_owned());
+            stage.former_names.push(old_name);
         }
-        self.change_workers(&mut stage, info)?;
+        self.plan_reshard(&mut stage, info)?;
         stage.workers = Some(info.workers);
         // `sends` stays set, because an earlier build of the stage may have sent messages.
         stage.sends |= info.sends;
@@ -136,41 +135,45 @@ impl Draft<'_> {
     fn new_stage(&mut self, info: &StageInfo) -> Result<Stage, Failure> {
         let is_effect = info.kind == StageKind::Effect;
         let starts_at_end = is_effect || self.config.new_stages.iter().any(|name| name == info.name);
-        let first = if starts_at_end {
-            // A leader replaces this with the end of the log.
+        let first_sequence = if starts_at_end {
+            // A leader replaces this placeholder with the end of the log.
             UNRECORDED
         } else {
             self.require_whole_log(info)?;
             0
         };
         let id = unused_id(info.name, &self.survey.manifest);
-        Ok(Stage { id, ..Stage::new(info.name, is_effect, first) })
+        Ok(Stage { id, ..Stage::new(info.name, is_effect, first_sequence) })
     }
 
-    /// Plans that a new stage gets its state from a replay of the whole log. Fails if a snapshot was chosen,
-    /// because the replay would then begin after that snapshot, which has no state for the stage.
+    /// Prepares for a new stage that computes its state from the whole log. Fails if the run starts from a
+    /// snapshot, because the snapshot has no state for that stage.
     fn require_whole_log(&mut self, info: &StageInfo) -> Result<(), Failure> {
         if let Some(chosen) = self.chosen {
             let reason = "the stored data has no such stage; `new_stage` lets a new stage start \
                           empty, and `renamed_stage` keeps the state of a renamed stage";
             return Err(unloadable(info, &chosen.snapshot, reason));
         }
-        // The existing snapshots lack the new stage, so the replay counts as a rebuild, which outdates them.
-        // The exception is data with neither a manifest nor a snapshot. It doesn't name its stages, so the
-        // stage may have existed all along.
-        if self.survey.knows_stages {
+        // Setting `rebuilds` marks all snapshots as outdated, so do it only for a stage that is surely new.
+        // If the stored data has no list of stages, this stage may have existed all along.
+        let is_surely_new = self.survey.lists_stages;
+        if is_surely_new {
             self.rebuilds = true;
         }
         Ok(())
     }
 
-    /// Handles a build that divides the stage's calls among its workers differently than before, for example
-    /// among more workers. Records that change, and adds the stage to `resharded` if its states in the chosen
-    /// snapshot must move to other workers. Fails if this build can't start from those states.
-    fn change_workers(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
-        let change = self.record_layout_change(stage, info);
+    /// Records any change in how the stage's calls are divided among its workers. Adds the stage to
+    /// `resharded` if its states in the chosen snapshot must move to other workers. Fails if this build can't
+    /// start from those states.
+    fn plan_reshard(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
+        let layout_change = self.record_layout_change(stage, info);
+        // Only a stateful stage that starts from a snapshot has states to move.
         let Some(chosen) = self.chosen else { return Ok(()) };
-        if !stage.is_effect && must_reshard(stage, info, self.config, chosen, change.as_deref())? {
+        if stage.is_effect {
+            return Ok(());
+        }
+        if must_move_states(stage, info, self.config, chosen, layout_change.as_deref())? {
             self.resharded.push(info.name.to_owned());
             // The old workers handled the calls before `resharded_at`, and a replay on the new workers can't
             // reproduce those results.
@@ -179,17 +182,18 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// If this build sends calls to other workers than the stored stage did, records that in the stage and in
-    /// the manifest, and returns a description of the change.
+    /// Checks whether this build divides the stage's calls among its workers differently than before. If so,
+    /// records the change in `stage` and in the manifest, and returns its description. The change gets the
+    /// placeholder sequence `UNRECORDED`, which a leader replaces with the end of the log.
     fn record_layout_change(&mut self, stage: &mut Stage, info: &StageInfo) -> Option<String> {
-        if self.is_empty {
+        if self.is_log_empty {
             return None;
         }
         let is_rerouted = self.survey.rerouted.contains(&info.name);
-        let change = layout_change(stage, info, self.config, is_rerouted)?;
+        let change = describe_layout_change(stage, info, self.config, is_rerouted)?;
         stage.resharded_at = UNRECORDED;
         stage.reshards += 1;
-        // The hashes of the earlier snapshots cover the old workers.
+        // The earlier snapshots have the old workers' states, so their hashes can no longer be compared.
         self.manifest.hashes_from = UNRECORDED;
         // Without a snapshot, the new workers compute their states from the whole log.
         if self.chosen.is_none() {
@@ -198,32 +202,35 @@ impl Draft<'_> {
         Some(change)
     }
 
-    /// Records in the manifest what is no longer valid in the snapshots so far: their states, or only their
-    /// hashes, which the replicas compare to detect a divergence.
+    /// Records in the manifest whether this build makes the existing snapshots outdated: their states, or
+    /// only their hashes. Replicas compare those hashes to detect a divergence.
+    ///
+    /// `UNRECORDED` is a placeholder, which a leader replaces with the end of the log.
     fn outdate_snapshots(&mut self) {
         if self.rebuilds {
-            // Both their states and their hashes are outdated.
+            // The states are computed anew from the log, which outdates the saved states and their hashes.
             self.manifest.rebuilt_at = UNRECORDED;
             self.manifest.hashes_from = UNRECORDED;
         } else if self.removes_or_reorders_stages() {
-            // Their states stay usable, but their hashes can no longer be compared.
+            // The saved states stay usable, but their hashes can no longer be compared.
             self.manifest.hashes_from = UNRECORDED;
         }
     }
 
-    /// Whether this build lacks one of the stored stateful stages, or has them in another order.
+    /// Whether this build lacks one of the stored stateful stages, or has them in another order. Either
+    /// change alters a snapshot's hash, which covers the stages' states in order.
     fn removes_or_reorders_stages(&self) -> bool {
         let old = &self.survey.manifest;
         let old_ids = stateful_stages(old).map(|stage| &stage.id);
         let new_ids = stateful_stages(&self.manifest).map(|stage| &stage.id);
-        // Ignore the added stages: one that starts at the end of the log adds nothing to the earlier hashes.
+        // Ignore added stages. A stage that starts at the end of the log has no state in earlier snapshots.
         let kept_ids = new_ids.filter(|&id| old.stages.iter().any(|stored| stored.id == *id));
         kept_ids.ne(old_ids)
     }
 
     /// Increases the manifest's generation, which counts its changes, if this plan changes anything. For a
     /// rebuild, this also records the new generation in `rebuilt_in`.
-    fn count_generation(&mut self) {
+    fn advance_generation(&mut self) {
         let has_changed = self.manifest != self.survey.manifest;
         // A rebuild counts even if the manifest is otherwise the same. Two rebuilds at the same sequence each
         // write a snapshot, and only the generation tells which is newer.
@@ -238,7 +245,7 @@ impl Draft<'_> {
     /// Returns true if the run must write a snapshot, because its states or its stateful stages differ from
     /// the stored ones.
     fn needs_snapshot(&self) -> bool {
-        if self.is_empty {
+        if self.is_log_empty {
             return false;
         }
         if self.rebuilds || !self.resharded.is_empty() {
@@ -247,8 +254,8 @@ impl Draft<'_> {
         let old = &self.survey.manifest;
         // Generation 0 stands for data that was stored without a manifest.
         let has_stored_manifest = old.generation > 0;
-        // Each snapshot has a spare copy of the manifest, in case the stored one gets damaged. Changed stages
-        // need a new copy.
+        // Each snapshot has a spare copy of the manifest, in case the stored manifest gets damaged. If the
+        // stateful stages have changed, a new snapshot brings that copy up to date.
         has_stored_manifest && stateful_stages(&self.manifest).ne(stateful_stages(old))
     }
 }
@@ -259,12 +266,15 @@ fn stateful_stages(manifest: &Manifest) -> impl Iterator<Item = &Stage> {
 
 /// Fails if the recovery would replay entries for which a stage that is now removed may have sent messages to
 /// other services. The replay wouldn't produce those messages again, so they would be lost.
-fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
-    // The first replayed entry that can change a state, or `None` if the snapshot is followed by no such
-    // entry. Without a snapshot, the whole log is replayed.
-    let first_replayed = chosen.map_or(Some(0), |it| it.next_change);
-    let Some(sequence) = first_replayed else { return Ok(()) };
-    // From `messages_from` on, no removed stage has sent a message.
+fn check_replay_loses_no_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
+    // Find the first replayed entry that can change a state. Only such an entry can cause a message.
+    let first_state_change = match chosen {
+        Some(candidate) => candidate.next_state_change,
+        // Without a snapshot, the whole log is replayed.
+        None => Some(0),
+    };
+    let Some(sequence) = first_state_change else { return Ok(()) };
+    // A removed stage can have sent messages only for the entries before `messages_from`.
     if sequence >= manifest.messages_from {
         return Ok(());
     }
@@ -274,17 +284,17 @@ fn check_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(),
 }
 
 /// Adds the schemas of this build's types to the manifest. Fails if those types can't read the stored data.
-fn judge_types(manifest: &mut Manifest, config: &Config, is_empty: bool) -> Result<(), Failure> {
+fn admit_schemas(manifest: &mut Manifest, config: &Config, is_log_empty: bool) -> Result<(), Failure> {
     // Only the schemas of data that this build will read matter, and an empty log has no such data.
-    if is_empty {
+    if is_log_empty {
         manifest.schemas.0.clear();
     } else {
         forget_schemas_of_unloaded_states(manifest, config);
     }
     let Manifest { stages, schemas, .. } = manifest;
-    let key_of = |part: &str| schema_key(part, stages.as_slice());
-    // With `JudgedByData`, a build may go back to an earlier type. Its recovery then stops only if it meets a
-    // value that it can't read.
+    let key_of = |build_key: &str| schema_key(build_key, stages.as_slice());
+    // With `JudgedByData`, a build may go back to an earlier version of a type. The recovery then stops only
+    // if it meets a stored value that the earlier version can't read.
     let admitted = schemas.admit(&config.contract, key_of, Rollback::JudgedByData);
     admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
 }
@@ -301,15 +311,15 @@ fn forget_schemas_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
     });
 }
 
-/// Returns the key under which the manifest stores the schema of a part of the contract, such as `input`.
-/// The two differ only for a state: the contract uses its stage's name, and the manifest the stage's id.
-fn schema_key(part: &str, stages: &[Stage]) -> String {
-    if let Some(stage_name) = part.strip_prefix(STATE_PREFIX)
+/// Returns the key under which the manifest stores a type's schema. That is the build's own key, such as
+/// `input`, except that in the key of a state, the stage's id replaces its name.
+fn schema_key(build_key: &str, stages: &[Stage]) -> String {
+    if let Some(stage_name) = build_key.strip_prefix(STATE_PREFIX)
         && let Some(stage) = stages.iter().find(|stage| stage.name == stage_name)
     {
         return format!("{STATE_PREFIX}{}", stage.id);
     }
-    part.to_owned()
+    build_key.to_owned()
 }
 
 /// Chooses the snapshot from which the run starts, removes it from `survey.snapshots`, and returns it.
@@ -325,28 +335,39 @@ fn take_chosen_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<C
 /// Returns the index of the newest snapshot from which the log and the outputs can continue, or `None` if the
 /// run must replay the whole log instead. Fails if neither is possible.
 fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Failure> {
-    let newest_first = survey.snapshots.iter().map(|it| &*it.snapshot).enumerate();
-    let usable: Vec<_> = newest_first.filter(|(_, it)| is_usable(it, survey, config)).collect();
-    let Some((_, oldest)) = usable.last() else {
+    let snapshot_at = |index: usize| &survey.snapshots[index].snapshot;
+    let newest_first = 0..survey.snapshots.len();
+    let usable: Vec<_> =
+        newest_first.filter(|&index| is_usable(snapshot_at(index), survey, config)).collect();
+    let Some(&oldest) = usable.last() else {
         check_log_is_complete(survey)?;
         return Ok(None);
     };
-    // A run doesn't produce the outputs from before its snapshot again, so the output stream must already
-    // have them. `written` is `None` if the run writes no outputs.
-    let has_its_outputs = |it: &Snapshot| survey.written.is_none_or(|written| written.includes(it.produced));
-    if let Some((index, _)) = usable.iter().find(|(_, it)| has_its_outputs(it)) {
-        return Ok(Some(*index));
+    for index in usable {
+        if has_outputs_before(snapshot_at(index), survey) {
+            return Ok(Some(index));
+        }
     }
-    // Every usable snapshot is ahead of the stored outputs, so only a replay of the whole log can fill the
-    // gap. But a replay doesn't lead to the current states if `reshard` has ever moved states to other
-    // workers. `moved_at` is 0 if it never has.
-    let has_moved_states = survey.manifest.moved_at() != 0;
+    // Some outputs from before the oldest usable snapshot are missing. Only a replay of the whole log can
+    // produce them again.
     let has_whole_log = survey.log.start == 0;
+    // If `reshard` has ever moved states to other workers, that replay wouldn't lead to the current states.
+    let has_moved_states = survey.manifest.states_moved_at() != 0;
     if has_whole_log && !has_moved_states {
         return Ok(None);
     }
     let reason = "the output stream ends before the oldest snapshot";
-    Err(Failure::new(FailureKind::OutputsBehind, reason).at(oldest.cursor.next))
+    Err(Failure::new(FailureKind::OutputsBehind, reason).at(snapshot_at(oldest).cursor.next))
+}
+
+/// Whether the output stream has the outputs from before this snapshot. A run that starts from the snapshot
+/// doesn't produce them again.
+fn has_outputs_before(snapshot: &Snapshot, survey: &Survey) -> bool {
+    match survey.written_outputs {
+        Some(written) => written.includes(snapshot.produced),
+        // The run writes no outputs, so it needs none.
+        None => true,
+    }
 }
 
 /// Whether a run may start from this snapshot. This doesn't check the outputs.
@@ -356,13 +377,15 @@ fn is_usable(snapshot: &Snapshot, survey: &Survey, config: &Config) -> bool {
     if config.ignores_snapshots || !is_within_log {
         return false;
     }
-    let last_rebuild = Age { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
-    // Despite its name, `age` is smaller for an older snapshot.
-    let predates_rebuild = snapshot.age() < last_rebuild;
-    let is_log_shortened = log.start > 0;
-    // A snapshot from before the last rebuild of the states is outdated. But if retention has removed the
-    // log's beginning, a full replay is impossible, and such a snapshot is better than none.
-    !predates_rebuild || is_log_shortened
+    let last_rebuild = Recency { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
+    let predates_rebuild = snapshot.recency() < last_rebuild;
+    if predates_rebuild {
+        // The states were rebuilt from the log after this snapshot, so the snapshot is outdated. Use it only
+        // if retention has made a full replay impossible.
+        let has_lost_log_start = log.start > 0;
+        return has_lost_log_start;
+    }
+    true
 }
 
 /// Fails if retention has removed the beginning of the log, which a run without a snapshot needs.
@@ -380,44 +403,51 @@ struct Matches<'a> {
     continued: Vec<Option<&'a Stage>>,
     /// The stored stages that no declared stage continues. It starts with all of them, and each match removes
     /// one.
-    vanished: Vec<&'a Stage>,
+    unmatched_stored: Vec<&'a Stage>,
 }
 
 impl Matches<'_> {
-    /// Gives each declared stage that has no match yet the first unmatched stored stage that `is_pair`
-    /// accepts, and removes that stage from `vanished`.
-    fn pair(&mut self, declared: &[&StageInfo], is_pair: impl Fn(&Stage, &StageInfo) -> bool) {
+    /// Lets each declared stage that has no match yet continue the first unmatched stored stage that
+    /// `is_pair` accepts.
+    fn pair_where(&mut self, declared: &[&StageInfo], is_pair: impl Fn(&Stage, &StageInfo) -> bool) {
         for (&info, continued) in declared.iter().zip(&mut self.continued) {
-            if continued.is_none() {
-                let found = self.vanished.iter().position(|&stage| is_pair(stage, info));
-                *continued = found.map(|index| self.vanished.remove(index));
+            if continued.is_none()
+                && let Some(index) = self.unmatched_stored.iter().position(|&stored| is_pair(stored, info))
+            {
+                *continued = Some(self.unmatched_stored.remove(index));
             }
         }
     }
 
-    /// Deals with the *lost* stages: stateful stored stages that this build lacks, although `removed_stage`
-    /// doesn't name them. A lost stage is a failure. With `ignore_snapshots`, it counts as removed or renamed
-    /// instead, and is a failure only if a rename is ambiguous.
+    /// Fails if a stage is *lost*: it is stored and stateful, this build lacks it, and `removed_stage`
+    /// doesn't name it.
+    ///
+    /// With `ignore_snapshots`, this guesses whether the lost stage was removed or renamed, and fails only if
+    /// a rename is ambiguous.
     fn settle_lost(&mut self, declared: &[&StageInfo], config: &Config) -> Result<(), Failure> {
         let is_lost = |stage: &Stage| !stage.is_effect && !config.removed_stages.contains(&stage.name);
-        let Some(lost_index) = self.vanished.iter().position(|&stage| is_lost(stage)) else { return Ok(()) };
-        let lost = self.vanished[lost_index];
+        let Some(lost_index) = self.unmatched_stored.iter().position(|&stage| is_lost(stage)) else {
+            return Ok(());
+        };
+        let lost = self.unmatched_stored[lost_index];
+        // A successor is an added stage that may be the lost stage under a new name.
         let successors = self.possible_successors(lost, declared, config);
         if !config.ignores_snapshots {
-            return Err(lost_stage(lost, &successors, declared));
+            return Err(lost_stage_failure(lost, &successors, declared));
         }
         // `ignore_snapshots` gives up all saved states. A rename still matters, because a renamed stage keeps
         // its id, which seeds its random numbers.
-        let is_only_loss = self.vanished.iter().filter(|&&stage| is_lost(stage)).count() == 1;
+        let is_only_loss = self.unmatched_stored.iter().filter(|&&stage| is_lost(stage)).count() == 1;
         match successors.as_slice() {
             // No added stage can be its successor, so the stage was removed.
             [] => Ok(()),
             // One lost stage and one added stage are taken for a rename, which keeps the seed.
             [successor] if is_only_loss => {
-                self.continued[*successor] = Some(self.vanished.remove(lost_index));
+                self.unmatched_stored.remove(lost_index);
+                self.continued[*successor] = Some(lost);
                 Ok(())
             }
-            _ => Err(lost_stage(lost, &successors, declared)),
+            _ => Err(lost_stage_failure(lost, &successors, declared)),
         }
     }
 
@@ -431,7 +461,7 @@ impl Matches<'_> {
 
 /// Returns the failure for a stateful stage that this build lacks. It suggests a rename to the first of
 /// `successors`, which are indexes into `declared`.
-fn lost_stage(lost: &Stage, successors: &[usize], declared: &[&StageInfo]) -> Failure {
+fn lost_stage_failure(lost: &Stage, successors: &[usize], declared: &[&StageInfo]) -> Failure {
     let name = &lost.name;
     let renamed = successors.first().map_or("NEW_NAME", |index| declared[*index].name);
     let reason = format!(
@@ -444,26 +474,26 @@ fn lost_stage(lost: &Stage, successors: &[usize], declared: &[&StageInfo]) -> Fa
 
 /// Whether the declared stage may be the stored one under another name.
 fn may_continue(stored: &Stage, info: &StageInfo, config: &Config) -> bool {
-    let has_same_kind = stored.is_effect == (info.kind == StageKind::Effect);
     let is_announced_as_new = config.new_stages.iter().any(|name| name == info.name);
     let is_announced_as_removed = config.removed_stages.contains(&stored.name);
-    has_same_kind && !is_announced_as_new && !is_announced_as_removed
+    stored.has_kind_of(info) && !is_announced_as_new && !is_announced_as_removed
 }
 
-/// Returns the `renamed_stage` settings that haven't been applied to the stored manifest yet. Unless the log
-/// `is_empty`, this fails if one of them would give a stored stage the name of another stored stage.
+/// Returns the `renamed_stage` settings that haven't been applied to the stored manifest yet. Fails if one of
+/// them would give a stored stage the name of another stored stage, unless the log is empty.
 fn unapplied_renames<'a>(
     old: &Manifest,
     config: &'a Config,
-    is_empty: bool,
+    is_log_empty: bool,
 ) -> Result<Vec<&'a RenamedStage>, Failure> {
-    let is_done = |rename: &RenamedStage| {
+    let is_applied = |rename: &RenamedStage| {
         old.stages.iter().any(|stage| stage.name == rename.new && stage.former_names.contains(&rename.old))
     };
     let is_stored = |name: &String| old.stages.iter().any(|stage| stage.name == *name);
-    let renames: Vec<_> = config.renamed_stages.iter().filter(|rename| !is_done(rename)).collect();
+    let renames: Vec<_> = config.renamed_stages.iter().filter(|rename| !is_applied(rename)).collect();
     for RenamedStage { old: from, new: to } in &renames {
-        if is_stored(from) && is_stored(to) && !is_empty {
+        let names_collide = is_stored(from) && is_stored(to);
+        if names_collide && !is_log_empty {
             let reason = format!("`{from}` can't be renamed to `{to}`, which is another stored stage");
             return Err(Failure::new(FailureKind::Settings, reason + "; rename or remove that stage first"));
         }
@@ -473,25 +503,26 @@ fn unapplied_renames<'a>(
 
 /// Pairs each declared stage with the stored stage that it continues, by these rules in order: a
 /// `renamed_stage` setting, the same name, or a former name of the stored stage. Fails if a stateful stored
-/// stage is left over, unless the program has agreed to lose its state or the log `is_empty`.
+/// stage is left over, unless the program has agreed to lose its state or the log is empty.
 fn match_stages<'a>(
     declared: &[&StageInfo],
     old: &'a Manifest,
     config: &Config,
-    is_empty: bool,
+    is_log_empty: bool,
 ) -> Result<Matches<'a>, Failure> {
-    let renames = unapplied_renames(old, config, is_empty)?;
+    let renames = unapplied_renames(old, config, is_log_empty)?;
     let mut matches =
-        Matches { continued: vec![None; declared.len()], vanished: Vec::from_iter(&old.stages) };
-    matches.pair(declared, |stage, info| {
-        renames.iter().any(|rename| rename.new == info.name && stage.is(&rename.old, info))
+        Matches { continued: vec![None; declared.len()], unmatched_stored: Vec::from_iter(&old.stages) };
+    matches.pair_where(declared, |stored, info| {
+        let is_renamed = renames.iter().any(|rename| rename.old == stored.name && rename.new == info.name);
+        is_renamed && stored.has_kind_of(info)
     });
-    matches.pair(declared, |stage, info| stage.is(info.name, info));
+    matches.pair_where(declared, |stored, info| stored.name == info.name && stored.has_kind_of(info));
     // A former name matches without a setting, so that the build from before a rename can be deployed again.
-    matches.pair(declared, |stage, info| {
-        may_continue(stage, info, config) && stage.former_names.iter().any(|former| former == info.name)
+    matches.pair_where(declared, |stored, info| {
+        may_continue(stored, info, config) && stored.former_names.iter().any(|former| former == info.name)
     });
-    if !is_empty {
+    if !is_log_empty {
         matches.settle_lost(declared, config)?;
     }
     Ok(matches)
@@ -500,15 +531,27 @@ fn match_stages<'a>(
 /// Returns the id for a new stage: its name, with a number if a stored or removed stage has that id.
 fn unused_id(name: &str, old: &Manifest) -> String {
     let is_used = |id: &String| old.retired.contains(id) || old.stages.iter().any(|stage| stage.id == *id);
-    let mut ids = std::iter::once(name.to_owned()).chain((2..).map(|number| format!("{name}#{number}")));
-    ids.find(|id| !is_used(id)).expect("the numbers don't end")
+    let mut id = name.to_owned();
+    let mut number = 2;
+    while is_used(&id) {
+        id = format!("{name}#{number}");
+        number += 1;
+    }
+    id
 }
 
 /// Describes why this build would send calls to other workers than the stored stage did, or returns `None` if
 /// it wouldn't. `is_rerouted` says that the survey has found a recent call that this build sends to another
 /// worker.
-fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted: bool) -> Option<String> {
-    if let Some(workers) = stored.workers.filter(|workers| *workers != info.workers) {
+fn describe_layout_change(
+    stored: &Stage,
+    info: &StageInfo,
+    config: &Config,
+    is_rerouted: bool,
+) -> Option<String> {
+    if let Some(workers) = stored.workers
+        && workers != info.workers
+    {
         return Some(format!("the stored stage has {workers} workers, and this build has {}", info.workers));
     }
     // A single worker gets every call, whatever its key is.
@@ -522,7 +565,7 @@ fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted:
     // only the name has changed.
     let old = stored.shard_key.as_deref()?;
     let new = info.shard_key?;
-    let is_renamed = config.renamed_shard_keys.iter().any(|it| it.stage == info.name && it.old == old);
+    let is_renamed = config.renamed_shard_keys.iter().any(|key| key.stage == info.name && key.old == old);
     if old == new || is_renamed {
         return None;
     }
@@ -534,22 +577,22 @@ fn layout_change(stored: &Stage, info: &StageInfo, config: &Config, is_rerouted:
 }
 
 /// Returns true if the stage's states in the chosen snapshot must move to other workers. Fails if this build
-/// can't start the stage from that snapshot. `change` describes how the build's workers differ from the
-/// stored stage's, if they do.
-fn must_reshard(
+/// can't start the stage from that snapshot. `layout_change` describes how the build's workers differ from
+/// the stored stage's, if they do.
+fn must_move_states(
     stage: &Stage,
     info: &StageInfo,
     config: &Config,
     chosen: &Candidate,
-    change: Option<&str>,
+    layout_change: Option<&str>,
 ) -> Result<bool, Failure> {
     if count_states(&chosen.snapshot, stage) == 0 {
-        check_start_without_states(stage, info, config, chosen, change)?;
+        check_start_without_states(stage, info, config, chosen, layout_change)?;
         return Ok(false);
     }
-    let change = match change {
+    let change = match layout_change {
         Some(change) => change,
-        // The snapshot may be from before a recorded change, so compare the build with the snapshot as well.
+        // The build matches the stored stage. But the snapshot may be older than the stage's last reshard.
         None if has_other_workers(&chosen.snapshot, stage, info) => "the snapshot has other workers",
         None => return Ok(false),
     };
@@ -562,40 +605,40 @@ fn count_states(snapshot: &Snapshot, stage: &Stage) -> usize {
     snapshot.states.iter().filter(|saved| saved.stage == stage.id).count()
 }
 
-/// Whether the snapshot's states of the stage were saved by other workers than this build has.
+/// Whether the stage's workers have changed since the snapshot: this build has a different number of workers,
+/// or the stage has been resharded.
 fn has_other_workers(snapshot: &Snapshot, stage: &Stage, info: &StageInfo) -> bool {
-    let saved_stage = snapshot.manifest.iter().flat_map(|it| &it.stages).find(|it| it.id == stage.id);
-    let saved_reshards = saved_stage.map_or(0, |it| it.reshards);
+    let mut saved_stages = snapshot.manifest.iter().flat_map(|manifest| &manifest.stages);
+    let saved_reshards = saved_stages.find(|saved| saved.id == stage.id).map_or(0, |saved| saved.reshards);
     // A reshard may keep the number of workers, for example if only the shard key changes.
     let is_resharded_since = saved_reshards != stage.reshards;
     count_states(snapshot, stage) != info.workers || is_resharded_since
 }
 
-/// Fails unless a stage can start from a snapshot that has no state for it. Such a stage starts empty, which
-/// is right only if it began at the snapshot or later. `change` describes how the build's workers differ from
-/// the stored stage's, if they do.
+/// Checks that `stage` may start empty, as the `chosen` snapshot has no state for it. That is right only if
+/// the stage began at the snapshot or later. `layout_change` describes how this build changes the stage's
+/// workers, if it does.
 fn check_start_without_states(
     stage: &Stage,
     info: &StageInfo,
     config: &Config,
     chosen: &Candidate,
-    change: Option<&str>,
+    layout_change: Option<&str>,
 ) -> Result<(), Failure> {
     let began_before_snapshot = stage.first < chosen.snapshot.cursor.next;
     if began_before_snapshot {
         return Err(unloadable(info, &chosen.snapshot, "the snapshot has no state for this stage"));
     }
-    let Some(change) = change else { return Ok(()) };
-    // The workers have changed, which matters only if the stage has handled a call. `next_change` is the
-    // first entry after the snapshot that can change a state, so without one the stage is still empty.
-    let may_have_handled_calls = chosen.next_change.is_some();
-    if !may_have_handled_calls {
-        return Ok(());
+    let may_have_handled_calls = chosen.next_state_change.is_some();
+    match layout_change {
+        Some(change) if may_have_handled_calls => check_reshard(stage, info, config, chosen, change),
+        // Either the workers haven't changed, or the stage has handled no call that a change could affect.
+        _ => Ok(()),
     }
-    check_reshard(stage, info, config, chosen, change)
 }
 
-/// Fails unless this build can move the stage's states to the new workers. `change` says how those differ.
+/// Fails unless this build can move the stage's states from the `chosen` snapshot to the new workers.
+/// `change` describes how the workers have changed, for the error message.
 fn check_reshard(
     stage: &Stage,
     info: &StageInfo,
@@ -608,10 +651,11 @@ fn check_reshard(
     if !has_reshard_setting {
         return Err(refusal("call `reshard` to move the state to the new workers"));
     }
-    // `next_change` is the first entry after the snapshot that can change a state. If it comes before the
-    // change of workers, the old workers have handled it, and a replay on the new workers can't reproduce its
-    // results.
-    if chosen.next_change.is_some_and(|sequence| sequence < stage.resharded_at) {
+    // The new workers will replay the entries after the snapshot. They can't reproduce the results of an
+    // entry that the old workers handled before the reshard, if that entry can change a state.
+    let replays_old_workers_entry =
+        chosen.next_state_change.is_some_and(|sequence| sequence < stage.resharded_at);
+    if replays_old_workers_entry {
         return Err(refusal(
             "the old workers have handled calls since their last snapshot, so start the old build and stop \
              it gracefully first",
@@ -626,43 +670,46 @@ fn unloadable(info: &StageInfo, snapshot: &Snapshot, reason: &str) -> Failure {
 }
 
 /// Fails if the new manifest drops an effect that still has calls to handle, unless `removed_stage` names it.
-/// Only a leader can tell, because a standby's positions lag.
 ///
-/// For each effect with such calls, `pending` has the name of its stored position, and the first such call.
-pub(crate) fn pending_effect(
+/// An effect stores its position (how far it has got in the log) under a key. `pending` lists the effects
+/// with unhandled calls, each as that key and the sequence of the first unhandled call.
+///
+/// Only a leader can run this check, because a standby's copies of the positions lag behind.
+pub(crate) fn check_dropped_effects(
     old: &Manifest,
     new: &Manifest,
     pending: &[(String, Sequence)],
     config: &Config,
 ) -> Result<(), Failure> {
-    for (position, first_pending) in pending {
-        let is_dropped = owner_of_position(new, position).is_none();
+    for (position_key, first_pending) in pending {
+        let is_dropped = owner_of_position(new, position_key).is_none();
         if is_dropped {
-            check_dropped_effect(old, position, *first_pending, config)?;
+            check_drop_is_announced(old, position_key, *first_pending, config)?;
         }
     }
     Ok(())
 }
 
-/// Returns the effect that stores its position under this name.
-fn owner_of_position<'a>(manifest: &'a Manifest, position: &str) -> Option<&'a Stage> {
-    manifest.effects().find(|stage| position_name(&stage.id) == position)
+/// Returns the effect that stores its position under this key.
+fn owner_of_position<'a>(manifest: &'a Manifest, position_key: &str) -> Option<&'a Stage> {
+    manifest.effects().find(|stage| position_name(&stage.id) == position_key)
 }
 
-/// Fails unless `removed_stage` names the effect that stores its position under the name `position`.
-fn check_dropped_effect(
+/// Fails unless `removed_stage` names an effect that this build has dropped. The effect stores its position
+/// in the log under `position_key`, and hasn't handled the calls from `first_pending` on.
+fn check_drop_is_announced(
     old: &Manifest,
-    position: &str,
+    position_key: &str,
     first_pending: Sequence,
     config: &Config,
 ) -> Result<(), Failure> {
-    let name = match owner_of_position(old, position) {
+    let name = match owner_of_position(old, position_key) {
         Some(stage) => stage.name.as_str(),
-        // No manifest has the effect, so use its escaped id, which follows the prefix in `position`.
-        None => &position[EFFECT_PREFIX.len()..],
+        // No manifest has the effect's name. Use its escaped id, which is the key without the prefix.
+        None => &position_key[EFFECT_PREFIX.len()..],
     };
-    // The setting may give the effect's name or its id.
-    if config.removed_stages.iter().any(|removed| removed == name || position_name(removed) == position) {
+    // `removed_stage` may give the effect's name or its id. `position_name` turns an id into a key.
+    if config.removed_stages.iter().any(|removed| removed == name || position_name(removed) == position_key) {
         return Ok(());
     }
     let reason = format!(

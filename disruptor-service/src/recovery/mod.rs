@@ -20,6 +20,6 @@ mod routes;
 mod survey;
 pub(crate) mod watch;
 
-pub(crate) use judge::{judge, pending_effect};
+pub(crate) use judge::{check_dropped_effects, judge};
 pub(crate) use routes::{recent_inputs, sample};
 pub(crate) use survey::{Survey, survey};

@@ -25,10 +25,11 @@ const MAX_SAMPLE_BYTES: usize = 16 << 10;
 
 /// Returns the stages that must run to find out which workers get a call, as indices into `D::STAGES`.
 ///
-/// A shard that routes by key is included if all its upstream stages are plain. Those stages are then
-/// included too, because they may compute the key. The result may be empty.
+/// A shard that routes by key is included if all its upstream stages are plain: neither stateful nor effects.
+/// The upstream stages are then included too, because they may compute the key. The result may be empty.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
     let mut needed = Vec::new();
+    // A `row` is an index into the topology, which also has built-in stages that `D::STAGES` lacks.
     for row in 0..D::TOPOLOGY.stages.len() {
         let Some(stage) = stage_of::<D>(row) else { continue };
         let routes_by_key = D::STAGES[stage].shard_key.is_some() && D::STAGES[stage].workers > 1;
@@ -36,7 +37,8 @@ fn routing_stages<D: Declaration>() -> Vec<usize> {
             continue;
         }
         let upstream: Vec<usize> = upstream_rows::<D>(row).into_iter().filter_map(stage_of::<D>).collect();
-        if upstream.iter().all(|before| D::STAGES[*before].kind == StageKind::Plain) {
+        let is_upstream_plain = upstream.iter().all(|&index| D::STAGES[index].kind == StageKind::Plain);
+        if is_upstream_plain {
             needed.extend(upstream);
             needed.push(stage);
         }
@@ -65,9 +67,10 @@ fn upstream_rows<D: Declaration>(row: usize) -> Vec<usize> {
     upstream
 }
 
-/// Returns the inputs to sample for a snapshot that ends at `next`: distinct calls from the entries before
-/// it, filled up with the `previous` snapshot's samples. `skipped` has the sequences of calls that must not
-/// run. The result is empty if the service has no shard that can be checked.
+/// Returns distinct inputs to store in the snapshot that ends at `next`. A later build uses them to check
+/// that it routes calls to the same workers. The result is empty if no shard's routing can be checked.
+///
+/// The inputs come from recent calls, except for the `skipped` ones, and then from the `previous` snapshot.
 pub(crate) fn recent_inputs<D: Declaration>(
     log: &impl Source,
     next: Sequence,
@@ -103,22 +106,22 @@ fn add_logged_inputs(
 ) -> Result<(), Failure> {
     // `find` serves as a loop over the entries, which ends when the closure returns true.
     log.find(sequences.start, |sequence, entry| {
-        if sequence >= sequences.end {
-            return true;
-        }
-        if let Entry::Call { input, .. } = entry
+        let is_past_range = sequence >= sequences.end;
+        if !is_past_range
+            && let Entry::Call { input, .. } = entry
             && !skipped.contains(&sequence)
         {
             add_input(inputs, input);
         }
-        inputs.len() == MAX_SAMPLES
+        is_past_range || inputs.len() == MAX_SAMPLES
     })?;
     Ok(())
 }
 
 /// Adds an input to the sampled ones, if it is new and within the limits.
 fn add_input(inputs: &mut Vec<Vec<u8>>, input: &[u8]) {
-    if input.len() <= MAX_SAMPLE_BYTES && inputs.len() < MAX_SAMPLES && !inputs.iter().any(|it| it == input) {
+    let is_within_limits = input.len() <= MAX_SAMPLE_BYTES && inputs.len() < MAX_SAMPLES;
+    if is_within_limits && !inputs.iter().any(|sampled| sampled == input) {
         inputs.push(input.to_vec());
     }
 }
@@ -130,15 +133,16 @@ pub(crate) fn sample<D: Declaration>(
     manifest: &Manifest,
     inputs: Vec<Vec<u8>>,
 ) -> Vec<Sample> {
-    // The router runs only the stages that decide which workers get a call. There is none if no shard can be
-    // checked, or if one of those stages can't be created in this process.
+    // The router runs only the stages that decide which workers get a call. There is no router if no shard
+    // can be checked, or if one of those stages can't be created in this process.
     let Some(mut router) = Machine::router(recipe, &routing_stages::<D>()) else { return Vec::new() };
-    let route = |input: Vec<u8>| {
-        let workers = router.route(&input).into_iter();
-        let workers = workers.map(|(name, worker)| (manifest.stage(name).id.clone(), worker)).collect();
+    let stage_id = |name: &str| manifest.stage(name).id.clone();
+    let to_sample = |input: Vec<u8>| {
+        let routes = router.route(&input);
+        let workers = routes.into_iter().map(|(shard_name, worker)| (stage_id(shard_name), worker)).collect();
         Sample { input, workers }
     };
-    inputs.into_iter().map(route).collect()
+    inputs.into_iter().map(to_sample).collect()
 }
 
 /// Routes the snapshot's sample inputs with this build. Returns the names of the shards in which an input now
@@ -152,17 +156,17 @@ pub(super) fn rerouted<D: Declaration>(
     let stages = routing_stages::<D>();
     let mut rerouted = Vec::new();
     let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
-    // A sample names a shard by its `id` in the manifest, and the router by its `name` in this build. The
-    // recorded worker and the new one can be compared only if `id` and `name` mean the same shard, and that
-    // shard wasn't resharded since the snapshot.
+    // A sample identifies a shard by `id`, and the router by `name`. Compare the old and the new worker only
+    // if `id` and `name` mean the same shard, and no reshard has moved its inputs on purpose.
     let is_comparable = |id: &str, name: &str| {
         let mut with_id = manifest.stages.iter().filter(|stage| stage.id == id);
         with_id.any(|stage| has_name(stage, name, config) && has_same_workers(stage, snapshot))
     };
     for sample in &snapshot.samples {
-        for (name, worker) in router.route(&sample.input) {
+        for (name, new_worker) in router.route(&sample.input) {
+            let mut recorded = sample.workers.iter();
             let has_moved =
-                sample.workers.iter().any(|(id, recorded)| *recorded != worker && is_comparable(id, name));
+                recorded.any(|(id, old_worker)| *old_worker != new_worker && is_comparable(id, name));
             if has_moved {
                 rerouted.push(name);
             }

@@ -25,13 +25,13 @@ pub(crate) struct Survey {
     /// The newest manifest, or what older data shows instead.
     pub(crate) manifest: Manifest,
     /// False if the data has neither a manifest nor a snapshot, so that its stateful stages are unknown.
-    pub(crate) knows_stages: bool,
+    pub(crate) lists_stages: bool,
     /// The snapshots, the newest first.
     pub(crate) snapshots: Vec<Candidate>,
     /// Why a snapshot was left out.
     pub(crate) problem: Option<String>,
     /// Which outputs are stored. `None` if the run writes no outputs.
-    pub(crate) written: Option<Written>,
+    pub(crate) written_outputs: Option<Written>,
     /// See [`Source::pending_effects`].
     pub(crate) pending_effects: Vec<(String, Sequence)>,
     /// The shards for which this build sends a recent call to another worker than the stored build did.
@@ -46,10 +46,10 @@ impl Survey {
         Self {
             log: self.log.clone(),
             manifest: manifest.clone(),
-            knows_stages: true,
+            lists_stages: true,
             snapshots: Vec::from_iter(snapshot.cloned()),
             problem: None,
-            written: None,
+            written_outputs: None,
             pending_effects: Vec::new(),
             rerouted: Vec::new(),
         }
@@ -62,49 +62,55 @@ pub(crate) struct Candidate {
     pub(crate) snapshot: Arc<Snapshot>,
     pub(crate) bytes: usize,
     /// The first later entry that can change a state.
-    pub(crate) next_change: Option<Sequence>,
+    pub(crate) next_state_change: Option<Sequence>,
 }
 
 /// Reads the snapshots, the manifest and the effects' positions. A damaged snapshot is left out, and reported
-/// as the survey's `problem`. `recipe` is needed to run this build's shard routing, and `decisions` to
-/// reconstruct a missing manifest. `written` is only passed on: it says which outputs are stored, and is
-/// `None` if the run writes no outputs.
+/// as the survey's `problem`.
+///
+/// `written_outputs` says which outputs are stored, and is `None` if the run writes no outputs.
 pub(crate) fn survey<D: Declaration>(
     log: &impl Source,
     recipe: &Recipe<D>,
     config: &Config,
     decisions: &Decisions,
-    written: Option<Written>,
+    written_outputs: Option<Written>,
 ) -> Result<Survey, Failure> {
     let sequences = log.sequences()?;
     let mut problem = None;
     let snapshots = read_snapshots(log, sequences.end, config, &mut problem)?;
-    let newest = snapshots.first().map(|it| &*it.snapshot);
+    let newest = snapshots.first().map(|candidate| &*candidate.snapshot);
     let stored_manifest = read_manifest(log, &snapshots, &mut problem)?;
     // A manifest and a snapshot both name the stateful stages.
-    let knows_stages = stored_manifest.is_some() || newest.is_some();
+    let lists_stages = stored_manifest.is_some() || newest.is_some();
     let manifest = stored_manifest.unwrap_or_else(|| {
-        // Without a manifest, a note lists the effects. A missing or unreadable note counts as no effects.
-        let effects = log.listed_effects().ok().flatten().unwrap_or_default();
-        infer(newest, decisions, &effects)
+        // No manifest is stored, so reconstruct one. The log has a separate list of the effects.
+        let effects = match log.listed_effects() {
+            Ok(Some(effects)) => effects,
+            Ok(None) | Err(_) => Vec::new(),
+        };
+        infer_manifest(newest, decisions, &effects)
     });
     let pending_effects = log.pending_effects()?;
     // A snapshot holds sample inputs, with the worker that each reached. Route them again with this build, to
     // find the shards that would choose another worker.
-    let rerouted = newest.map_or_else(Vec::new, |it| routes::rerouted(recipe, it, &manifest, config));
+    let rerouted = match newest {
+        Some(snapshot) => routes::rerouted(recipe, snapshot, &manifest, config),
+        None => Vec::new(),
+    };
     Ok(Survey {
         log: sequences,
         manifest,
-        knows_stages,
+        lists_stages,
         snapshots,
         problem,
-        written,
+        written_outputs,
         pending_effects,
         rerouted,
     })
 }
 
-/// Returns the usable snapshots, the newest first. A damaged one is described in `problem`.
+/// Reads the stored snapshots, the newest first. A damaged one is left out, and described in `problem`.
 fn read_snapshots(
     log: &impl Source,
     log_end: Sequence,
@@ -112,25 +118,24 @@ fn read_snapshots(
     problem: &mut Option<String>,
 ) -> Result<Vec<Candidate>, Failure> {
     let mut snapshots = Vec::new();
-    // `NOTES` has the names of the notes in which the log stores snapshots, one in each note.
+    // Each snapshot is stored as a note, a named value that is kept with the log.
     for name in NOTES {
         let Some(bytes) = read_snapshot_note(log, name, problem)? else { continue };
         let snapshot = match Snapshot::decode(&bytes) {
             Ok(snapshot) => snapshot,
-            // With `ignore_snapshots`, a format that this build doesn't know is no failure.
+            // This build doesn't know the snapshot's format. With `ignore_snapshots`, that doesn't matter.
             Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
             Err(failure) => return Err(failure),
         };
-        let next_change = find_change(log, snapshot.cursor.next..log_end)?;
-        snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_change });
+        let next_state_change = find_state_change(log, snapshot.cursor.next..log_end)?;
+        snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_state_change });
     }
-    // Despite its name, `age` is greater for a newer snapshot.
-    snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.age()));
+    snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.recency()));
     Ok(snapshots)
 }
 
-/// Returns the bytes of a snapshot's note, or `None` if it is missing or damaged. Damage is described in
-/// `problem`.
+/// Returns the bytes of the snapshot that the log stores under `name`, or `None` if the snapshot is missing
+/// or damaged. Damage is described in `problem`.
 fn read_snapshot_note(
     log: &impl Source,
     name: &str,
@@ -147,15 +152,15 @@ fn read_snapshot_note(
 }
 
 /// Returns the sequence of the first entry that can change a state, in `tail`, the last part of the log.
-fn find_change(log: &impl Source, tail: Range<Sequence>) -> Result<Option<Sequence>, Failure> {
+fn find_state_change(log: &impl Source, tail: Range<Sequence>) -> Result<Option<Sequence>, Failure> {
     if tail.is_empty() {
         return Ok(None);
     }
     log.find(tail.start, |_, entry: Entry<'_>| entry.can_change_state())
 }
 
-/// Returns the newest manifest. The manifest is stored in a note, and snapshots hold copies of it. If the
-/// note is damaged and a copy is used instead, `problem` says so.
+/// Returns the newest manifest. The manifest is stored as a note, a named value that is kept with the log.
+/// Snapshots hold copies of the manifest. If the note is damaged and a copy is used, `problem` says so.
 fn read_manifest(
     log: &impl Source,
     snapshots: &[Candidate],
@@ -172,15 +177,21 @@ fn read_manifest(
         Err(error) => return Err(Failure::storage(error)),
     };
     // A copy can be newer than the note, if the note's last change was lost together with the end of the log.
-    let copies = snapshots.iter().filter_map(|it| it.snapshot.manifest.clone());
-    Ok(copies.chain(from_note).max_by_key(|it| it.generation))
+    let copies = snapshots.iter().filter_map(|candidate| candidate.snapshot.manifest.clone());
+    // In a tie, `max_by_key` returns the last item, so the note wins.
+    let all_manifests = copies.chain(from_note);
+    Ok(all_manifests.max_by_key(|manifest| manifest.generation))
 }
 
-/// Reconstructs a manifest for data that was stored without one. The stateful stages are those with a state
-/// in the snapshot, and those in `decisions.new_stages`. That map has each stage that was added before there
-/// were manifests, with the first sequence that it handles. `effects` has the names of the effects.
-fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
-    let saved = snapshot.map_or(&[][..], |it| &it.states);
+/// Reconstructs a manifest for data that was stored without one. `effects` has the names of the effects.
+///
+/// The stateful stages come from the snapshot's states, and from `decisions.new_stages`, which maps the name
+/// of each added stage to the first sequence that it handles.
+fn infer_manifest(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
+    let saved: &[Saved] = match snapshot {
+        Some(snapshot) => &snapshot.states,
+        None => &[],
+    };
     let mut stages = infer_saved_stages(saved, decisions);
     let mut retired = Vec::new();
     // Add the new stages that have no state in the snapshot.
@@ -197,10 +208,8 @@ fn infer(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String])
             stages.push(stateful_stage(name, first_sequence));
         }
     }
-    let is_effect = true;
-    let first_sequence = 0;
-    stages.extend(effects.iter().map(|name| Stage::new(name, is_effect, first_sequence)));
-    Manifest::unrecorded(stages, retired)
+    stages.extend(effects.iter().map(|name| effect_stage(name)));
+    Manifest::with_stages(stages, retired)
 }
 
 /// Returns the stages whose states a snapshot has saved.
@@ -214,6 +223,12 @@ fn infer_saved_stages(saved: &[Saved], decisions: &Decisions) -> Vec<Stage> {
         stages.push(Stage { workers: Some(workers.len()), ..stateful_stage(name, first_sequence) });
     }
     stages
+}
+
+fn effect_stage(name: &str) -> Stage {
+    let is_effect = true;
+    let first_sequence = 0;
+    Stage::new(name, is_effect, first_sequence)
 }
 
 fn stateful_stage(name: &str, first_sequence: Sequence) -> Stage {

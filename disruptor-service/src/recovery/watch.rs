@@ -25,35 +25,42 @@ pub(crate) struct Watch {
     /// The stored manifest from which the plan was made.
     pub(crate) stored: Manifest,
     /// Changes whenever the manifest's note is written or replicated.
-    pub(crate) note_version: u64,
+    pub(crate) manifest_version: u64,
     /// The end of the log at which a leader has made the plan. `None` if a standby has made it.
-    pub(crate) planned_at: Option<Sequence>,
+    pub(crate) planned_for_log_end: Option<Sequence>,
     /// The skips with which the run has started.
     pub(crate) skips: Vec<Skip>,
     /// The version of the decisions' note that was last checked.
-    pub(crate) skips_version: Option<u64>,
+    pub(crate) checked_decisions_version: Option<u64>,
     /// The [`Decisions::accepted_below`] with which the run has started.
     pub(crate) accepted_below: Sequence,
     /// The first entry that the run has read.
-    pub(crate) first: Sequence,
+    pub(crate) first_entry: Sequence,
 }
 
 impl Watch {
-    /// Takes in what the leader has recorded since the run began, or fails with [`RunError::Replan`] if that
-    /// needs another run. `next` is the first entry that the run hasn't read.
-    pub(crate) fn follow(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
+    /// Checks whether the stored decisions or the stored manifest have changed. Fails with
+    /// [`RunError::Replan`] if the run must restart because of a change. `next` is the first entry that the
+    /// run hasn't read.
+    pub(crate) fn follow_decisions_and_manifest(
+        &mut self,
+        log: &Stream,
+        ports: &Ports,
+        next: Sequence,
+    ) -> Result<(), RunError> {
         self.check_decisions(log)?;
         self.adopt_manifest(log, ports, next)
     }
 
-    /// Fails with `Replan` if the stored decisions have changed so that the run can't go on.
+    /// Fails with `Replan` if the stored decisions (skipped calls and accepted divergences) have changed so
+    /// that the run can't go on.
     fn check_decisions(&mut self, log: &Stream) -> Result<(), RunError> {
-        // `skips_version` is the version of the whole note, so it changes with any decision.
+        // The decisions are stored as a note, a named value of the log. Each save changes the note's version.
         let version = Some(log.note_version(decisions::NOTE));
-        if version == self.skips_version {
+        if version == self.checked_decisions_version {
             return Ok(());
         }
-        self.skips_version = version;
+        self.checked_decisions_version = version;
         let decisions = Decisions::load(log)?;
         if self.can_go_on_under(&decisions) { Ok(()) } else { Err(RunError::Replan) }
     }
@@ -63,27 +70,28 @@ impl Watch {
     /// applies, so the standby can switch in time.
     fn adopt_manifest(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
         let version = log.note_version(manifest::NOTE);
-        if version == self.note_version {
+        if version == self.manifest_version {
             return Ok(());
         }
-        self.note_version = version;
+        self.manifest_version = version;
         let Some(new_manifest) = Manifest::load(log)? else { return Ok(()) };
         if new_manifest == self.stored {
             return Ok(());
         }
-        // The run can go on only if the new manifest keeps the rules for the entries that were read so far,
-        // and if the stages would run the same under it.
-        if !self.has_same_rules_below(&new_manifest, next) || !self.planned.runs_like(&new_manifest) {
+        // Switching must change neither the rules for the entries read so far, nor how the stages run.
+        let can_switch =
+            self.has_same_rules_below(&new_manifest, next) && self.planned.runs_like(&new_manifest);
+        if !can_switch {
             return Err(RunError::Replan);
         }
         self.switch_to(new_manifest, ports);
         Ok(())
     }
 
-    /// Whether `other` has the same rules as the plan for the entries below `next`, which the run has read.
+    /// Whether `other` and the planned manifest apply the same rules to the entries that the run has read,
+    /// which are those below `next`.
     fn has_same_rules_below(&self, other: &Manifest, next: Sequence) -> bool {
-        // From `strict_from` on, stricter rules apply to timers and outputs. The two manifests may disagree
-        // on that sequence as long as the run has reached neither.
+        // A manifest applies stricter rules for timers and outputs to the entries from `strict_from` on.
         let ours = self.planned.strict_from;
         let theirs = other.strict_from;
         let no_read_entry_is_strict = ours >= next && theirs >= next;
@@ -103,80 +111,84 @@ impl Watch {
         if decisions.is_tentative {
             return false;
         }
-        // A new skip must end the run at once. If this build doesn't fail at the skipped call, the run could
-        // otherwise apply that call.
+        // The run skips only the calls in `self.skips`. If another call is skipped now, the run must end at
+        // once. Otherwise it could apply that call, because the call might succeed in this build.
         let has_same_skips = decisions.skips == self.skips;
-        // A skip or an acceptance can also disappear, because a new leader undoes the decisions that a former
-        // leader hasn't replicated.
+        // A new leader undoes the decisions that a former leader hasn't replicated. So `skips` can also
+        // shrink, and `accepted_below`, below which divergences are accepted, can go down.
         let still_accepts_divergence = decisions.accepted_below >= self.accepted_below;
         has_same_skips && still_accepts_divergence
     }
 
-    /// Returns true if the run needs a new plan before it can go live with a log that ends at `end`. A new
-    /// stateful stage, a reshard or a similar change must take effect at `end`, and the plan may have another
-    /// sequence for it.
-    pub(crate) fn is_premature(&self, end: Sequence) -> bool {
+    /// Returns true if the run must plan its manifest again before it can go live. A planned change, such as
+    /// a new stateful stage or a reshard, must take effect exactly at `end`, the end of the log. A standby
+    /// plans its changes for after any end, and a leader plans them for an end that may have moved since.
+    pub(crate) fn needs_new_plan(&self, end: Sequence) -> bool {
         self.has_change_after(end) || self.has_changes_for_other_end(end)
     }
 
     /// Whether the plan has a change that takes effect only after `end`, the end of the log.
     fn has_change_after(&self, end: Sequence) -> bool {
-        // A standby doesn't know where the log ends, so it plans each change at `UNRECORDED`, the highest
-        // sequence.
+        // Each field that is tested below holds the sequence at which a change takes effect. A standby
+        // doesn't know where the log ends, so it plans each change at `UNRECORDED`, the highest sequence.
         let plan = &self.planned;
         let removes_stage_that_sent_messages = plan.messages_from == UNRECORDED;
         let rebuilds_states = plan.rebuilt_at == UNRECORDED;
         if removes_stage_that_sent_messages || rebuilds_states {
             return true;
         }
-        // The other such changes are a new stateful stage, which begins at `first`, and a reshard.
         let mut stateful = plan.stages.iter().filter(|stage| !stage.is_effect);
-        stateful.any(|stage| stage.first > end || stage.resharded_at > end)
+        stateful.any(|stage| {
+            let starts_after_end = stage.first > end;
+            starts_after_end || stage.resharded_at > end
+        })
     }
 
-    /// Whether this run, as a leader, has planned changes for the end of the log, and the log no longer ends
-    /// there. `end` is where it ends now.
+    /// Whether the plan changes the stored manifest, and was made when the log didn't end at `end`.
     fn has_changes_for_other_end(&self, end: Sequence) -> bool {
-        let Some(end_when_planned) = self.planned_at else { return false };
-        end_when_planned != end && self.planned != self.stored
+        // This is `None` if a standby has made the plan, because a standby doesn't know where the log ends.
+        let Some(end_when_planned) = self.planned_for_log_end else { return false };
+        let has_end_moved = end_when_planned != end;
+        has_end_moved && self.planned != self.stored
     }
 
-    /// Returns the sequence after which this run's snapshots must have the same hashes as the leader's, or
-    /// `UNRECORDED` if the hashes are never compared.
-    pub(crate) fn first_compared_snapshot(&self) -> Sequence {
-        self.planned.first_compared_snapshot(self.first)
+    /// Returns the sequence after which this run's snapshots must have the same hashes as the leader's. If
+    /// the hashes are never compared, the result is `UNRECORDED`, the highest sequence.
+    pub(crate) fn snapshots_compared_after(&self) -> Sequence {
+        self.planned.snapshots_compared_after(self.first_entry)
     }
 
-    /// Returns a sequence if this standby, which runs `build`, must replace its states with a snapshot that
-    /// the leader takes after that sequence.
-    pub(crate) fn adopts_snapshot_after(&self, build: u32) -> Option<Sequence> {
+    /// Decides whether this standby, which runs `build`, must replace its states with a snapshot of the
+    /// leader. If so, returns the sequence after which the leader must have taken that snapshot.
+    pub(crate) fn standby_needs_snapshot_after(&self, build: u32) -> Option<Sequence> {
         let leader_runs_same_build = self.stored.build == build;
-        // A new build may keep more in its states. The replicas were upgraded at different entries, so their
-        // states may differ.
-        let states_may_differ = !self.stored.shares_states(self.first);
+        // A new build may keep extra data in its states. Each replica starts to collect that data when it is
+        // upgraded, so replicas with the same build can have different states. This run is sure to have the
+        // leader's states only if it began after `build_from`, where a leader last went live with such data.
+        let states_may_differ = !self.stored.run_shares_leaders_states(self.first_entry);
         if leader_runs_same_build && states_may_differ { Some(self.stored.build_from) } else { None }
     }
 
     /// Stores the planned manifest, whose changes then apply from the current end of the log on. `build` is
     /// the version that this new leader runs.
-    pub(crate) fn record(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
-        let recorded = self.manifest_to_record(log, ports, build);
-        // A note that can't be read is overwritten.
-        let is_saved = matches!(Manifest::load(log), Ok(Some(saved)) if saved == recorded);
+    pub(crate) fn store_manifest(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
+        let manifest = self.manifest_to_record(log, ports, build);
+        // If the saved manifest can't be loaded, it is overwritten.
+        let is_saved = matches!(Manifest::load(log), Ok(Some(saved)) if saved == manifest);
         if !is_saved {
-            recorded.save(log)?;
+            manifest.save(log)?;
         }
-        self.switch_to(recorded, ports);
+        self.switch_to(manifest, ports);
         Ok(())
     }
 
-    /// Returns the planned manifest as it must be stored for a leader that goes live now.
+    /// Returns the planned manifest as it must be stored for a leader that goes live now. `build` is the
+    /// version that this leader runs.
     fn manifest_to_record(&self, log: &Stream, ports: &Ports, build: u32) -> Manifest {
-        // `recorded_at` makes each change that has no sequence yet take effect at the end of the log.
-        let mut manifest = self.planned.clone().recorded_at(log.next_sequence());
+        let mut manifest = self.planned.clone().effective_by(log.next_sequence());
         if self.may_differ_from_last_leader(&manifest, ports, build) {
-            // When a standby with the same build sees these fields, it replaces its states with a snapshot
-            // that this leader takes after `build_from`.
+            // The standbys' states may differ from this leader's. These two fields tell each standby with the
+            // same build to replace its states with a snapshot that this leader takes after `build_from`.
             manifest.build = build;
             manifest.build_from = log.next_sequence();
         }
@@ -186,15 +198,17 @@ impl Watch {
         manifest
     }
 
-    /// Whether the last leader ran a version other than `build`, or may have had other states than this run.
+    /// Whether this run's states may differ from the last leader's. `build` is the version of this build.
     fn may_differ_from_last_leader(&self, manifest: &Manifest, ports: &Ports, build: u32) -> bool {
-        // A build is identified by its version. Earlier releases don't record `manifest.build`, so also use
-        // the version of the log's latest entry: the last leader had at least that version.
-        let version_of_log = ports.version.get();
-        let last_build = i64::from(manifest.build).max(version_of_log);
-        let is_other_build = last_build != i64::from(build);
-        // The replicas' states may differ up to the last upgrade. This run is sure to share the last leader's
-        // states only if its first entry came after that upgrade.
-        is_other_build || !manifest.shares_states(self.first)
+        // A leader records its version in `manifest.build`, but earlier releases of this crate didn't. In any
+        // case, the last leader's version was at least that of the log's latest entry.
+        let version_of_latest_entry = ports.version.get();
+        let last_leaders_build = i64::from(manifest.build).max(version_of_latest_entry);
+        if last_leaders_build != i64::from(build) {
+            return true;
+        }
+        // The builds are the same. But replicas are upgraded at different times, which can leave them with
+        // different states. This run is sure to match the last leader only if it began after the upgrade.
+        !manifest.run_shares_leaders_states(self.first_entry)
     }
 }

@@ -54,9 +54,10 @@ impl Source for LogDirectory {
         // Retention may have removed the entry at `from`. The search then begins at the oldest entry.
         let mut entries = self.journal.replay(from.max(self.journal.first_sequence())).map_err(unreadable)?;
         while let Some(stored) = entries.next_event().map_err(unreadable)? {
-            let entry = Event::decode(stored.sequence, stored.bytes).and_then(|event| Entry::decode(&event));
             // An entry that this build can't decode is skipped.
-            if entry.is_some_and(|entry| meets(stored.sequence, entry)) {
+            let Some(event) = Event::decode(stored.sequence, stored.bytes) else { continue };
+            let Some(entry) = Entry::decode(&event) else { continue };
+            if meets(stored.sequence, entry) {
                 return Ok(Some(stored.sequence));
             }
         }

@@ -28,7 +28,7 @@ use crate::base::sync::lock;
 use crate::handler::state::State;
 use crate::recovery::{Survey, judge, survey};
 use crate::ring::plan::Plan;
-use crate::run::checks::{check_forced_skip, effect_beyond, is_handled_in_log};
+use crate::run::checks::{check_forced_skip, effect_that_acted_on, is_handled_in_log};
 use crate::run::shared::Shared;
 use crate::snapshot::{Snapshot, WorkerState};
 use crate::stages::machine::{Machine, show, show_all};
@@ -110,8 +110,9 @@ impl Start {
 }
 
 impl<D: Declaration> Replay<D> {
-    /// Recovers as [`start`](crate::Builder::start) would. Then it replays as much of the log as retention
-    /// has kept, and compares the replies, outputs and snapshots with the hashes in the log.
+    /// Replays the log, and compares the replies, outputs and snapshots with the hashes in the log. A first
+    /// replay recovers as [`start`](crate::Builder::start) would. If possible, a second replay begins
+    /// further back, to cover as much of the log as retention has kept.
     ///
     /// # Errors
     /// Returns the [`Failure`] that would stop the service, other than a divergence.
@@ -119,12 +120,12 @@ impl<D: Declaration> Replay<D> {
         let mut stored = self.open()?;
         // This is the manifest as this build would record it, which may differ from the stored one.
         let manifest = self.plan(stored.survey.clone())?.manifest;
-        let recovery = self.recover(&mut stored, &manifest)?;
+        let recovery = self.replay_like_real_start(&mut stored, &manifest)?;
         // The recovery has checked only the entries from its snapshot on. Replay again from further back.
         let Some(oldest) = self.oldest_start_before(recovery.first, &stored, &manifest) else {
             return Ok(recovery);
         };
-        let mut verified = self.check(&stored, &oldest.survey, &manifest)?;
+        let mut verified = self.replay_and_compare(&stored, &oldest.survey, &manifest)?;
         // Prefer the longer replay's difference, because it may be earlier in the log.
         verified.difference = verified.difference.or(recovery.difference);
         // Only the recovery shows what a real start would do.
@@ -132,7 +133,8 @@ impl<D: Declaration> Replay<D> {
         Ok(verified)
     }
 
-    /// Returns the oldest start before `end` from which this build can reproduce the recorded results.
+    /// Returns the oldest start (a snapshot, or sequence 0) that is before `end`, and from which this build
+    /// can reproduce the recorded results.
     fn oldest_start_before(&self, end: Sequence, stored: &Stored, manifest: &Manifest) -> Option<Start> {
         // `replays_from` is the first entry whose results the current stages can reproduce.
         let wanted = manifest.replays_from..end;
@@ -143,11 +145,15 @@ impl<D: Declaration> Replay<D> {
     /// Replays as a real start would, and finds out whether this build starts. If the replay diverges at a
     /// sequence that was passed to `Builder::accept_divergence`, the acceptance is recorded in `stored`, in
     /// memory only, and the replay begins again.
-    fn recover(&self, stored: &mut Stored, manifest: &Manifest) -> Result<Verification, Failure> {
+    fn replay_like_real_start(
+        &self,
+        stored: &mut Stored,
+        manifest: &Manifest,
+    ) -> Result<Verification, Failure> {
         let mut unused_skips = self.shared.config.skips.clone();
         let mut unused_acceptances = self.shared.config.accepted_divergences.clone();
         loop {
-            let verified = self.check_with_skips(stored, manifest, &mut unused_skips)?;
+            let verified = self.replay_with_skips(stored, manifest, &mut unused_skips)?;
             let Some(difference) = &verified.difference else {
                 return Ok(Verification { starts: true, ..verified });
             };
@@ -160,16 +166,16 @@ impl<D: Declaration> Replay<D> {
         }
     }
 
-    /// Replays from the snapshot that a real start would choose. After a failure that such a start would
-    /// skip, the skip is recorded in `stored`, in memory only, and the replay begins again.
-    fn check_with_skips(
+    /// Replays from the snapshot that the service would start from. If an entry fails and the service would
+    /// skip it, this records the skip in `stored`, in memory only, and replays again.
+    fn replay_with_skips(
         &self,
         stored: &mut Stored,
         manifest: &Manifest,
         unused_skips: &mut Vec<Sequence>,
     ) -> Result<Verification, Failure> {
         loop {
-            let failure = match self.check(stored, &stored.survey, manifest) {
+            let failure = match self.replay_and_compare(stored, &stored.survey, manifest) {
                 Ok(verified) => return Ok(verified),
                 Err(failure) => failure,
             };
@@ -178,13 +184,12 @@ impl<D: Declaration> Replay<D> {
                 return Err(failure);
             }
             // Record the skip, so that the next replay gets past this failure.
-            stored.decisions.allow(&failure, Some(manifest), stored.survey.log.end);
+            stored.decisions.skip_or_accept_divergence(&failure, Some(manifest), stored.survey.log.end);
         }
     }
 
-    /// Returns true if a real start would skip this failure. `unused_skips` has the sequences that the
-    /// operator has asked to skip. If the decision needs such a request, the request is removed from the
-    /// list, even if it comes too late.
+    /// Returns true if the service would skip this failure when it starts. `unused_skips` has the sequences
+    /// that the operator has asked to skip.
     fn decide_to_skip(
         &self,
         stored: &Stored,
@@ -200,6 +205,7 @@ impl<D: Declaration> Replay<D> {
         if failure.is_refusal && !self.may_be_handled(stored, sequence)? {
             return Ok(true);
         }
+        // This removes the operator's request from `unused_skips`, even if the request comes too late.
         let has_operator_asked = use_up(unused_skips, sequence);
         Ok(has_operator_asked && !self.is_too_late_to_skip(stored, failure, sequence)?)
     }
@@ -213,7 +219,7 @@ impl<D: Declaration> Replay<D> {
         let stored = self.open()?;
         let start = self.nearest_start(&stored, sequence)?;
         let mut pass = self.begin_pass(&stored, start.survey)?;
-        while pass.machine.next() <= sequence {
+        while pass.machine.next_sequence() <= sequence {
             let has_log_ended = pass.step()?.is_none();
             if has_log_ended {
                 break;
@@ -222,19 +228,20 @@ impl<D: Declaration> Replay<D> {
         Ok(StateAt { saved: pass.machine.snapshot()?, machine: pass.machine })
     }
 
-    /// Returns the latest start from which a replay reaches the state after `sequence`. Fails if the log has
-    /// no such state.
+    /// Returns where to begin a replay that must produce the state after the entry `sequence`: at the latest
+    /// usable snapshot that includes no later entry, or else at 0. Fails if no replay can produce that state.
     fn nearest_start(&self, stored: &Stored, sequence: Sequence) -> Result<Start, Failure> {
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let latest_first = self.possible_starts(stored, &manifest);
+        // A replay can produce the state after each entry in `lowest..=highest`.
         let highest = stored.survey.log.end - 1;
         if highest < 0 {
             return Err(unreadable("the log is empty"));
         }
-        // Find the lowest `sequence` that can be asked for: the last entry that the earliest start includes.
-        // A start at 0 includes no entry, so the lowest is then 0.
-        let earliest_start = latest_first.last();
-        let lowest = earliest_start.map_or(0, Start::last_included).max(0);
+        let lowest = match latest_first.last() {
+            Some(earliest) if earliest.first > 0 => earliest.last_included(),
+            _ => 0,
+        };
         let no_state = || {
             unreadable(format!(
                 "the log has no state at sequence {sequence}; choose from {lowest} to {highest}"
@@ -279,8 +286,9 @@ impl<D: Declaration> Replay<D> {
         let config = &self.shared.config;
         // Report a `Storage` failure as `Unreadable`. `Storage` tells the user that the service retries by
         // itself, which a replay doesn't do.
-        let as_unreadable =
-            |it: Failure| if it.kind == FailureKind::Storage { unreadable(it.reason) } else { it };
+        let as_unreadable = |failure: Failure| {
+            if failure.kind == FailureKind::Storage { unreadable(failure.reason) } else { failure }
+        };
         let decisions = Decisions::load(&log).map_err(as_unreadable)?;
         // A replay writes no outputs, so the survey needn't know which ones are stored.
         let written_outputs = None;
@@ -313,7 +321,7 @@ impl<D: Declaration> Replay<D> {
             return Ok(true);
         };
         // Entries are handled in order, so an output of this entry or of any later one is proof.
-        Ok(!outputs.is_empty() || self.is_handled_without_outputs(stored, sequence)?)
+        Ok(!outputs.is_empty() || self.is_handled_per_snapshot_or_log(stored, sequence)?)
     }
 
     /// Returns true if the stored data proves that an earlier run has handled this entry. An output of this
@@ -321,7 +329,7 @@ impl<D: Declaration> Replay<D> {
     fn is_surely_handled(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         // Outputs that can't be read prove nothing.
         let outputs = recorded_outputs(&self.outputs, sequence..Sequence::MAX).unwrap_or_default();
-        Ok(!outputs.is_empty() || self.is_handled_without_outputs(stored, sequence)?)
+        Ok(!outputs.is_empty() || self.is_handled_per_snapshot_or_log(stored, sequence)?)
     }
 
     /// Returns true if an earlier run has got so far that the operator may no longer skip this failure.
@@ -336,12 +344,12 @@ impl<D: Declaration> Replay<D> {
             return self.is_surely_handled(stored, sequence);
         }
         // For a timer or an effect, it is too late only once an effect has acted on that sequence.
-        Ok(effect_beyond(&stored.log, sequence)?.is_some())
+        Ok(effect_that_acted_on(&stored.log, sequence)?.is_some())
     }
 
-    /// Returns true if a snapshot, the log or an effect shows that the stages have handled this entry. The
-    /// output stream isn't checked.
-    fn is_handled_without_outputs(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
+    /// Returns true if the stages have handled this entry, according to a snapshot, a later entry of the log,
+    /// or an effect's stored position. The output stream isn't checked.
+    fn is_handled_per_snapshot_or_log(&self, stored: &Stored, sequence: Sequence) -> Result<bool, Failure> {
         let is_in_snapshot = stored.survey.snapshots.iter().any(|it| it.snapshot.cursor.next > sequence);
         Ok(is_in_snapshot || is_handled_in_log(&stored.log, sequence)?)
     }
@@ -358,21 +366,26 @@ impl<D: Declaration> Replay<D> {
     fn possible_starts(&self, stored: &Stored, manifest: &Manifest) -> Vec<Start> {
         let mut starts = Vec::new();
         for candidate in &stored.survey.snapshots {
-            // Hide all other snapshots, because a plan would otherwise choose the newest usable one.
+            // `start_if_usable` would choose the newest usable snapshot, so show it only this one.
             let survey = stored.survey.with_only(Some(candidate), manifest);
-            starts.extend(self.start_if_usable(candidate.snapshot.cursor.next, survey));
+            if let Some(start) = self.start_if_usable(candidate.snapshot.cursor.next, survey) {
+                starts.push(start);
+            }
         }
         let without_snapshots = stored.survey.with_only(None, manifest);
-        starts.extend(self.start_if_usable(0, without_snapshots));
+        if let Some(start) = self.start_if_usable(0, without_snapshots) {
+            starts.push(start);
+        }
         starts
     }
 
-    /// Returns a start at `first`, if this build accepts the surveyed data and would really begin there.
+    /// Checks whether this build can replay from the entry `first`, given the stored data that `survey`
+    /// describes. Returns `None` if the build refuses that data, or would begin at another entry.
     fn start_if_usable(&self, first: Sequence, survey: Survey) -> Option<Start> {
         let plan = self.plan(survey.clone()).ok()?;
-        // The plan may leave the survey's snapshot unused, and begin at 0 instead.
+        // Even if `survey` has a snapshot, the plan may ignore it and begin at 0.
         let planned_first = plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
-        (planned_first == first).then_some(Start { first, survey })
+        if planned_first == first { Some(Start { first, survey }) } else { None }
     }
 
     /// Sets up a replay: creates the stages, restores the snapshot that the plan for `survey` chooses, if
@@ -382,17 +395,22 @@ impl<D: Declaration> Replay<D> {
         let decisions = stored.decisions.clone();
         let machine =
             Machine::new(&recipe, &self.shared.config, self.plan(survey)?, decisions, Limits::NONE)?;
-        Ok(Pass { entries: stored.log.journal.replay(machine.next()).map_err(unreadable)?, machine })
+        Ok(Pass { entries: stored.log.journal.replay(machine.next_sequence()).map_err(unreadable)?, machine })
     }
 
     /// Replays the log, and compares this build's results with the recorded ones. `survey` has the snapshots
     /// from which the replay may begin.
-    fn check(&self, stored: &Stored, survey: &Survey, manifest: &Manifest) -> Result<Verification, Failure> {
+    fn replay_and_compare(
+        &self,
+        stored: &Stored,
+        survey: &Survey,
+        manifest: &Manifest,
+    ) -> Result<Verification, Failure> {
         let pass = self.begin_pass(stored, survey.clone())?;
         // These values say which of the recorded hashes apply to this build, and so are compared.
         let compared = Compared {
             accepted_below: stored.decisions.accepted_below,
-            hashes_from: manifest.first_compared_snapshot(pass.machine.next()),
+            snapshots_after: manifest.snapshots_compared_after(pass.machine.next_sequence()),
             replays_from: manifest.replays_from,
             build: self.shared.config.version,
             outputs: &self.outputs,

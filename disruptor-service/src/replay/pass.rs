@@ -31,7 +31,7 @@ pub(super) struct Compared<'a> {
     /// A divergence that is found below this sequence is accepted, and so isn't reported.
     pub(super) accepted_below: Sequence,
     /// Only the snapshots that end after this sequence are compared.
-    pub(super) hashes_from: Sequence,
+    pub(super) snapshots_after: Sequence,
     /// This build's stages can't reproduce the results of the entries before this sequence.
     pub(super) replays_from: Sequence,
     /// This build's version. The hashes of snapshots are compared only between equal versions.
@@ -46,6 +46,13 @@ pub(super) struct Stepped<'a, D: Declaration> {
     entry: Entry<'a>,
     results: Results,
     machine: &'a mut Machine<D>,
+}
+
+/// The input and the results of an applied entry.
+struct Applied {
+    /// `None` if the entry isn't a call.
+    input: Option<Vec<u8>>,
+    results: Results,
 }
 
 /// An entry for which the log has no hash so far.
@@ -88,7 +95,7 @@ struct Verifier<'a> {
     snapshot_hashes: SnapshotHashes,
     unverified: BTreeMap<Sequence, Unverified>,
     /// The end of the last snapshot that this build couldn't save, and the failure.
-    unsaved: Option<(Sequence, Failure)>,
+    failed_save: Option<(Sequence, Failure)>,
 }
 
 impl<'a> Verifier<'a> {
@@ -101,15 +108,15 @@ impl<'a> Verifier<'a> {
             hashes: Hashes::new(first, compared.replays_from),
             snapshot_hashes: SnapshotHashes::default(),
             unverified: BTreeMap::new(),
-            unsaved: None,
+            failed_save: None,
         }
     }
 
     /// Hashes and counts an applied entry. `schedule_changes` describes the calls that the entry has
     /// scheduled or cancelled.
     ///
-    /// The results are kept until a record of the leader's hashes covers the entry. If the log ends first,
-    /// they are compared with the output stream instead.
+    /// `results` stay in `unverified` until the replay reaches the leader's hash for this entry, later in the
+    /// log. If the log ends first, the results are compared with the output stream.
     fn add(&mut self, sequence: Sequence, entry: Entry<'_>, results: Results, schedule_changes: &[Vec<u8>]) {
         self.hashes.push(sequence, results.hash());
         for change in schedule_changes {
@@ -130,11 +137,11 @@ impl<'a> Verifier<'a> {
         machine: &mut Machine<D>,
     ) -> Finding {
         match entry {
+            // `record` has the leader's hashes of the results of earlier entries.
             Entry::Hashes(record) => {
                 let verified = self.hashes.verify(sequence, record);
-                // `verify` has dropped the hashes that the record covers, so `first` is the first entry that
-                // no record covers yet. Keep only the entries from there on.
-                self.unverified = self.unverified.split_off(&self.hashes.first());
+                // Keep only the entries for which the leader's hashes are still to come.
+                self.unverified = self.unverified.split_off(&self.hashes.first_uncovered());
                 Finding::of(verified)
             }
             Entry::Snapshot => self.hash_own_snapshot(sequence + 1, machine),
@@ -149,7 +156,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Takes the snapshot that ends at `next`, and remembers its hash. The leader's hash of that snapshot
-    /// follows later in the log, where `compare_leaders_snapshot` compares the two.
+    /// follows later in the log, and is compared with it then.
     ///
     /// If the states can't be saved, the failure is only remembered, because the leader may not have saved
     /// them either.
@@ -157,38 +164,36 @@ impl<'a> Verifier<'a> {
         match machine.snapshot() {
             Ok(snapshot) => {
                 let hash = SnapshotHash { next, build: self.compared.build, hash: snapshot.hash() };
-                // `verify` stores the hash, and fails only if it has a different one for this snapshot.
-                Finding::of(self.snapshot_hashes.verify(hash))
+                Finding::of(self.snapshot_hashes.compare_and_remember(hash))
             }
             Err(failure) => {
-                self.unsaved = Some((next, failure));
+                self.failed_save = Some((next, failure));
                 Finding::Nothing
             }
         }
     }
 
-    /// Compares the leader's hash of a snapshot with this replay's.
+    /// Compares the leader's `hash` of a snapshot with this replay's. `hash.next` is where the snapshot ends.
     fn compare_leaders_snapshot(&mut self, hash: SnapshotHash) -> Finding {
-        // A snapshot up to `hashes_from` can't be compared, for example because the leader had other stages.
-        if hash.next <= self.compared.hashes_from {
+        // Earlier snapshots can't be compared, for example because the leader had other stages.
+        if hash.next <= self.compared.snapshots_after {
             return Finding::Nothing;
         }
         // The hash proves that the leader has saved this snapshot, so this build must be able to save it too.
-        let failed_save = self.unsaved.take_if(|(snapshot_end, _)| *snapshot_end == hash.next);
-        if let Some((_, failure)) = failed_save {
+        if let Some((_, failure)) = self.failed_save.take_if(|(snapshot_end, _)| *snapshot_end == hash.next) {
             return Finding::UnsavedSnapshot(failure);
         }
-        Finding::of(self.snapshot_hashes.verify(hash))
+        Finding::of(self.snapshot_hashes.compare_and_remember(hash))
     }
 
-    /// Returns the counts so far. `difference` and `starts` (whether this build would start) are
-    /// placeholders, which the callers fill in.
+    /// Returns a report with the counts so far.
     fn report(&self) -> Verification {
         Verification {
             first: self.first,
             next: self.next,
             calls: self.calls,
             unverified: self.unverified.values().filter(|entry| entry.is_call).count() as u64,
+            // Placeholders. The callers fill in the first difference, and whether this build would start.
             difference: None,
             starts: true,
         }
@@ -212,7 +217,7 @@ impl<D: Declaration> Pass<D> {
         mut self,
         compared: Compared<'_>,
     ) -> Result<(Verification, Option<Failure>), Failure> {
-        let mut verifier = Verifier::new(self.machine.next(), compared);
+        let mut verifier = Verifier::new(self.machine.next_sequence(), compared);
         while let Some(Stepped { sequence, entry, results, machine }) = self.step()? {
             verifier.add(sequence, entry, results, &machine.schedule_changes);
             let is_accepted = sequence < compared.accepted_below;
@@ -223,10 +228,10 @@ impl<D: Declaration> Pass<D> {
                 Finding::UnsavedSnapshot(failure) => return Err(failure),
             }
         }
-        // The report counts the calls in `unverified`, so make it before that map is split.
+        // Make the report now, because it counts the calls in `unverified`, which `split_off` removes below.
         let report = verifier.report();
-        // The log has no hashes of its last entries yet, so compare those entries' outputs with the output
-        // stream. Leave out the entries below `accepted_below`, whose divergences are accepted.
+        // `unverified` has the last entries, for which the log has no hashes yet. Compare their outputs with
+        // the output stream. Leave out the entries below `accepted_below`, whose divergences are accepted.
         let unaccepted = verifier.unverified.split_off(&compared.accepted_below);
         Ok((report, differing_outputs(&unaccepted, compared.outputs)))
     }
@@ -236,7 +241,7 @@ impl<D: Declaration> Pass<D> {
     /// keeps only hashes.
     pub(super) fn explain(mut self, failure: Failure, stream: &Path) -> Result<Difference, Failure> {
         let sequence = failure.sequence.unwrap_or_default();
-        let (input, results) = self.replay_through(sequence)?;
+        let Applied { input, results } = self.replay_through(sequence)?;
         let recorded_outputs = recorded_outputs_of(stream, sequence);
         let outputs = results.payloads();
         let is_call = input.is_some();
@@ -249,15 +254,13 @@ impl<D: Declaration> Pass<D> {
         Ok(Difference { sequence, reason, input, reply: results.reply, outputs, recorded_outputs })
     }
 
-    /// Applies the entries up to and including `last`. Returns the input of the last applied entry, if that
-    /// is a call, and its results.
-    fn replay_through(&mut self, last: Sequence) -> Result<(Option<Vec<u8>>, Results), Failure> {
-        let mut latest = (None, Results::default());
-        while self.machine.next() <= last
-            && let Some(Stepped { entry, results, .. }) = self.step()?
-        {
+    /// Applies the entries up to and including `last`, or up to the end of the log. Returns the final one.
+    fn replay_through(&mut self, last: Sequence) -> Result<Applied, Failure> {
+        let mut latest = Applied { input: None, results: Results::default() };
+        while self.machine.next_sequence() <= last {
+            let Some(Stepped { entry, results, .. }) = self.step()? else { break };
             let input = if let Entry::Call { input, .. } = entry { Some(input.to_vec()) } else { None };
-            latest = (input, results);
+            latest = Applied { input, results };
         }
         Ok(latest)
     }

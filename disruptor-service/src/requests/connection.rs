@@ -59,14 +59,13 @@ pub struct Connection<D: Declaration> {
     sequence: Sequence,
     max_calls: usize,
     max_input_bytes: usize,
-    /// The next call must have at least this number.
-    next: u64,
+    min_next_number: u64,
     /// The receipt of the last call. No call may follow one that was lost.
-    previous: Receipt,
+    last_receipt: Receipt,
     /// The numbers of the calls that the client has sent again, and that still need their outcomes.
     retries: Vec<u64>,
     /// The retries that wait to be compared with the log, and the comparison of earlier ones.
-    repeats: Vec<Repeat>,
+    uncompared_retries: Vec<Repeat>,
     comparison: Option<Comparison>,
     /// What the retries that differ from the log get instead of the stored reply.
     mismatches: HashMap<u64, CallError>,
@@ -111,7 +110,7 @@ struct Start<R> {
     /// What the service knows of the client's calls.
     resumed: Answer<Resumed<R>>,
     /// The receipt of the last entry that the connection has waited for.
-    previous: Receipt,
+    last_receipt: Receipt,
     /// Present if the client's session is open.
     attachment: Option<Attachment>,
     /// Present if the client's session was closed before it connected.
@@ -119,27 +118,30 @@ struct Start<R> {
 }
 
 impl<D: Declaration> Registration<D> {
-    /// Waits until the service has processed the client's earlier calls, and returns what it knows of them.
-    /// It doesn't look for a session. With `opening`, it first logs that entry, which opens one.
+    /// Waits until the service has processed the client's earlier calls, and returns what the service knows
+    /// of them. This doesn't look for the client's session.
     ///
-    /// `last_reply` names a call whose reply the client has received. If the log has lost that call, this
-    /// fails with `HistoryLost`.
+    /// - `since` is a sequence from before the client's oldest unanswered call, if there is such a call.
+    /// - `last_reply` names a call whose reply the client has received. If the log has lost that call, this
+    ///   fails with `HistoryLost`.
+    /// - `opening` is an entry that opens a session. If present, it is logged before the wait.
     async fn start(
         &self,
         since: Option<Sequence>,
         last_reply: Option<LastReply>,
         opening: Option<Entry<'_>>,
     ) -> Result<Start<D::Reply>, CallError> {
-        let (previous, resumed) = self.catch_up(since, opening).await?;
+        let (last_receipt, resumed) = self.catch_up(since, opening).await?;
         if let Some(call) = last_reply
             && resumed.value.lacks(call)
         {
             return Err(CallError::HistoryLost { sequence: call.sequence });
         }
-        Ok(Start { resumed, previous, attachment: None, ending: None })
+        Ok(Start { resumed, last_receipt, attachment: None, ending: None })
     }
 
-    /// Like `start`, but also finds the client's session, or opens one if the client has none yet.
+    /// Waits with `start` until the service has processed the client's earlier calls. Then finds the client's
+    /// session, or opens one if the client has none yet.
     async fn start_with_session(
         &self,
         since: Option<Sequence>,
@@ -156,7 +158,7 @@ impl<D: Declaration> Registration<D> {
                 Attached::Open(open) => return Ok(Start { attachment: Some(open), ..start }),
                 Attached::Closed(closed) => return Ok(Start { ending: Some(closed), ..start }),
                 // This can't happen: `attach` returns an error for a session that is closing.
-                Attached::Closing => return Ok(start),
+                Attached::AskAgain => return Ok(start),
                 Attached::Missing => {
                     let entry = SessionEntry::Open { client: self.client };
                     opening = Some(Entry::Session(entry, caller.map(Caller::as_str)));
@@ -185,11 +187,11 @@ impl<D: Declaration> Registration<D> {
             match shared.gate.add_connection(mailbox, Connect { client: *client, since, promise }, opening) {
                 Ok(last_receipt) => break (last_receipt, answer),
                 Err(CallError::Busy) => changed.await,
-                Err(error) => return Err(shared.explain(error)),
+                Err(error) => return Err(shared.explain_closed(error)),
             }
         };
-        // The collector fulfils the promise, but it runs only when the ring has a new slot. So send a marker,
-        // which is a slot without a log entry, in case the service is idle.
+        // The last stage, the collector, completes `answer`. That stage runs only when the ring has a new
+        // slot, and the service may be idle. So send a marker, which is a slot without a log entry.
         shared.send_marker();
         Ok((last_receipt, answer.await?))
     }
@@ -199,7 +201,8 @@ impl<D: Declaration> Registration<D> {
     /// session is closing, so that the client asks again.
     fn attach(&self, resume: Resume, caller: Option<&Caller>) -> Result<Attached, CallError> {
         let run = self.shared.run().ok_or(CallError::Recovering)?;
-        // The end of a run closes the mailbox. So if it is still open, `run` is the one that `catch_up` saw.
+        // The service may have restarted its stages since `catch_up`, and `run` would then be a later run. A
+        // restart closes the mailbox, so this check detects it.
         if self.mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
@@ -208,7 +211,7 @@ impl<D: Declaration> Registration<D> {
                 Some(limit) => Err(CallError::TooManySessions { limit }),
                 None => Ok(Attached::Missing),
             },
-            Attached::Closing => {
+            Attached::AskAgain => {
                 // Wake the supervisor, so that it closes the session soon.
                 self.shared.signals.supervisor.wake();
                 Err(CallError::Recovering)
@@ -236,21 +239,18 @@ impl<D: Declaration> Connection<D> {
             Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
         let (queue_capacity, max_event_bytes) = log_limits(shared)?;
         let run = if session.is_some() { shared.run() } else { None };
-        // The client has returned, so keep its session from expiring while this function waits for the
-        // service. That lasts until `_hold` is dropped.
+        // Connecting waits for the service. `_hold` keeps the client's session from expiring meanwhile.
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
-        // `grace` is set only if this build enables sessions. Even if it doesn't, a client can resume a
-        // session that an earlier build has opened. `resume.session` then names that session.
-        let opens_sessions = shared.config.grace.is_some();
+        let may_open_sessions = shared.config.grace.is_some();
         let start = match session {
-            Some(resume) if opens_sessions || resume.session.is_some() => {
+            // Even if this build opens no sessions, a client may resume one that an earlier build opened.
+            Some(resume) if may_open_sessions || resume.session.is_some() => {
                 registration.start_with_session(since, last_reply, resume, caller.as_ref()).await?
             }
             _ => registration.start(since, last_reply, None).await?,
         };
-        let Start { resumed: Answer { sequence, value: resumed }, previous, attachment, ending } = start;
-        // An event in the log holds the caller's name and an envelope too, so they reduce the room for the
-        // input.
+        let Start { resumed: Answer { sequence, value: resumed }, last_receipt, attachment, ending } = start;
+        // The limit `max_event_bytes` covers the input, the caller's name and the entry's envelope together.
         let caller_bytes = caller.as_ref().map(Caller::as_str).map_or(0, str::len);
         Ok(Self {
             registration,
@@ -259,10 +259,10 @@ impl<D: Declaration> Connection<D> {
             // A client may fill at most half of the log's queue, to leave room for other clients.
             max_calls: (queue_capacity / 2).clamp(1, MAX_CALLS),
             max_input_bytes: max_event_bytes.saturating_sub(ENVELOPE_BYTES + caller_bytes),
-            next: 0,
-            previous,
+            min_next_number: 0,
+            last_receipt,
             retries: Vec::new(),
-            repeats: Vec::new(),
+            uncompared_retries: Vec::new(),
             comparison: None,
             mismatches: HashMap::new(),
             replies: Vec::new(),
@@ -298,9 +298,8 @@ impl<D: Declaration> Connection<D> {
         self.attachment.as_ref().map(Attachment::fate)
     }
 
-    /// Notes that the client needs no more replies to its calls below this number. A session's message is
-    /// held back until the replies to earlier calls are passed on. Acknowledged calls don't hold messages
-    /// back.
+    /// Notes that the client needs no more replies to its calls below this call number. A session's
+    /// message normally waits for the replies to earlier calls, but not for acknowledged replies.
     pub fn acknowledge(&mut self, below: u64) {
         self.acknowledged = below;
     }
@@ -321,21 +320,21 @@ impl<D: Declaration> Connection<D> {
         self.registration.shared.signals.supervisor.wake();
     }
 
-    /// Returns true if the session has a message that must be passed on before the reply with the sequence
-    /// `before`.
+    /// Returns true if the session has a message that is due, which means that it may go to the client now.
     ///
-    /// With `None`, it asks for the messages that may follow the replies which were
-    /// [polled](Self::poll_replies) so far.
+    /// If a reply is waiting to go to the client, pass its sequence as `before`. Only the messages of earlier
+    /// entries are then due. With `None`, the limit that the last [`poll_replies`](Self::poll_replies) has
+    /// set applies, so that no message overtakes a reply.
     #[inline]
     #[must_use]
     pub fn has_messages(&self, before: Option<Sequence>) -> bool {
-        // `next_sequence` is the sequence of the entry that has sent the session's next message.
         let end = before.unwrap_or(self.messages_end);
-        self.attachment.as_ref().is_some_and(|attachment| attachment.next_sequence < end)
+        self.attachment.as_ref().is_some_and(|attachment| attachment.next_message_sequence < end)
     }
 
-    /// Passes the [messages that are due](Self::has_messages) to `each` with their numbers, until `each`
-    /// returns false. One call passes only a limited number, so more may remain.
+    /// Passes each due message and its number to `each`, until `each` returns false. This method reads only a
+    /// limited batch, so more messages may remain. See [`has_messages`](Self::has_messages) for which
+    /// messages are due, and for `before`.
     pub fn read_messages(&mut self, before: Option<Sequence>, each: impl FnMut(u64, &Message) -> bool) {
         if let Some(attachment) = &mut self.attachment {
             attachment.read(before.unwrap_or(self.messages_end), each);
@@ -388,7 +387,7 @@ impl<D: Declaration> Connection<D> {
     /// input.
     #[must_use]
     pub fn is_retry(&self, number: u64) -> bool {
-        number < self.resumed.next
+        number < self.resumed.first_new_number
     }
 
     /// Remembers the input of a call that the client has resent, so that it can be compared with the log. The
@@ -397,7 +396,7 @@ impl<D: Declaration> Connection<D> {
     /// `try_send`.
     pub fn expect_input(&mut self, number: u64, input: RepeatedInput) {
         if let Some(sequence) = self.resumed.sequence_of(number) {
-            self.repeats.push(Repeat { number, sequence, input });
+            self.uncompared_retries.push(Repeat { number, sequence, input });
         }
     }
 
@@ -408,7 +407,7 @@ impl<D: Declaration> Connection<D> {
     /// Fails like [`try_send`](Self::try_send).
     pub fn try_compare(&mut self) -> Result<(), CallError> {
         self.finish_comparison()?;
-        if self.repeats.is_empty() {
+        if self.uncompared_retries.is_empty() {
             return Ok(());
         }
         self.start_comparison()?;
@@ -422,27 +421,29 @@ impl<D: Declaration> Connection<D> {
     fn finish_comparison(&mut self) -> Result<(), CallError> {
         let Some(comparison) = &self.comparison else { return Ok(()) };
         let Some(result) = comparison.result() else { return Err(CallError::Busy) };
-        self.mismatches.extend(result?.into_iter().map(|mismatch| (mismatch.number, mismatch.error)));
+        let mismatches = result?;
+        self.mismatches.extend(mismatches.into_iter().map(|mismatch| (mismatch.number, mismatch.error)));
         self.comparison = None;
         Ok(())
     }
 
-    /// Starts to compare the inputs in `repeats` with the log, on another thread. When that thread is done,
-    /// it wakes all tasks that wait for `Service::changed`. The task of this connection is among them,
-    /// because `try_compare` returns `Busy` to it.
+    /// Starts to compare the inputs of `uncompared_retries` with the log, on another thread.
     fn start_comparison(&mut self) -> Result<(), CallError> {
         let shared = &self.registration.shared;
         let log = shared.log().ok_or(CallError::Closed)?;
         let gate = Arc::clone(&shared.gate);
-        let repeats = std::mem::take(&mut self.repeats);
+        let retries = std::mem::take(&mut self.uncompared_retries);
+        // This connection's task gets `Busy` meanwhile, and waits for `gate.changed` before it tries again.
         let on_done = move || _ = gate.changed.notify(usize::MAX);
-        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, repeats, on_done));
+        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, retries, on_done));
         Ok(())
     }
 
-    /// Logs calls with the numbers from `first` on, except the [retries](Self::is_retry) among them. The
-    /// client needs no more replies below `acknowledged`. Call [`poll_replies`](Self::poll_replies)
-    /// afterwards.
+    /// Logs a call for each of `inputs`, numbered from `first` on, but leaves out the
+    /// [retries](Self::is_retry). Call [`poll_replies`](Self::poll_replies) afterwards.
+    ///
+    /// The client needs no more replies to its calls below `acknowledged`. `arrived` is when the server first
+    /// tried to send these calls. Scheduled calls that were due by then are logged first.
     ///
     /// # Errors
     /// After [`CallError::Busy`], nothing has happened: wait until the service has
@@ -456,13 +457,14 @@ impl<D: Declaration> Connection<D> {
     ) -> Result<(), CallError> {
         let end = self.check_numbers(first, inputs.len(), acknowledged)?;
         // The calls `first..first_new` are retries, and the calls `first_new..end` are new.
-        let first_unknown_to_service = self.resumed.next;
-        let first_new = first_unknown_to_service.clamp(first, end);
+        let first_new = self.resumed.first_new_number.clamp(first, end);
         if first_new < end {
-            let new_inputs = inputs.skip((first_new - first) as usize);
-            // The acknowledged number is logged with the calls, and the service then drops the replies below
-            // it. The calls from `first` on still need their replies, so log at most `first`.
-            self.log_new_calls(first_new, acknowledged.min(first), arrived, new_inputs)?;
+            let retry_count = (first_new - first) as usize;
+            let new_inputs = inputs.skip(retry_count);
+            // The service will drop its stored replies to the calls below `drop_replies_below`. The calls
+            // from `first` on still need their replies, even if `acknowledged` is higher.
+            let drop_replies_below = acknowledged.min(first);
+            self.log_new_calls(first_new, drop_replies_below, arrived, new_inputs)?;
         }
         // `poll_replies` answers the retries from the stored replies in `resumed`.
         self.retries.extend(first..first_new);
@@ -470,7 +472,7 @@ impl<D: Declaration> Connection<D> {
         if self.retries.is_empty() {
             self.resumed.acknowledge(acknowledged);
         }
-        self.next = end;
+        self.min_next_number = end;
         Ok(())
     }
 
@@ -479,11 +481,12 @@ impl<D: Declaration> Connection<D> {
     #[inline]
     fn check_numbers(&self, first: u64, count: usize, acknowledged: u64) -> Result<u64, CallError> {
         let max_calls = self.max_calls as u64;
-        if let Some(end) = first.checked_add(count as u64)
-            && first >= self.next
-            && end.saturating_sub(acknowledged) <= max_calls
-        {
-            return Ok(end);
+        if let Some(end) = first.checked_add(count as u64) {
+            let is_ascending = first >= self.min_next_number;
+            let unacknowledged_calls = end.saturating_sub(acknowledged);
+            if is_ascending && unacknowledged_calls <= max_calls {
+                return Ok(end);
+            }
         }
         let reason = format!(
             "call {first} is out of turn: numbers must ascend, and stay within {max_calls} of the acknowledged \
@@ -492,12 +495,12 @@ impl<D: Declaration> Connection<D> {
         Err(CallError::Invalid { reason })
     }
 
-    /// Logs calls that the service doesn't have yet, with the numbers from `number` on. Fails if the session
+    /// Logs calls that the service doesn't have yet, with the numbers from `first` on. Fails if the session
     /// had ended before the client connected, because the connection then answers only retries.
     #[inline]
     fn log_new_calls<'a>(
         &mut self,
-        number: u64,
+        first: u64,
         acknowledged: u64,
         arrived: Instant,
         inputs: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
@@ -506,16 +509,15 @@ impl<D: Declaration> Connection<D> {
             return Err(CallError::SessionClosed);
         }
         let Registration { shared, client, mailbox } = &self.registration;
-        // Only the first call's entry names the client, `number` and `acknowledged`. They are stored as text,
-        // in the event's field `causation`.
-        let call = ClientCall { client: *client, number, acknowledged };
+        // The first call's log entry gets the values in `ClientCall`, as text in its field `causation`. The
+        // entries of the other calls don't repeat them.
+        let call = ClientCall { client: *client, number: first, acknowledged };
         self.causation.clear();
         call.encode(&mut self.causation);
         let caller = self.caller.as_ref().map(Caller::as_str);
-        let calls = NumberedCalls { mailbox, number, causation: &self.causation, caller, arrived };
-        let admitted = shared.gate.admit_from_connection(calls, inputs, &mut self.previous);
-        // The gate reports `Closed` whenever it accepts no calls. `explain` replaces that with the reason.
-        admitted.map_err(|error| shared.explain(error))
+        let calls = NumberedCalls { mailbox, number: first, causation: &self.causation, caller, arrived };
+        let admitted = shared.gate.admit_from_connection(calls, inputs, &mut self.last_receipt);
+        admitted.map_err(|error| shared.explain_closed(error))
     }
 
     /// Passes the outcomes that have arrived to `each`, with the numbers of their calls. An error among them
@@ -529,16 +531,18 @@ impl<D: Declaration> Connection<D> {
         context: &mut Context<'_>,
         each: impl FnMut(u64, Outcome<D::Reply>),
     ) -> Poll<Result<(), CallError>> {
-        // For each entry, the collector stores the session's messages, puts the reply into the mailbox, and
-        // then *releases* the messages, which allows them to be sent. Read in the opposite order: how far the
-        // messages are released, then the mailbox, then the messages. This way, a released message is never
-        // seen before its entry's reply, and a reply never before the messages that precede it.
+        // Another thread, the collector, takes three steps for each entry:
+        // 1. It stores the entry's messages for the session.
+        // 2. It puts the entry's reply into the mailbox.
+        // 3. It *releases* the messages, which allows them to be sent.
         //
-        // The first two steps also register the task's waker. `take` moves the replies to `self.replies`.
-        let released_end = self.attachment.as_ref().map(|attachment| attachment.released(context.waker()));
-        let is_over = self.registration.mailbox.take(&mut self.replies, context);
+        // Read in the opposite order, so that a released message is never seen without its entry's reply, nor
+        // a reply without the messages that precede it. Both polls register the task's waker.
+        let released_end =
+            self.attachment.as_ref().map(|attachment| attachment.poll_released_end(context.waker()));
+        let is_over = self.registration.mailbox.poll_replies(&mut self.replies, context);
         if let Some(released_end) = released_end {
-            self.find_due_messages(released_end);
+            self.update_messages_end(released_end);
         }
 
         if self.retries.is_empty() && self.replies.is_empty() {
@@ -548,18 +552,19 @@ impl<D: Declaration> Connection<D> {
         Poll::Ready(Ok(()))
     }
 
-    /// Works out which of the session's messages can be sent now, for `has_messages`. A message has the
-    /// sequence of the entry that sent it. The collector has released the messages below `released_end`.
+    /// Updates `messages_end`, if the client has an open session. Two sequences limit the messages:
+    /// - The service allows the messages of the entries below `released_end` to be sent.
+    /// - The messages of the entries below `messages_end` also overtake no reply, so they may be sent now.
     #[inline]
-    fn find_due_messages(&mut self, released_end: Sequence) {
+    fn update_messages_end(&mut self, released_end: Sequence) {
         let Some(attachment) = &mut self.attachment else { return };
-        // This updates `attachment.next_sequence`, the sequence of the next message. It consumes nothing.
-        attachment.look_ahead();
-        // After a reconnect, the client might still resend its calls from `first_to_resend` on. Messages must
-        // not overtake the stored replies to those calls, so stop at the first of those replies.
-        let first_to_resend = self.next.max(self.acknowledged);
-        self.messages_end = match self.resumed.first_sequence(first_to_resend) {
-            Some(sequence_of_reply) => sequence_of_reply.min(released_end),
+        attachment.peek_next_message();
+        // After a reconnect, the client may still resend calls whose replies are stored in `resumed`. No
+        // message may overtake those replies, so `messages_end` stops at the first of them.
+        let first_call_to_resend = self.min_next_number.max(self.acknowledged);
+        let first_stored_reply = self.resumed.first_sequence_from(first_call_to_resend);
+        self.messages_end = match first_stored_reply {
+            Some(reply_sequence) => reply_sequence.min(released_end),
             None => released_end,
         };
     }
@@ -582,6 +587,6 @@ impl<D: Declaration> Connection<D> {
 
 impl<D: Declaration> std::fmt::Debug for Connection<D> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Connection").field("next", &self.next).finish_non_exhaustive()
+        f.debug_struct("Connection").field("next", &self.min_next_number).finish_non_exhaustive()
     }
 }

@@ -64,19 +64,21 @@ struct Inner<D: Declaration> {
 impl<D: Declaration> Inner<D> {
     /// Opens a new connection, to which all unanswered calls have yet to be sent.
     fn connect(&mut self, shared: &Arc<Shared<D>>) -> Result<(), CallError> {
-        // `since` is a sequence of the log from before the oldest unanswered call. It must be `None` if there
-        // is no such call.
+        // `hello.since` tells the service after which sequence the unanswered calls may be in the log.
+        // Without unanswered calls, it must be `None`.
         if self.unanswered.is_empty() {
             self.hello.since = None;
         }
         let mut opening = pin!(Connection::open(shared, self.hello.clone()));
         let deadline = Instant::now().checked_add(shared.config.timeout);
-        let opened = block_on(deadline, |context| opening.as_mut().poll(context));
-        let Some(opened) = opened else { return Err(CallError::Recovering) };
-        self.connection = Some(opened?);
+        match block_on(deadline, |context| opening.as_mut().poll(context)) {
+            Some(opened) => self.connection = Some(opened?),
+            // The deadline has passed.
+            None => return Err(CallError::Recovering),
+        }
         self.sent_on_connection = 0;
-        // The calls of these replies are still in `unanswered`. They are sent again, and so get their replies
-        // again.
+        // Discard the replies that are left from the old connection. Their calls are still in `unanswered`,
+        // so the new connection resends the calls, and gets the replies again.
         self.replies.clear();
         Ok(())
     }
@@ -105,7 +107,7 @@ impl<D: Declaration> Inner<D> {
                 Ok(()) => self.sent_on_connection += 1,
                 // The session takes no new calls, but the earlier calls still get their replies.
                 Err(CallError::SessionClosed) => break,
-                // Nothing has happened, so the connection stays usable.
+                // `Busy` means that the call wasn't sent. The connection stays usable.
                 Err(CallError::Busy) => return Err(CallError::Busy),
                 Err(error) => {
                     self.connection = None;
@@ -142,7 +144,8 @@ impl<D: Declaration> Inner<D> {
 
     /// Keeps the input of a call that was just sent, so that a new connection can send it again.
     fn add_unanswered(&mut self, input: Vec<u8>, sequence_before_call: Sequence) {
-        // A new connection needs `since`: a sequence of the log from before the oldest unanswered call.
+        // `hello.since` tells the service after which sequence the unanswered calls may be in the log. If it
+        // is already set for an older unanswered call, it must keep that value.
         let is_oldest_call = self.unanswered.is_empty();
         if is_oldest_call || self.hello.since.is_none() {
             self.hello.since = Some(sequence_before_call);
@@ -175,7 +178,7 @@ impl<D: Declaration> Inner<D> {
     ) -> Poll<Result<Delivery<D::Reply>, CallError>> {
         let Some(connection) = &mut self.connection else { return Poll::Pending };
         let resume = self.hello.session.as_mut().expect("it has asked for a session");
-        // Tell the connection which replies and messages the gateway has received.
+        // Tell the connection which replies and messages `receive` has already returned to the user.
         connection.acknowledge(self.first_unanswered);
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
@@ -200,10 +203,11 @@ impl<D: Declaration> Inner<D> {
         Poll::Pending
     }
 
-    /// Forgets the oldest unanswered call, which has got this outcome.
+    /// Forgets the oldest unanswered call, which has got this outcome. `max_calls` is the limit of unanswered
+    /// calls, at which senders wait.
     fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
-        // A new connection needs `since`: a sequence of the log from before the remaining calls. Calls are
-        // logged in order, so the finished call's sequence qualifies, however early the others were sent.
+        // `hello.since` tells the service after which sequence the unanswered calls may be in the log. Calls
+        // are logged in order, so the remaining calls all come after the finished call.
         if let Ok(answer) = outcome {
             self.hello.since = Some(answer.sequence);
         }
@@ -211,8 +215,8 @@ impl<D: Declaration> Inner<D> {
         self.sent_on_connection -= 1;
         let was_full = self.unanswered.len() >= max_calls;
         if was_full {
-            // Wake a sender that waits for room. It needs the session's lock, so it can't retry before the
-            // call is removed below.
+            // Wake a sender that waits for room. The room appears only with `pop_front` below, but the sender
+            // can't retry earlier, because this thread holds the session's lock.
             shared.gate.changed.notify(usize::MAX);
         }
         self.unanswered.pop_front();
@@ -238,22 +242,22 @@ fn take_message_before<D: Declaration>(
     connection: &mut Connection<D>,
     resume: &mut Resume,
 ) -> Option<String> {
+    let before_every_entry = -1;
     let messages_end = match next_reply {
         // Only the messages of earlier entries precede a reply.
         Some(Ok(answer)) => Some(answer.sequence),
-        // An error has no sequence, and is delivered before any message. The limit -1 lets no message pass.
-        Some(Err(_)) => Some(-1),
+        // An error has no sequence, and is delivered before any message.
+        Some(Err(_)) => Some(before_every_entry),
         // No reply is waiting, so take any message that the connection has ready.
         None => None,
     };
     let mut taken = None;
-    // The callback returns this, so that only one message is read.
-    let wants_more = false;
     connection.read_messages(messages_end, |number, message| {
         resume.received = number + 1;
         resume.time = message.time;
         taken = Some(String::from_utf8_lossy(&message.json).into_owned());
-        wants_more
+        // Stop after this one message.
+        false
     });
     taken
 }
@@ -262,7 +266,9 @@ impl<D: Declaration> LocalSession<D> {
     pub(crate) fn open(shared: &Arc<Shared<D>>, caller: Option<Caller>) -> Result<Self, CallError> {
         // The client's id gives access to the session, so don't use a generator that the program can seed.
         let random = RandomState::new();
-        let client = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
+        let high_half = u128::from(random.hash_one(0));
+        let low_half = u128::from(random.hash_one(1));
+        let client = high_half << 64 | low_half;
         let hello = Hello { client, caller, session: Some(Resume::default()), ..Hello::default() };
         let mut inner = Inner {
             hello,
@@ -277,7 +283,7 @@ impl<D: Declaration> LocalSession<D> {
         let opened =
             Request::new(shared).retry(|_| inner.flush(shared).map(|connection| connection.session()))?;
         let reason = "the service has no sessions: call `sessions` or `on_session` on its builder".to_owned();
-        let (session, _) = opened.ok_or(CallError::Invalid { reason })?;
+        let (session, _grace_period) = opened.ok_or(CallError::Invalid { reason })?;
         // Later connections resume this session, instead of opening another.
         inner.hello.session = Some(Resume { session: Some(session), ..Resume::default() });
         Ok(Self { shared: Arc::clone(shared), session, inner: Mutex::new(inner) })
@@ -290,7 +296,7 @@ impl<D: Declaration> LocalSession<D> {
     }
 
     /// Starts a call. The calls are applied once and in order, and [`receive`](Self::receive) returns their
-    /// replies in that order. It waits while too many replies haven't been received.
+    /// replies in that order. If too many calls have replies that are yet to be received, `send` waits.
     ///
     /// # Errors
     /// After an error, the call has no effect and gets no reply.
@@ -304,10 +310,15 @@ impl<D: Declaration> LocalSession<D> {
     /// Returns [`CallError::SessionClosed`] once the session is over. The calls that still lack a reply then
     /// had no effect. Other errors mean that the service has stopped or doesn't lead.
     pub fn receive(&self, timeout: Duration) -> Result<Option<Delivery<D::Reply>>, CallError> {
-        let receive = |deadline| {
-            block_on(deadline, |context| lock(&self.inner).poll_receive(&self.shared, context)).transpose()
+        let receive_until = |deadline| {
+            let polled = block_on(deadline, |context| lock(&self.inner).poll_receive(&self.shared, context));
+            match polled {
+                Some(result) => result.map(Some),
+                // The deadline has passed.
+                None => Ok(None),
+            }
         };
-        match Request::new(&self.shared).timeout(timeout).retry(receive) {
+        match Request::new(&self.shared).timeout(timeout).retry(receive_until) {
             // `retry` tries again after these errors until the deadline, so they mean a timeout.
             Err(CallError::Busy | CallError::Recovering) => Ok(None),
             received => received,
@@ -323,8 +334,8 @@ impl<D: Declaration> LocalSession<D> {
 
     /// Closes the session after the calls that were sent. Messages that haven't been received are dropped.
     ///
-    /// If the service is recovering, the next `receive` closes the session. Without such a call, the session
-    /// expires.
+    /// If the service is recovering, the next `receive` closes the session. If you don't call `receive`
+    /// again, the session expires.
     pub fn close(&self) {
         let mut inner = lock(&self.inner);
         inner.is_closing = true;

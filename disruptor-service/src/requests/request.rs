@@ -2,7 +2,7 @@
 //!
 //! The *gate* admits calls to the log. It never blocks: it refuses a call with `Busy` instead, and the
 //! request tries again when the service has *changed*, which means made progress or entered another phase.
-//! `Shared::explain` replaces the gate's error `Closed` with the actual reason, such as `NotLeader`.
+//! `Shared::explain_closed` replaces the gate's error `Closed` with the actual reason, such as `NotLeader`.
 //!
 //! "Retry" has two meanings here. The methods `retry` and `retry_async` repeat an attempt that was refused. A
 //! call that *is a retry* has the id of a call in the log, and gets that call's reply.
@@ -21,14 +21,14 @@ use futures_timer::Delay;
 use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::CallError;
 use crate::base::identity::Caller;
-use crate::base::sync::{catch, lock};
+use crate::base::sync::{catch_panic, lock};
 use crate::calls::gate::{Admission, Changed};
 use crate::calls::pending::{Answer, Deadline, Pending, promise};
-use crate::calls::retry::{Body, Claim, Doubt, Sent};
+use crate::calls::retry::{Body, Claim, Sent, UnverifiedClaim};
 use crate::handler::state::State;
 use crate::ring::ports::Ports;
 use crate::run::shared::Shared;
-use crate::stages::acting_effect;
+use crate::stages::first_slot_held_by_own_effect;
 use crate::stored::codec::{InputChecker, encode_input, is_same_input};
 
 /// How often an effect that waits for its own service checks whether it is what holds the service up.
@@ -59,12 +59,12 @@ pub struct Request<'a, D: Declaration> {
 struct Inputs {
     bytes: Vec<u8>,
     /// A zero, and then the end of each input in `bytes`.
-    ends: Vec<usize>,
+    offsets: Vec<usize>,
 }
 
 impl<'a, D: Declaration> Request<'a, D> {
     pub(crate) fn new(shared: &'a Shared<D>) -> Self {
-        // By default, a query waits for no entry.
+        // A query waits until the entry `after` is processed. Sequences start at 0, so -1 means no wait.
         let after = -1;
         Self { shared, id: None, caller: None, timeout: shared.config.timeout, after, arrived: None }
     }
@@ -80,8 +80,9 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Says who makes the call, which your program must have verified. Stages get it from
     /// [`Context::caller`](crate::Context::caller).
     ///
-    /// The caller also affects the ids that make calls safe to retry. Each user has its own set of ids. All
-    /// tokens share one set, and a token that repeats another token's id gets [`CallError::IdReused`].
+    /// The caller also affects the [ids](Self::id) that make calls safe to retry. A caller is either an end
+    /// user or the holder of a server's token. Each user has its own set of ids. All tokens share one set, so
+    /// a token that repeats another token's id gets [`CallError::IdReused`].
     pub fn caller(self, caller: &'a Caller) -> Self {
         Self { caller: Some(caller), ..self }
     }
@@ -130,21 +131,20 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
         BUFFER.with_borrow_mut(|buffer| {
             let input = encode_input::<D>(buffer, input).map_err(invalid)?;
-            // The fast path for a call without an id, which reads no clock. If the gate refuses the call,
-            // `retry` below tries again, and waits or reports the error.
-            if self.id.is_none()
-                && let Ok(pending) = self.shared.gate.admit(
-                    input,
-                    self.caller_text(),
-                    self.arrived,
-                    Deadline::After(self.timeout),
-                )
-            {
-                return Ok(pending);
+            if self.id.is_none() {
+                // The fast path reads no clock. If the gate refuses the call, `retry` below tries again, and
+                // waits or reports the error.
+                let deadline = Deadline::After(self.timeout);
+                let admitted = self.shared.gate.admit(input, self.caller_text(), self.arrived, deadline);
+                if let Ok(pending) = admitted {
+                    return Ok(pending);
+                }
             }
-            // If the log has the call's id with other bytes, `verified` reads the logged call, and fails
-            // unless it has the same input.
-            self.retry(|deadline| self.try_send(input, None, deadline))?.verified()
+            let body = None;
+            let sent = self.retry(|deadline| self.try_send(input, body, deadline))?;
+            // If the log has the call's id with other bytes, this reads the logged call, and fails unless it
+            // has the same input.
+            sent.into_verified_pending()
         })
     }
 
@@ -252,7 +252,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     {
         let read = Arc::new(read);
         let pending = self.retry(|deadline| self.try_query_workers(STAGE, &read, deadline))?;
-        pending.into_iter().map(Pending::wait).collect::<Result<_, _>>().map(combine)
+        let answers = pending.into_iter().map(Pending::wait).collect::<Result<Vec<_>, CallError>>()?;
+        Ok(combine(answers))
     }
 
     /// Like [`query_workers`](Self::query_workers), for a task on any executor.
@@ -278,26 +279,29 @@ impl<'a, D: Declaration> Request<'a, D> {
             let reason = "an id belongs to one call: use `send` with an id for each call".to_owned();
             return Err(CallError::Invalid { reason });
         }
-        let mut encoded = Inputs { bytes: Vec::new(), ends: Vec::with_capacity(inputs.len() + 1) };
-        encoded.ends.push(0);
+        let mut encoded = Inputs { bytes: Vec::new(), offsets: Vec::with_capacity(inputs.len() + 1) };
+        encoded.offsets.push(0);
         let mut checker = InputChecker::<D>::new();
         BUFFER.with_borrow_mut(|buffer| {
             for input in inputs {
                 let input = checker.encode(buffer, input).map_err(invalid)?;
                 if encoded.bytes.is_empty() {
                     // Use the size of the first input to estimate the size of the other inputs.
-                    encoded.bytes.reserve(input.len().min(MAX_ESTIMATED_INPUT_BYTES) * inputs.len());
+                    let bytes_per_input = input.len().min(MAX_ESTIMATED_INPUT_BYTES);
+                    encoded.bytes.reserve(bytes_per_input * inputs.len());
                 }
                 encoded.bytes.extend_from_slice(input);
-                encoded.ends.push(encoded.bytes.len());
+                encoded.offsets.push(encoded.bytes.len());
             }
             Ok(encoded)
         })
     }
 
-    /// Tries once to send a call with this encoded input, without blocking. `body` is the request from which
-    /// a server has parsed the input. The result has a `doubt` if only the id is known to match a logged
-    /// call, so that the two calls must still be compared.
+    /// Tries once to send a call with this encoded input, without blocking. If a server has parsed the input
+    /// from an HTTP request, `body` is that request's body.
+    ///
+    /// If the log already has the call's id, but with other bytes, this sets `Sent::unverified`. The caller
+    /// must then compare this call with the logged call before it uses the reply.
     fn try_send(
         &self,
         input: &[u8],
@@ -306,18 +310,19 @@ impl<'a, D: Declaration> Request<'a, D> {
     ) -> Result<Sent<D::Reply>, CallError> {
         self.check_id()?;
         match self.admit(input, body, deadline) {
-            Ok((pending, Admission::New)) => Ok(Sent { pending, doubt: None }),
+            Ok((pending, Admission::New)) => Ok(Sent { pending, unverified: None }),
             Ok((pending, Admission::Retry)) => {
                 self.wake_collector();
-                Ok(Sent { pending, doubt: None })
+                Ok(Sent { pending, unverified: None })
             }
             // The log has this id with different bytes, which may still encode the same input.
             Err(CallError::IdReused { .. }) => {
                 let retry = self.try_send_as_retry(Ok(input), body, deadline)?;
-                // If the log has just forgotten the id, `Busy` leads to another attempt, as a new call.
+                // `None` means that the log has forgotten the id meanwhile. `Busy` makes the caller try
+                // again, and the call then counts as new.
                 retry.ok_or(CallError::Busy)
             }
-            Err(error) => Err(self.shared.explain(error)),
+            Err(error) => Err(self.shared.explain_closed(error)),
         }
     }
 
@@ -340,7 +345,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok(())
     }
 
-    /// Passes a call to the gate. Returns its pending reply, and whether the call is new or a retry.
+    /// Passes a call to the gate, which admits calls to the log. Returns the pending reply, and whether the
+    /// call is new or a retry. `body` is the HTTP body from which a server has parsed `input`, if any.
     #[inline]
     fn admit(
         &self,
@@ -352,15 +358,17 @@ impl<'a, D: Declaration> Request<'a, D> {
         let arrived = self.arrival(deadline);
         let caller = self.caller_text();
         if let Some(id) = self.logged_id() {
-            // The hash of the body is logged with the call, so that a retry with the same body is recognized.
+            // Only a call with an id can be a retry. The body's hash is logged with the call, so that a later
+            // retry with the same body is recognized.
             return gate.admit_once(&id, body.map(Body::hash), input, caller, arrived, deadline);
         }
         let pending = gate.admit(input, caller, arrived, Deadline::At(deadline))?;
         Ok((pending, Admission::New))
     }
 
-    /// Makes the collector run, so that it answers a retry. A retry adds nothing to the log, so this sends a
-    /// *marker* through the ring: a slot without an entry.
+    /// Wakes the collector, the stage that answers calls, so that it answers a retry. The collector runs only
+    /// when the ring has a new slot, but a retry adds nothing to the log. So this sends a *marker*: a slot
+    /// without a log entry.
     #[inline]
     fn wake_collector(&self) {
         self.shared.send_marker();
@@ -378,12 +386,11 @@ impl<'a, D: Declaration> Request<'a, D> {
         let Some(id) = self.logged_id() else { return Ok(None) };
         let (promise, pending) = promise(deadline);
         let gate = &self.shared.gate;
-        let logged_at = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain(error))?;
+        let logged_at = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain_closed(error))?;
         let Some(sequence) = logged_at else { return Ok(None) };
         self.wake_collector();
         // So far only the ids match. Before the caller gets the reply, this call must be compared with the
-        // logged one. The `Claim` describes this call, and the `Doubt` adds what is needed to read the logged
-        // one.
+        // logged call. `unverified` collects what that comparison needs.
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
             id: id.into_owned(),
@@ -393,18 +400,18 @@ impl<'a, D: Declaration> Request<'a, D> {
             body: body.map(|body| body.bytes().to_vec()),
             is_same_input: is_same_input::<D>,
         };
-        let doubt = Doubt { claim, log, reader: Arc::clone(&gate.reader), deadline };
-        Ok(Some(Sent { pending, doubt: Some(Box::new(doubt)) }))
+        let unverified = UnverifiedClaim { claim, log, reader: Arc::clone(&gate.reader), deadline };
+        Ok(Some(Sent { pending, unverified: Some(Box::new(unverified)) }))
     }
 
     fn try_send_batch(
         &self,
-        Inputs { bytes, ends }: &Inputs,
+        Inputs { bytes, offsets }: &Inputs,
         deadline: Option<Instant>,
     ) -> Result<Pending<Vec<D::Reply>>, CallError> {
         let gate = &self.shared.gate;
-        // `ends` begins with a 0, so each two neighbours are the start and the end of an input.
-        let inputs = ends.windows(2).map(|bounds| &bytes[bounds[0]..bounds[1]]);
+        // Each two neighbouring offsets are the start and the end of an input.
+        let inputs = offsets.windows(2).map(|bounds| &bytes[bounds[0]..bounds[1]]);
         if inputs.len() == 0 {
             // An empty batch logs nothing, and is answered at once.
             let (promise, pending) = promise(deadline);
@@ -412,21 +419,24 @@ impl<'a, D: Declaration> Request<'a, D> {
             return Ok(pending);
         }
         gate.admit_batch(inputs, self.caller_text(), self.arrival(deadline), deadline)
-            .map_err(|error| self.shared.explain(error))
+            .map_err(|error| self.shared.explain_closed(error))
     }
 
-    /// Returns when the request was first tried. The gate makes a call wait for the scheduled calls that were
-    /// due by then. The result is the time that was passed to `arrived`, or else the deadline minus the
-    /// timeout. It is `None` if neither is known, and the gate then uses the current time.
+    /// Returns when the request was first tried. Scheduled calls that were due by then are logged ahead of
+    /// this call. Returns `None` if the time is unknown, and the gate then uses the current time.
     fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
+        // The first attempt has set `deadline` to its own time plus the timeout.
         self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
     }
 
     /// Fails if this thread runs one of the service's own effects, and waiting for a reply could deadlock.
     fn check_own_effect(&self) -> Result<(), CallError> {
-        let Some(first_unreleased) = acting_effect(&self.shared.signals) else { return Ok(()) };
-        // Until the effect's handler returns, the ring can't reuse any slot from `first_unreleased` on. If
-        // many entries follow that slot, the new call would never get a slot, and the handler never a reply.
+        let Some(first_unreleased) = first_slot_held_by_own_effect(&self.shared.signals) else {
+            return Ok(());
+        };
+        // The effect blocks the ring's slots from `first_unreleased` on until its handler returns. A long
+        // backlog could use up the free slots before the new call gets one. The call would then wait for the
+        // handler, while the handler waits for the call's reply.
         if self.has_long_backlog(first_unreleased) {
             let reason =
                 "an effect can't wait for its own service while calls wait for the effect: use `follow_up`";
@@ -440,14 +450,14 @@ impl<'a, D: Declaration> Request<'a, D> {
         let current = lock(&self.shared.current);
         let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - from);
         let Some(run) = &current.run else { return false };
-        // The feeder may wait until half of the ring is free, so a ring that is half full can block it.
+        // The thread that moves entries from the log into the ring may wait until half of the ring is free.
+        // So half a ring of backlog is enough to block that thread.
         let half_ring = (run.monitor.ring_size() / 2) as Sequence;
         backlog >= half_ring
     }
 
-    /// Returns the *ports*, the data that the running stages share with other threads, through which a query
-    /// reaches the states. Fails with `Recovering` until this replica has processed the entry that `after`
-    /// names.
+    /// Returns the `Ports` through which a query reaches the stages' states. Fails with `Recovering` until
+    /// this replica has processed the entry with the sequence `self.after`.
     pub(crate) fn queried_ports(&self) -> Result<Arc<Ports>, CallError> {
         self.shared.queried_ports(self.after)
     }
@@ -462,22 +472,22 @@ impl<'a, D: Declaration> Request<'a, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
         let ports = self.queried_ports()?;
-        // `peers` are the service's other processes, if it has any.
-        if ports.peers.get().is_some_and(|peers| peers.runs(stage)) {
+        let runs_in_other_process = ports.peers.get().is_some_and(|peers| peers.runs(stage));
+        if runs_in_other_process {
             let name = D::STAGES[stage].name;
             let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
             return Err(CallError::Invalid { reason });
         }
         let read = read.take().expect("a query is sent once");
         let (promise, pending) = promise(deadline);
-        // The `desk` queues a worker's queries. A busy worker runs them after its batch.
-        ports.workers[ports.worker(stage, worker)].desk.push(Box::new(|state, sequence| {
+        let port = &ports.workers[ports.worker_index(stage, worker)];
+        port.query_desk.push(Box::new(|state, sequence| {
             let state = state.downcast_ref().expect("the declaration names this type");
-            let value = catch(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
+            let value = catch_panic(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
             promise.complete(value.map(|value| Answer::new(sequence, value)));
         }));
-        // Wake the thread that runs the queries of idle workers.
-        ports.queries.wake();
+        // A busy worker runs the query after its batch. For an idle one, the query thread runs it.
+        ports.query_thread.wake();
         Ok(pending)
     }
 
@@ -527,7 +537,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     fn attempt<T>(&self, try_once: impl FnOnce() -> Result<T, CallError>) -> Result<T, CallError> {
         // Read the flag first. The service could start just after it has refused the attempt, and the start
         // clears the flag. A later read would then let the outdated refusal through.
-        let is_about_to_start = self.shared.signals.is_expected.get();
+        let is_about_to_start = self.shared.signals.is_about_to_start.get();
         match try_once() {
             Err(CallError::Closed | CallError::NotLeader) if is_about_to_start => Err(CallError::Recovering),
             result => result,
@@ -537,24 +547,31 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// Blocks until the service changes, the retry interval is over, or the deadline has come.
     fn wait_for_next_attempt(&self, changed: EventListener, deadline: Option<Instant>) {
         let retry_at = self.retry_interval().map(|interval| Instant::now() + interval);
-        let earliest = [retry_at, deadline].into_iter().flatten().min();
-        match earliest {
-            Some(time) => drop(changed.wait_deadline(time)),
-            None => changed.wait(),
+        match (retry_at, deadline) {
+            (Some(retry_at), Some(deadline)) => drop(changed.wait_deadline(retry_at.min(deadline))),
+            (Some(time), None) | (None, Some(time)) => drop(changed.wait_deadline(time)),
+            (None, None) => changed.wait(),
         }
     }
 
-    /// Returns how soon a refused request must try again even if the service doesn't change, if at all.
+    /// A refused request normally sleeps until the service signals a change. Returns the longest time that
+    /// the request may sleep without that signal, or `None` for no limit.
     fn retry_interval(&self) -> Option<Duration> {
-        // An effect that waits for its own service must keep checking for a deadlock.
-        let is_own_effect = acting_effect(&self.shared.signals).is_some();
-        let effect_interval = if is_own_effect { Some(EFFECT_CHECK_INTERVAL) } else { None };
-        // The gate has an interval while the log has no room.
-        self.shared.gate.retry_interval().or(effect_interval)
+        let is_own_effect = first_slot_held_by_own_effect(&self.shared.signals).is_some();
+        match self.shared.gate.retry_interval() {
+            // The gate has an interval while the log has no room.
+            Some(interval) => Some(interval),
+            // An effect that waits for its own service must keep checking for a deadlock.
+            None if is_own_effect => Some(EFFECT_CHECK_INTERVAL),
+            None => None,
+        }
     }
 
-    /// Like [`retry`](Self::retry), for a task. Unlike `retry`, it doesn't wait for a service that has yet to
-    /// start, and doesn't call `check_own_effect`. The methods that make calls do that once, beforehand.
+    /// Repeats `try_once` while the service is busy or recovering, until the deadline. This is
+    /// [`retry`](Self::retry) for a task, with two differences:
+    /// - It doesn't wait for a service that has yet to start.
+    /// - It doesn't check whether an effect would deadlock by waiting for its own service. The async methods
+    ///   that make calls run `check_own_effect` once, before they get here.
     pub(crate) async fn retry_async<T>(
         &self,
         mut try_once: impl FnMut(Option<Instant>) -> Result<T, CallError>,
@@ -579,8 +596,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     }
 }
 
-/// Returns the result of an attempt, or `None` if another attempt must follow. It then drops the result, so
-/// that a future needn't store it while it waits.
+/// Returns the result of an attempt if it is final, or `None` if another attempt must follow. A result that
+/// isn't final is dropped here, so that the caller's future needn't store it during the wait.
 #[inline]
 fn final_result<T>(result: Result<T, CallError>, deadline: Option<Instant>) -> Option<Result<T, CallError>> {
     if must_wait(&result, deadline) { None } else { Some(result) }

@@ -25,15 +25,16 @@ pub(crate) struct Outbox {
     /// The effect has run for every call below this sequence.
     finished: Sequence,
     /// The cause of the last follow-up that the log has. Earlier ones come from a repeated effect.
-    pub(crate) logged: Option<Cause>,
+    pub(crate) last_logged_cause: Option<Cause>,
 }
 
 impl Outbox {
-    /// Returns how far the effect's position may move.
+    /// Returns how far the effect's position may move without the risk of losing a follow-up. A *follow-up*
+    /// is a call that the effect makes to its own service. It stays in `calls` until it is committed.
     fn safe_position(&self) -> Sequence {
         match self.calls.front() {
-            // Stay at the call that has caused this uncommitted follow-up, so that a crash repeats the effect
-            // instead of losing the follow-up.
+            // The effect made the oldest follow-up while it handled the entry `cause.sequence`. Stay at that
+            // entry, so that after a crash the effect handles it again, and repeats the follow-up.
             Some(follow_up) => follow_up.cause.sequence,
             None => self.finished,
         }
@@ -44,9 +45,9 @@ impl Outbox {
 pub(crate) struct EffectPort {
     pub(crate) stage: usize,
     /// The effect has handled every entry below this position.
-    pub(crate) position: Option<Position>,
+    pub(crate) stored_position: Option<Position>,
     /// Replaces the stored position in a simulation, or in a process that doesn't own the log.
-    unstored: AtomicI64,
+    unstored_position: AtomicI64,
     /// True on a standby while the leader runs a build without this effect.
     pub(crate) is_unknown_to_leader: Flag,
     /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
@@ -55,11 +56,11 @@ pub(crate) struct EffectPort {
 }
 
 impl EffectPort {
-    pub(crate) fn new(stage: usize, position: Option<Position>) -> Self {
+    pub(crate) fn new(stage: usize, stored_position: Option<Position>) -> Self {
         Self {
             stage,
-            position,
-            unstored: AtomicI64::new(0),
+            stored_position,
+            unstored_position: AtomicI64::new(0),
             is_unknown_to_leader: Flag::default(),
             error: Mutex::default(),
             outbox: Mutex::default(),
@@ -72,36 +73,49 @@ impl EffectPort {
     }
 
     /// Returns the sequence below which the effect has handled every entry.
-    pub(crate) fn next(&self) -> Sequence {
-        // Relaxed: the position guards no other data.
-        self.position.as_ref().map_or_else(|| self.unstored.load(Ordering::Relaxed), Position::get)
+    pub(crate) fn position(&self) -> Sequence {
+        match &self.stored_position {
+            Some(position) => position.get(),
+            // Relaxed: the position guards no other data.
+            None => self.unstored_position.load(Ordering::Relaxed),
+        }
     }
 
-    /// Changes the outbox of follow-up calls, and notes that the effect has run for every call below
-    /// `finished`. The effect's position then moves as far as the outbox allows.
-    pub(crate) fn update_outbox<T>(&self, finished: Sequence, change: impl FnOnce(&mut Outbox) -> T) -> T {
+    pub(crate) fn are_follow_ups_committed(&self) -> bool {
+        lock(&self.outbox).calls.is_empty()
+    }
+
+    /// Queues the effect's new calls to its own service, and notes that the effect has handled every entry
+    /// below `finished`. The effect's position then moves towards `finished`. It stops at the entry for which
+    /// the effect made the oldest call that is still queued.
+    pub(crate) fn queue_and_advance(
+        &self,
+        calls: impl IntoIterator<Item = FollowUpCall>,
+        finished: Sequence,
+    ) {
+        self.change_outbox(|outbox| {
+            outbox.calls.extend(calls);
+            outbox.finished = outbox.finished.max(finished);
+        });
+    }
+
+    /// Changes the outbox of follow-up calls, and then moves the effect's position as far as the outbox
+    /// allows.
+    pub(crate) fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> T {
         let mut outbox = lock(&self.outbox);
         let result = change(&mut outbox);
-        outbox.finished = outbox.finished.max(finished);
         self.advance(outbox.safe_position());
         result
     }
 
-    /// Like [`update_outbox`](Self::update_outbox), for a caller that has no progress of the effect to
-    /// report.
-    pub(crate) fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> T {
-        // `finished` never decreases, so 0 leaves it as it is.
-        self.update_outbox(0, change)
-    }
-
-    /// Moves the effect's position forward, in memory only. A simulation, or a process that doesn't own the
-    /// log, has no stored position, and uses `unstored` instead.
+    /// Moves the effect's position forward to `next`. This writes nothing to disk.
     #[inline]
     pub(crate) fn advance(&self, next: Sequence) {
-        match &self.position {
+        match &self.stored_position {
             Some(position) => position.advance(next),
+            // This is a simulation, or a process that doesn't own the log.
             // Relaxed: the position guards no other data.
-            None => _ = self.unstored.fetch_max(next, Ordering::Relaxed),
+            None => _ = self.unstored_position.fetch_max(next, Ordering::Relaxed),
         }
     }
 }

@@ -19,7 +19,7 @@ pub(crate) type Frozen = Box<dyn FnOnce() -> Result<Vec<u8>, String> + Send>;
 pub(crate) struct FrozenState {
     /// The index in [`Ports::workers`](super::ports::Ports::workers).
     pub(crate) worker: usize,
-    pub(crate) frozen: Frozen,
+    pub(crate) encode: Frozen,
     /// How long the copy took.
     pub(crate) pause: Duration,
 }
@@ -27,22 +27,22 @@ pub(crate) struct FrozenState {
 /// A message to the thread that writes snapshots. Only one snapshot is in progress at a time.
 pub(crate) enum Part {
     /// A snapshot starts. If `is_logged`, the other replicas take a snapshot at the same sequence.
-    Begin { cursor: Cursor, continued: Identity, inboxes: Inboxes, is_logged: bool },
-    /// If the snapshot [is replayed](super::ports::Ports::is_snapshot_replayed), it only checks
+    Begin { cursor: Cursor, inherited: Identity, inboxes: Inboxes, is_logged: bool },
+    /// If the snapshot [is replayed](super::ports::Ports::is_snapshot_by_replay), it only checks
     /// that the worker allows that.
     State(FrozenState),
     /// The effect with this index in the ports' effects has seen every call before the snapshot.
-    Effect { effect: usize, is_in_batch: bool },
+    Effect { effect: usize, has_unfinished_batch: bool },
     /// The collector's state, and the receipt of the last output before the snapshot.
     Collector {
         replies: Replies,
-        clients: Frozen,
+        encode_clients: Frozen,
         sessions: Box<Sessions>,
         outboxes: Outboxes,
         produced: Produced,
         receipt: Option<Receipt>,
         digest: Digest,
     },
-    /// The run is over.
-    End,
+    /// The run is over, or has become a side run, so the thread that receives the parts exits.
+    StopThread,
 }

@@ -27,14 +27,15 @@ impl Placement {
         Ok(())
     }
 
-    /// Returns true if there are enough cores to give each of the stages' `threads` its own. The listed cores
-    /// count, or the machine's if none are listed.
+    /// Returns true if each of the stages' `threads` can have its own core. If no cores are listed, this
+    /// counts the machine's cores.
     pub(crate) fn has_cores_for(&self, threads: usize, machine_cores: usize) -> bool {
-        match self.cores.len() {
-            0 => machine_cores >= threads + OTHER_THREADS,
-            // The first listed core is the feeder's.
-            listed => listed > threads,
+        if self.cores.is_empty() {
+            return machine_cores >= threads + OTHER_THREADS;
         }
+        // The first listed core goes to the feeder, the thread that moves entries from the log into the ring.
+        let cores_for_stages = self.cores.len() - 1;
+        cores_for_stages >= threads
     }
 }
 

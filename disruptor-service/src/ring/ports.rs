@@ -32,7 +32,7 @@ use crate::base::failure::{Failure, RunError};
 use crate::base::identity::{Identities, Identity};
 use crate::base::relaxed::{Flag, Number};
 use crate::base::status::Warning;
-use crate::base::sync::{Waker, lock};
+use crate::base::sync::{ThreadWaker, lock};
 use crate::channels::ChannelPorts;
 use crate::handler::stopwatch::HandlerTime;
 use crate::sessions::Sessions;
@@ -48,26 +48,30 @@ pub(crate) struct Port {
     /// Encoded outputs that the collector hasn't taken yet. The worker adds an entry's outputs before it
     /// releases the entry's slot to downstream stages.
     pub(crate) outputs: Mutex<Vec<u8>>,
-    pub(crate) desk: Desk,
+    pub(crate) query_desk: Desk,
     /// The worker's answer to the last marker that asked for scheduled calls.
     pub(crate) offer: Mutex<Option<Offer>>,
     /// Identifies the worker's first scheduled call: it is the timer's id mixed with the worker's seed,
     /// because workers may use the same ids. It is written before the worker releases a slot.
-    pub(crate) first_timer: Number,
-    /// Set by a worker that gets a call before its stage has started.
+    pub(crate) first_call_timer: Number,
+    /// Set by a worker that gets a call before its stage has started. `Machine::route` reads it, to learn
+    /// which workers get an input without running their handlers.
     pub(crate) has_ignored_call: Flag,
     /// The time that the worker has spent in its batches.
     pub(crate) busy_nanos: Number,
-    /// The due times of the worker's first plain timer, and of its first scheduled call.
-    due: [AtomicU64; 2],
-    timers: AtomicUsize,
+    /// When the worker's first plain timer is due.
+    plain_due: AtomicU64,
+    /// When the worker's first scheduled call is due.
+    call_due: AtomicU64,
+    timer_count: AtomicUsize,
 }
 
 impl Port {
-    /// Returns when the worker's first timers are due.
+    /// Returns when the worker's earliest plain timer is due, and when its earliest scheduled call is due.
     pub(crate) fn due(&self) -> Due {
         // SeqCst: pairs with `set_timers`.
-        let [plain, call] = self.due.each_ref().map(|due| due.load(Ordering::SeqCst));
+        let plain = self.plain_due.load(Ordering::SeqCst);
+        let call = self.call_due.load(Ordering::SeqCst);
         Due { plain, call }
     }
 
@@ -82,10 +86,9 @@ impl Port {
         lock(&self.offer).as_ref().is_some_and(|offer| offer.until == until && offer.next >= next)
     }
 
-    /// Returns the number of the worker's timers.
-    pub(crate) fn timers(&self) -> usize {
+    pub(crate) fn timer_count(&self) -> usize {
         // Relaxed: the count guards no other data.
-        self.timers.load(Ordering::Relaxed)
+        self.timer_count.load(Ordering::Relaxed)
     }
 }
 
@@ -95,10 +98,12 @@ pub(crate) trait Peers: Any + Send + Sync {
     /// Returns true in a process that only runs stages, and false in the process with the log.
     fn is_stage_process(&self) -> bool;
 
-    /// In a stage process, sends the data that the stages have added to `ports`. A stage calls this before it
-    /// releases its slots, so a slot's outputs are available to the main process by the time it sees the
-    /// slot.
-    fn send(&self, _ports: &Ports) -> HandlerResult {
+    /// In a stage process, sends the main process the data that the stages have added to `ports`. The
+    /// default, which the main process uses, does nothing.
+    ///
+    /// A stage calls this before it releases its slots. So when the main process sees a slot, the slot's
+    /// outputs are available too.
+    fn send_changes(&self, _ports: &Ports) -> HandlerResult {
         Ok(())
     }
 
@@ -106,7 +111,7 @@ pub(crate) trait Peers: Any + Send + Sync {
     fn receive(&self, _ports: &Ports) {}
 
     /// In the main process, sends the stage processes an identity, before its slot is published.
-    fn share(&self, _identity: &Identity) {}
+    fn send_identity(&self, _identity: &Identity) {}
 
     /// In the main process, returns true if a stage process runs this stage.
     fn runs(&self, _stage: usize) -> bool {
@@ -123,7 +128,7 @@ pub(crate) trait Peers: Any + Send + Sync {
 #[derive(Default)]
 pub(crate) struct QueuedRecord {
     pub(crate) bytes: Vec<u8>,
-    pub(crate) scheduled: Option<u32>,
+    pub(crate) schedule_hash: Option<u32>,
 }
 
 pub(crate) struct Ports {
@@ -145,8 +150,7 @@ pub(crate) struct Ports {
     pub(crate) identities: Arc<Identities>,
     pub(crate) sessions: Arc<Mutex<Sessions>>,
     pub(crate) channels: ChannelPorts,
-    /// The receipt of the last published output.
-    pub(crate) last_output: Mutex<Option<Receipt>>,
+    pub(crate) last_output_receipt: Mutex<Option<Receipt>>,
     /// True once this replica is the leader and has replayed its log.
     pub(crate) is_live: Flag,
     pub(crate) is_stopping: Flag,
@@ -155,35 +159,35 @@ pub(crate) struct Ports {
     pub(crate) is_snapshotting: Flag,
     /// True if a replay computes the states of the snapshot in progress. It is set before that slot is
     /// published.
-    pub(crate) is_snapshot_replayed: Flag,
+    pub(crate) is_snapshot_by_replay: Flag,
     pub(crate) is_replaying: Flag,
     /// The number of entries that this run's replays have handled.
     pub(crate) replayed_entries: Number,
     /// True in such a replay. A snapshot takes its states, so that no third copy is needed.
-    pub(crate) gives_up_states: Flag,
+    pub(crate) moves_states_into_snapshot: Flag,
     pub(crate) clone_cost: Mutex<CloneCost>,
     /// Asks the collector to write its hashes to the log.
-    pub(crate) wants_hashes: Flag,
+    pub(crate) must_log_all_hashes: Flag,
     /// The number of calls and ticks that the collector has seen in this run.
-    pub(crate) work: Number,
-    pub(crate) outputs: Number,
+    pub(crate) calls_and_ticks: Number,
+    pub(crate) output_count: Number,
     /// The first entry whose outputs differ from the stored outputs, among the entries that have no hash in
     /// the log.
-    pub(crate) mismatch: Number,
+    pub(crate) first_mismatch: Number,
     /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from). It is set before that
     /// entry reaches the log.
     pub(crate) strict_from: Number,
     /// The number of tentative calls that didn't count.
     pub(crate) void_calls: Number,
     /// Wakes the thread that runs queries.
-    pub(crate) queries: Waker,
+    pub(crate) query_thread: ThreadWaker,
     pub(crate) warnings: Mutex<Vec<Warning>>,
     /// The version that applies to the latest entry.
     pub(crate) version: Number,
     /// The collector wakes the supervisor once it has processed the log up to this sequence.
     pub(crate) wake_at_sequence: Number,
-    /// The collector wakes the supervisor once `work` reaches this number.
-    pub(crate) wake_at_work: Number,
+    /// The collector wakes the supervisor once `calls_and_ticks` reaches this number.
+    pub(crate) wake_at_calls_and_ticks: Number,
     /// The time until which the supervisor sleeps. A timer that is due earlier wakes it.
     sleeps_until: AtomicU64,
     error: Mutex<Option<RunError>>,
@@ -202,13 +206,14 @@ impl Ports {
                 stage,
                 worker,
                 outputs: Mutex::default(),
-                desk: Desk::default(),
+                query_desk: Desk::default(),
                 offer: Mutex::default(),
-                first_timer: Number::default(),
+                first_call_timer: Number::default(),
                 has_ignored_call: Flag::default(),
                 busy_nanos: Number::default(),
-                due: [NEVER; 2].map(AtomicU64::new),
-                timers: AtomicUsize::new(0),
+                plain_due: AtomicU64::new(NEVER),
+                call_due: AtomicU64::new(NEVER),
+                timer_count: AtomicUsize::new(0),
             })
         });
         Self {
@@ -225,34 +230,34 @@ impl Ports {
             identities: Arc::new(Identities::new(D::TOPOLOGY.ring)),
             sessions: Arc::new(Mutex::new(sessions)),
             channels: ChannelPorts::default(),
-            last_output: Mutex::default(),
+            last_output_receipt: Mutex::default(),
             is_live: Flag::default(),
             is_stopping: Flag::default(),
             has_ended: Flag::default(),
             is_snapshotting: Flag::default(),
-            is_snapshot_replayed: Flag::default(),
+            is_snapshot_by_replay: Flag::default(),
             is_replaying: Flag::default(),
             replayed_entries: Number::default(),
-            gives_up_states: Flag::default(),
+            moves_states_into_snapshot: Flag::default(),
             clone_cost: Mutex::default(),
-            wants_hashes: Flag::default(),
-            work: Number::default(),
-            outputs: Number::default(),
-            mismatch: Number::new(Sequence::MAX),
+            must_log_all_hashes: Flag::default(),
+            calls_and_ticks: Number::default(),
+            output_count: Number::default(),
+            first_mismatch: Number::new(Sequence::MAX),
             strict_from: Number::new(Sequence::MAX),
             void_calls: Number::default(),
-            queries: Waker::default(),
+            query_thread: ThreadWaker::default(),
             warnings: Mutex::default(),
             version: Number::default(),
             wake_at_sequence: Number::new(Sequence::MAX),
-            wake_at_work: Number::new(i64::MAX),
+            wake_at_calls_and_ticks: Number::new(i64::MAX),
             sleeps_until: AtomicU64::new(0),
             error: Mutex::default(),
         }
     }
 
     /// Adds everything that stages in other processes have sent so far.
-    pub(crate) fn receive(&self) {
+    pub(crate) fn receive_from_stage_processes(&self) {
         if let Some(peers) = self.peers.get() {
             peers.receive(self);
         }
@@ -262,7 +267,7 @@ impl Ports {
     /// Returns the index by which slots refer to that identity in all processes.
     pub(crate) fn add_identity(&self, identity: Identity) -> u64 {
         if let Some(peers) = self.peers.get() {
-            peers.share(&identity);
+            peers.send_identity(&identity);
         }
         self.identities.push(identity)
     }
@@ -272,7 +277,7 @@ impl Ports {
     }
 
     /// Returns the index in [`workers`](Self::workers) of a stage's worker.
-    pub(crate) fn worker(&self, stage: usize, worker: usize) -> usize {
+    pub(crate) fn worker_index(&self, stage: usize, worker: usize) -> usize {
         let port = self.workers.iter().position(|port| port.stage == stage && port.worker == worker);
         port.expect("the declaration lists this worker")
     }
@@ -281,11 +286,15 @@ impl Ports {
     /// failure with the lowest sequence is reported. An error without a sequence ranks last.
     #[cold]
     pub(crate) fn fail(&self, error: impl Into<RunError>) {
-        let sequence_of =
-            |error: &RunError| error.failure().and_then(|it| it.sequence).unwrap_or(Sequence::MAX);
+        let rank =
+            |error: &RunError| error.failure().and_then(|failure| failure.sequence).unwrap_or(Sequence::MAX);
         let error = error.into();
         let mut reported = lock(&self.error);
-        if reported.as_ref().is_none_or(|known| sequence_of(&error) < sequence_of(known)) {
+        let ranks_first = match reported.as_ref() {
+            Some(previous) => rank(&error) < rank(previous),
+            None => true,
+        };
+        if ranks_first {
             *reported = Some(error);
         }
         self.signals.supervisor.wake();
@@ -296,9 +305,11 @@ impl Ports {
         lock(&self.error).clone()
     }
 
-    /// Returns the failure that has stopped the run, if there is one. Unlike [`error`](Self::error), it
-    /// returns `None` for `RunError::Replan`, which asks the supervisor for another run. Use it in code that
-    /// runs the stages without a feeder or a supervisor, because `Replan` doesn't occur there.
+    /// Returns the failure that has stopped the run, if there is one.
+    ///
+    /// A run can also end with `RunError::Replan`, which asks for another run. That is no failure, so only
+    /// [`error`](Self::error) reports it. Use `failure` only where `Replan` can't occur: in code that runs
+    /// the stages without the service's own threads (the feeder and the supervisor).
     pub(crate) fn failure(&self) -> Option<Failure> {
         lock(&self.error).as_ref()?.failure().cloned()
     }
@@ -307,11 +318,10 @@ impl Ports {
     pub(crate) fn serve_queries(&self) {
         while !self.is_stopping.get() {
             for port in &self.workers {
-                // This runs the worker's queued queries, unless the worker is in a batch. In that case, the
-                // worker runs them itself after the batch.
-                port.desk.serve();
+                // This skips a worker that is in a batch. That worker runs its queries after the batch.
+                port.query_desk.run_if_parked();
             }
-            self.queries.wait(Duration::MAX);
+            self.query_thread.wait(Duration::MAX);
         }
     }
 
@@ -331,16 +341,21 @@ impl Ports {
         warnings.push(warning);
     }
 
-    /// Returns the workers' total time in their batches, and the memory of the process. `CloneCost` estimates
-    /// from both whether the states have grown.
+    /// Returns the total time that the workers have spent in their batches, and the process's resident
+    /// memory. The snapshot code estimates from these two whether the states have grown.
     pub(crate) fn usage(&self) -> Usage {
         let busy_nanos = self.workers.iter().map(|port| port.busy_nanos.get().unsigned_abs()).sum();
         Usage::now(Duration::from_nanos(busy_nanos))
     }
 
+    /// Whether this run only runs the effects, because one was stuck and another run has taken over the rest.
+    pub(crate) fn is_side_run(&self) -> bool {
+        self.side_run.is_aside()
+    }
+
     /// Sends a part of a snapshot to the thread that writes snapshots. If the run has ended, the part is
     /// discarded.
-    pub(crate) fn contribute(&self, part: Part) {
+    pub(crate) fn send_snapshot_part(&self, part: Part) {
         let _ = self.parts.send(part);
     }
 
@@ -349,23 +364,22 @@ impl Ports {
     pub(crate) fn set_timers(&self, worker: usize, due: Due, count: usize) {
         let port = &self.workers[worker];
         // Relaxed: the count is only for the status.
-        port.timers.store(count, Ordering::Relaxed);
+        port.timer_count.store(count, Ordering::Relaxed);
         if port.due() == due {
             return;
         }
-        // SeqCst: pairs with `sleep_until` and `Port::due`. Either the supervisor sees these due times, or
-        // this worker sees that the supervisor would sleep past them.
-        for (stored, due) in port.due.iter().zip([due.plain, due.call]) {
-            stored.store(due, Ordering::SeqCst);
-        }
-        if due.first() < self.sleeps_until.load(Ordering::SeqCst) {
+        // SeqCst: pairs with `announce_sleep_until` and `Port::due`. Either the supervisor sees these due
+        // times, or this worker sees that the supervisor would sleep past them.
+        port.plain_due.store(due.plain, Ordering::SeqCst);
+        port.call_due.store(due.call, Ordering::SeqCst);
+        if due.of_any_kind() < self.sleeps_until.load(Ordering::SeqCst) {
             self.signals.supervisor.wake();
         }
     }
 
     /// Records until when the supervisor will sleep, and returns at once. From then on, setting a timer that
     /// is due before this time wakes the supervisor.
-    pub(crate) fn sleep_until(&self, time: u64) {
+    pub(crate) fn announce_sleep_until(&self, time: u64) {
         // SeqCst: pairs with `set_timers`.
         self.sleeps_until.store(time, Ordering::SeqCst);
     }
@@ -375,11 +389,22 @@ impl Ports {
         self.workers.iter().map(|port| port.due()).fold(Due::NEVER, Due::earliest)
     }
 
+    pub(crate) fn first_scheduled_call_due(&self) -> u64 {
+        self.due().call
+    }
+
+    pub(crate) fn cancel_wake_at_sequence(&self) {
+        self.wake_at_sequence.set(Sequence::MAX);
+    }
+
     /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `until`.
     ///
-    /// Every worker with due calls must first have made an offer for `until`, after handling all entries
-    /// below `next`. Until then, this returns `None`. Otherwise it consumes the offers, and returns `None` if
-    /// no call can be logged yet, as when a plain timer must fire first.
+    /// The calls come from the workers' *offers*, which are lists of their due calls. Every worker with due
+    /// calls must have made an offer for `until`, after handling all entries below `next`. While such an
+    /// offer is missing, this returns `None`.
+    ///
+    /// Otherwise this consumes the offers. It still returns `None` if no call can be logged yet, as when a
+    /// plain timer must fire first.
     pub(crate) fn take_due_calls(
         &self,
         until: u64,
@@ -389,42 +414,42 @@ impl Ports {
         if self.workers.iter().any(|port| port.has_calls_due(until) && !port.has_offered(until, next)) {
             return None;
         }
-        let (calls, others_due_at) = self.take_offers(until);
-        // Timers must fire in order, so this leaves out the calls that are due after `others_due_at`.
-        let entries = timers::entries(calls, others_due_at, until, max_calls);
+        let (offered_calls, first_unoffered_due) = self.take_offers(until);
+        // Timers must fire in order. So a call gets no entry yet if a timer that is in no offer is due first.
+        let entries = timers::to_entries(offered_calls, first_unoffered_due, until, max_calls);
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Takes all offers. Returns the offered calls that are due by `until`, and the earliest due time of all
-    /// other timers: the plain ones, and the calls that weren't offered.
+    /// Takes each worker's *offer*: a list of its scheduled calls that are due by `until`. Returns the
+    /// offered calls, and the earliest due time among the plain timers and the calls that weren't offered.
     fn take_offers(&self, until: u64) -> (Vec<DueCall>, u64) {
         let mut calls = Vec::new();
-        let mut others_due_at = self.due().plain;
+        let mut first_unoffered_due = self.due().plain;
         for port in &self.workers {
             let offer = lock(&port.offer).take();
-            let first_unlisted_call_at = match offer {
+            let first_remaining_call_due = match offer {
                 Some(offer) if port.has_calls_due(until) => {
                     calls.extend(offer.calls);
                     offer.later
                 }
-                // No call is taken from this worker, so its very first call is unlisted. An offer from a
-                // worker without due calls is discarded.
+                // All of this worker's calls remain. If none of them is due, any offer is discarded.
                 _ => port.due().call,
             };
-            others_due_at = others_due_at.min(first_unlisted_call_at);
+            first_unoffered_due = first_unoffered_due.min(first_remaining_call_due);
         }
-        (calls, others_due_at)
+        (calls, first_unoffered_due)
     }
 
-    /// Returns the entry that the stages must handle in place of `entry`. That is `entry` itself, unless it
-    /// is a void call, which becomes a tick.
+    /// Returns `entry`, unless it is a scheduled call that has become void. The stages then get a tick in its
+    /// place, which is an entry without an input.
     ///
-    /// A scheduled call is *tentative* if it was logged together with earlier calls. It is *void* if one of
-    /// those calls has cancelled it, or has set an earlier timer.
+    /// The leader may log several scheduled calls at once, and all but the first are *tentative*. A tentative
+    /// call is *void* if the handler of an earlier one has cancelled it, or has set a timer that is due
+    /// earlier. In both cases, the call's timer is no longer the first to fire.
     ///
-    /// The stages must have handled every earlier entry, so that every replica decides the same.
+    /// Call this only after the stages have handled every earlier entry, so that all replicas decide alike.
     #[inline]
-    pub(crate) fn confirm<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
+    pub(crate) fn replace_void_call<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
         let Some(timer) = entry.tentative_timer() else { return entry };
         if self.is_first_timer(timer) {
             return entry;
@@ -434,21 +459,23 @@ impl Ports {
         Entry::Tick
     }
 
-    /// Whether the scheduled call that `timer` identifies comes next: it is its worker's first call, and no
-    /// timer of any worker is due earlier.
+    /// Whether the scheduled call with the timer id `timer` is the next to fire. It must be its worker's
+    /// first scheduled call, and no other call or plain timer of any worker may be due earlier.
     #[inline]
     fn is_first_timer(&self, timer: u64) -> bool {
-        let earliest_due = self.due().first();
+        let earliest_due = self.due().of_any_kind();
         if earliest_due == NEVER {
             return false;
         }
-        // Several workers may have a call that is due at `earliest_due`. If only a plain timer is due then,
-        // no worker matches.
-        let mut earliest_workers = self.workers.iter().filter(|port| port.due().call == earliest_due);
-        earliest_workers.any(|port| port.first_timer.get() == timer.cast_signed())
+        // Check every worker, because several may have a call that is due at `earliest_due`. If only a plain
+        // timer is due then, no worker matches.
+        self.workers.iter().any(|port| {
+            let has_earliest_call = port.due().call == earliest_due;
+            has_earliest_call && port.first_call_timer.get() == timer.cast_signed()
+        })
     }
 
-    pub(crate) fn timers(&self) -> usize {
-        self.workers.iter().map(|port| port.timers()).sum()
+    pub(crate) fn timer_count(&self) -> usize {
+        self.workers.iter().map(|port| port.timer_count()).sum()
     }
 }

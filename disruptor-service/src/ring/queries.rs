@@ -25,14 +25,14 @@ pub(crate) struct Desk {
 }
 
 impl Desk {
-    /// Queues a query. It runs when the worker parks its state, or when someone calls [`serve`](Self::serve).
+    /// Queues a query. It runs when the worker parks its state, or when someone calls `run_if_parked`.
     pub(crate) fn push(&self, query: Query) {
         lock(&self.queries).push(query);
     }
 
-    /// Runs the queued queries if the state is parked. During a batch it isn't, and the worker runs the
-    /// queries when it parks the state again.
-    pub(crate) fn serve(&self) {
+    /// Runs the queued queries if the worker is between two batches, and so has left its state in `parked`.
+    /// Otherwise the worker runs the queries itself, when it calls `park` after its batch.
+    pub(crate) fn run_if_parked(&self) {
         if !lock(&self.queries).is_empty() {
             self.run(&lock(&self.parked));
         }
@@ -46,8 +46,8 @@ impl Desk {
         self.run(&parked);
     }
 
-    /// Gives the state back to its worker, once the running queries have finished. Returns `None` if no state
-    /// is parked, as after `close`.
+    /// Returns the state that the worker has left here with `park`, once the running queries have finished.
+    /// Returns `None` if there is no state, as after `close`.
     pub(crate) fn unpark(&self) -> Option<Box<dyn Any + Send>> {
         lock(&self.parked).take().map(|(state, _)| state)
     }
@@ -61,12 +61,15 @@ impl Desk {
         }
     }
 
-    /// Fails the queued queries, and drops the parked state. If a query is still reading the state, the state
-    /// stays in the desk.
+    /// Fails the queued queries, and drops the state that the worker has left in `parked`. If a query is
+    /// still reading the state, the state isn't dropped.
     pub(crate) fn close(&self) {
         let queries = std::mem::take(&mut *lock(&self.queries));
-        // A running query holds the lock of `parked`. With `try_lock`, closing doesn't wait for that query.
-        let state = self.parked.try_lock().ok().and_then(|mut parked| parked.take());
+        let state = match self.parked.try_lock() {
+            Ok(mut parked) => parked.take(),
+            // A running query holds the lock. Don't wait for that query.
+            Err(_) => None,
+        };
         // Both locks are released by now. A query that is dropped without having run fails for its caller.
         drop(queries);
         drop(state);

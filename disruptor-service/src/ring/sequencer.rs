@@ -31,88 +31,87 @@ pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) strict_from: Sequence,
     /// The entries whose outputs the leader has tested, as it tells the standbys. They get
     /// [`Header::CHECKED`].
-    pub(crate) checked: Range<Sequence>,
+    pub(crate) checked_by_leader: Range<Sequence>,
     /// The entries below this sequence were handled before, as a stored output or a snapshot shows, or by the
     /// live run. They get `Header::CHECKED` too.
     pub(crate) handled_below: Sequence,
-    /// See [`History::has_later_input`](crate::stored::contract::History::has_later_input).
-    pub(crate) has_later_input: bool,
+    /// True if the log may hold a later build's inputs, because the newest input type in the history
+    /// [differs](crate::stored::contract::History::newest_input_differs_from) from this build's.
+    pub(crate) checks_for_unknown_fields: bool,
     /// The highest version that this build implements.
-    build: u32,
+    max_version: u32,
     /// The skipped inputs, in ascending order.
     skipped: Vec<Sequence>,
     /// An event that no stage has seen.
-    initial: D::Event,
+    blank_event: D::Event,
     /// Runs the code that decodes the inputs.
     guard: Guard,
     ports: Arc<Ports>,
     /// The open session of each client.
     sessions: HashMap<u128, Session>,
     /// The identity that was last added to the ports, and its index.
-    latest: Identity,
-    latest_index: u64,
+    latest_identity: Identity,
+    latest_identity_index: u64,
     /// [`Header::IDENTIFIED`] if the last call that named its client has the latest identity, and otherwise
     /// 0.
-    continued_flag: u32,
+    inherited_identity_flag: u32,
 }
 
 impl<D: Declaration> Sequencer<D> {
     /// Creates a sequencer that continues at `cursor`.
     ///
-    /// - `continued` is what [`continued`](Self::continued) returned at that cursor: the identity that the
-    ///   next call inherits if it doesn't name its client.
-    /// - `build` is the highest version that this build implements.
+    /// - `inherited` is the identity that the next call inherits if it doesn't name its client.
+    /// - `max_version` is the highest version that this build implements.
     /// - `skipped` has the sequences of the skipped inputs, in ascending order.
     pub(crate) fn new(
         cursor: Cursor,
-        continued: Identity,
-        build: u32,
+        inherited: Identity,
+        max_version: u32,
         skipped: Vec<Sequence>,
         ports: &Arc<Ports>,
     ) -> Self {
         let mut sequencer = Self {
             cursor,
             strict_from: UNRECORDED,
-            checked: 0..0,
+            checked_by_leader: 0..0,
             handled_below: 0,
-            has_later_input: false,
-            build,
+            checks_for_unknown_fields: false,
+            max_version,
             skipped,
-            initial: D::event(),
+            blank_event: D::event(),
             // An empty stage name stands for the decoder of the inputs.
             guard: ports.signals.guard(""),
             ports: Arc::clone(ports),
-            // `open` changes nothing. It lists the sessions that are open.
-            sessions: lock(&ports.sessions).open(),
-            latest: Identity::default(),
-            latest_index: 0,
-            continued_flag: 0,
+            sessions: lock(&ports.sessions).open_by_client(),
+            latest_identity: Identity::default(),
+            latest_identity_index: 0,
+            inherited_identity_flag: 0,
         };
-        // The next call may not name its client, so restore the identity that it would inherit.
-        sequencer.continued_flag =
-            sequencer.identify(continued.caller.as_ref().map(Caller::as_str), continued.session, None);
+        // Make `inherited` the latest identity again, in case the next call inherits it.
+        sequencer.inherited_identity_flag =
+            sequencer.record_identity(inherited.caller.as_ref().map(Caller::as_str), inherited.session, None);
         sequencer
     }
 
     /// Returns the caller and the session that the next call inherits if it doesn't name its client.
     ///
-    /// Of the calls that a client sends together, only the first names the client. A snapshot between these
-    /// calls must therefore store the identity.
-    pub(crate) fn continued(&self) -> Identity {
-        let has_identity = self.continued_flag == Header::IDENTIFIED;
+    /// Of the calls that a client sends together, only the first names the client, and the others inherit its
+    /// identity. A snapshot can fall between these calls, so it must store that identity.
+    pub(crate) fn inherited_identity(&self) -> Identity {
+        let has_identity = self.inherited_identity_flag == Header::IDENTIFIED;
         if !has_identity {
             return Identity::default();
         }
-        // A call inherits no opening or closing of a session.
-        Identity { event: None, ..self.latest.clone() }
+        // `Identity::event` says that an entry has opened or closed a session. A call doesn't inherit that.
+        Identity { event: None, ..self.latest_identity.clone() }
     }
 
-    /// Makes this identity the latest one, so that the slot can refer to it by `latest_index`. It is added to
-    /// the ports only if it differs from the previous one. Returns the flag for the slot:
-    /// [`Header::IDENTIFIED`], or 0 if there is neither a caller nor a session, in which case nothing
-    /// changes.
+    /// Stores an entry's *identity*: its caller, its session, and any opening or closing of that session. The
+    /// entry's slot will refer to the identity by `latest_identity_index`.
+    ///
+    /// Returns a flag for that slot: [`Header::IDENTIFIED`], or 0 if there is neither a caller nor a session.
     #[inline(never)]
-    fn identify(
+    fn record_identity(
         &mut self,
         caller: Option<&str>,
         session: Option<Session>,
@@ -121,12 +120,12 @@ impl<D: Declaration> Sequencer<D> {
         if caller.is_none() && session.is_none() {
             return 0;
         }
-        let is_latest = self.latest.caller.as_ref().map(Caller::as_str) == caller
-            && self.latest.session == session
-            && self.latest.event == event;
-        if !is_latest {
-            self.latest = Identity { caller: caller.and_then(Caller::parse), session, event };
-            self.latest_index = self.ports.add_identity(self.latest.clone());
+        let is_same_as_latest = self.latest_identity.caller.as_ref().map(Caller::as_str) == caller
+            && self.latest_identity.session == session
+            && self.latest_identity.event == event;
+        if !is_same_as_latest {
+            self.latest_identity = Identity { caller: caller.and_then(Caller::parse), session, event };
+            self.latest_identity_index = self.ports.add_identity(self.latest_identity.clone());
         }
         Header::IDENTIFIED
     }
@@ -140,7 +139,7 @@ impl<D: Declaration> Sequencer<D> {
         };
         // A skipped entry still opens or closes its session, but the handlers don't get the event.
         let event_flag = if self.is_skipped(sequence) { 0 } else { Header::SESSION_EVENT };
-        let identity_flag = self.identify(caller, Some(session), Some(event));
+        let identity_flag = self.record_identity(caller, Some(session), Some(event));
         identity_flag | event_flag | Header::CHANGES_SESSIONS | Header::TICK
     }
 
@@ -195,9 +194,9 @@ impl<D: Declaration> Sequencer<D> {
                 Header::DELIVERY
             }
             ChannelEntry::Resume { sender, from, to } => {
-                // This service is the receiver of a halted channel. Move its position in the sender's
-                // messages to `to`, but only if that position is still `from`.
-                channels.move_inbox(sender, to, |position| position == from);
+                // An operator has resumed a halted channel, of which this service is the receiver. Move the
+                // position in that channel to `to`, but only if it is still `from`.
+                channels.move_inbox_if(sender, to, |position| position == from);
                 0
             }
         }
@@ -225,39 +224,41 @@ impl<D: Declaration> Sequencer<D> {
         // The time must never decrease from one slot to the next, even if this entry has an earlier one.
         self.cursor.time = self.cursor.time.max(time);
         let rule_flags = self.strict_flags(sequence) | self.checked_flag(sequence);
-        // This may change `latest_index`, so it must come before `timer_or_identity`, which reads that.
+        // This may change `latest_identity_index`, so it must come before `timer_or_identity_index`.
         let origin_flags = self.record_origin(entry);
         slot.header = Header {
             sequence,
             time: self.cursor.time,
-            timer: self.timer_or_identity(entry),
+            timer: self.timer_or_identity_index(entry),
             version: self.cursor.version,
             flags: Header::ENTRY | content_flags | rule_flags | origin_flags,
         };
         Ok(())
     }
 
-    /// Returns the timer of a scheduled call, and for any other entry the index of the latest identity. The
-    /// header has one field for both.
+    /// Returns the value for `Header::timer`, a field with two uses. For a scheduled call, it identifies the
+    /// call's timer. For any other entry, it is the index of the latest identity (a caller and a session).
     #[inline(always)]
-    fn timer_or_identity(&self, entry: Entry<'_>) -> u64 {
+    fn timer_or_identity_index(&self, entry: Entry<'_>) -> u64 {
         match entry {
             Entry::Call { origin: Origin::Timer { timer, .. }, .. } => timer,
-            _ => self.latest_index,
+            _ => self.latest_identity_index,
         }
     }
 
     /// Checks that a message from another service is the next one in its channel. If so, this advances the
     /// channel's position, and returns the entry. If not, it returns a tick, so that no handler gets the
-    /// message. An entry that is no message is returned unchanged.
+    /// message. An entry that isn't a message is returned unchanged.
+    ///
+    /// The check is needed because a message can be in the log twice, if a disk failure has hidden the first
+    /// copy from the thread that delivers messages.
     #[inline(always)]
     fn accept_message<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
-        let Entry::Call { input, origin: Origin::Message(end), caller: Some(sender), .. } = entry else {
+        let Entry::Call { input, origin: Origin::Message(position_after), caller: Some(sender), .. } = entry
+        else {
             return entry;
         };
-        // `end` is the channel's position after this message. The check is needed because a message can be in
-        // the log twice, if a disk failure has hidden the first copy from the thread that delivers messages.
-        let is_accepted = self.ports.channels.accept(sender, end, input);
+        let is_accepted = self.ports.channels.accept(sender, position_after, input);
         if is_accepted { entry } else { Entry::Tick }
     }
 
@@ -280,7 +281,7 @@ impl<D: Declaration> Sequencer<D> {
             }
             Entry::Tick => Header::TICK,
             Entry::Version(version) => {
-                check_version(version, self.build).map_err(|failure| failure.at(sequence))?;
+                check_version(version, self.max_version).map_err(|failure| failure.at(sequence))?;
                 self.cursor.version = self.cursor.version.max(version);
                 0
             }
@@ -292,7 +293,7 @@ impl<D: Declaration> Sequencer<D> {
                 Header::CHANGES_SESSIONS
             }
             Entry::Channel(entry) => self.change_channel(entry),
-            // These change nothing in the sequencer. Acting on them is left to the caller of `fill`.
+            // These change nothing here. The code that reads the log and calls `fill` acts on them.
             Entry::Hashes(_) | Entry::Snapshot | Entry::SnapshotHash(_) => 0,
         })
     }
@@ -301,14 +302,14 @@ impl<D: Declaration> Sequencer<D> {
     #[inline(always)]
     fn decode(&self, event: &mut D::Event, sequence: Sequence, input: &[u8]) -> Result<(), Failure> {
         let decoded = self.guard.run(sequence, FailureKind::Input, || {
-            // Clear what the slot's previous call has left. In a replay, this call might land in another
-            // slot, and would see other leftovers.
-            D::reset(event, &self.initial);
+            // The event still has data from the slot's previous call. Clear it, so that a replay gives the
+            // same result even if this call lands in another slot.
+            D::reset(event, &self.blank_event);
             // After a rollback to an older build, the log may hold inputs with fields that this build would
-            // drop. Only a replay can meet such inputs, so a live leader needn't check.
-            let may_be_from_later_build = self.has_later_input && !self.ports.is_live.get();
+            // drop. Only a replay meets them, so a live leader needn't check.
+            let may_be_from_later_build = self.checks_for_unknown_fields && !self.ports.is_live.get();
             if may_be_from_later_build {
-                check_fields::<D>(input)?;
+                reject_unknown_fields::<D>(input)?;
             }
             D::decode_input(event, input)
         });
@@ -319,8 +320,9 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns `STRICT` if the strict rules apply to an entry, plus `ALL_STRICT` if they apply to the whole
-    /// log. Under these rules, overdue timers fire in order, and outputs must read back after encoding.
+    /// From the sequence `strict_from` on, two *strict rules* apply: overdue timers fire in order, and an
+    /// encoded output must decode again. Returns `STRICT` if the rules apply to the entry with this sequence,
+    /// plus `ALL_STRICT` if they apply to the whole log.
     #[inline(always)]
     fn strict_flags(&self, sequence: Sequence) -> u32 {
         if self.strict_from == 0 {
@@ -332,33 +334,31 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// Returns `CHECKED` if the stages needn't test that the entry's outputs can be decoded again, and
-    /// otherwise 0. The test is needless if the entry was handled before, or if the leader has tested its
-    /// outputs.
+    /// The stages normally test that an entry's outputs can be decoded again. Returns `CHECKED` if they can
+    /// skip that test for this entry, and otherwise 0.
     #[inline(always)]
     fn checked_flag(&self, sequence: Sequence) -> u32 {
         let was_handled_before = sequence < self.handled_below;
-        let is_checked = was_handled_before || self.checked.contains(&sequence);
+        let is_checked = was_handled_before || self.checked_by_leader.contains(&sequence);
         if is_checked { Header::CHECKED } else { 0 }
     }
 
     /// Returns the flags that say where a call came from, or 0 if none applies. If the call has a caller or a
-    /// session, this also makes that the latest identity, to which the slot will refer.
+    /// session, this also records them as the slot's identity.
     #[inline(always)]
     fn record_origin(&mut self, entry: Entry<'_>) -> u32 {
         match entry {
             Entry::Call { origin: Origin::Timer { .. }, .. } => Header::SCHEDULED,
             Entry::Call { origin: Origin::Connection(first_call), caller, .. } => {
-                // Of the calls that a client sends together, only the first names the client, so `first_call`
-                // is `None` for the others. They inherit the first one's identity, and `continued_flag`
-                // remembers whether it had one.
+                // Of the calls that a client sends together, only the first names the client. For the others,
+                // `first_call` is `None`, and they inherit the caller and session that are recorded here.
                 if let Some(call) = first_call {
                     let session = self.sessions.get(&call.client).copied();
-                    self.continued_flag = self.identify(caller, session, None);
+                    self.inherited_identity_flag = self.record_identity(caller, session, None);
                 }
-                Header::FROM_CONNECTION | self.continued_flag
+                Header::FROM_CONNECTION | self.inherited_identity_flag
             }
-            Entry::Call { caller: caller @ Some(_), .. } => self.identify(caller, None, None),
+            Entry::Call { caller: caller @ Some(_), .. } => self.record_identity(caller, None, None),
             _ => 0,
         }
     }
@@ -366,7 +366,7 @@ impl<D: Declaration> Sequencer<D> {
 
 /// Fails if an input has a field that this build doesn't know, because a replay would lose its value.
 #[cold]
-fn check_fields<D: Declaration>(input: &[u8]) -> Result<(), BoxError> {
+fn reject_unknown_fields<D: Declaration>(input: &[u8]) -> Result<(), BoxError> {
     match ignored_field::<D>(input) {
         Some(field) => {
             Err(format!("this build would ignore `{field}`, which a later build has added").into())

@@ -39,9 +39,11 @@ enum Activity {
 }
 
 impl SideRun {
-    /// Makes this run a side run. `processed` returns how far its collector has got, and is called while no
-    /// batch can begin. Returns false, and changes nothing, if the collector is in a batch or the run is
-    /// aside already.
+    /// Sets this run aside: from now on it only runs the effects, and another run answers the calls. Returns
+    /// false, and changes nothing, if the run is aside already, or if its collector stage is in a batch.
+    ///
+    /// `processed` returns how far the collector has got. It is called under the lock, so no batch can begin
+    /// meanwhile.
     pub(crate) fn set_aside(&self, processed: impl FnOnce() -> Sequence) -> bool {
         let mut activity = lock(&self.0);
         if *activity != Activity::BetweenBatches {
@@ -60,8 +62,8 @@ impl SideRun {
         if let Activity::Aside { processed } = *lock(&self.0) { Some(processed) } else { None }
     }
 
-    /// Notes that the collector begins a batch, during which the run can't be set aside. Returns true if the
-    /// run is a side run already.
+    /// Notes that the collector stage begins a batch. Returns true if this run is *aside*, which means that
+    /// it only runs the effects. If it isn't, `set_aside` fails until the batch has ended.
     pub(crate) fn begin_batch(&self) -> bool {
         let mut activity = lock(&self.0);
         let is_aside = matches!(*activity, Activity::Aside { .. });
@@ -74,7 +76,7 @@ impl SideRun {
     /// Notes that the collector has ended its batch, and has handled every entry below `next`.
     pub(crate) fn end_batch(&self, next: Sequence) {
         match &mut *lock(&self.0) {
-            // A side run stays one, and only records its progress. Any other run can be set aside again.
+            // A run that was set aside stays aside, and only records its progress.
             Activity::Aside { processed } => *processed = next,
             activity => *activity = Activity::BetweenBatches,
         }

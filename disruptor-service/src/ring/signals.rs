@@ -6,25 +6,27 @@
 use std::sync::{Arc, Mutex};
 
 use crate::base::relaxed::Flag;
-use crate::base::sync::{Waker, lock};
+use crate::base::sync::{ThreadWaker, lock};
 use crate::handler::isolation::{Guard, Isolation};
 
 /// The values that exist once for each service, rather than once for each run.
 #[derive(Debug, Default)]
 pub(crate) struct Signals {
     /// Wakes the supervisor.
-    pub(crate) supervisor: Waker,
+    pub(crate) supervisor: ThreadWaker,
     pub(crate) leads: Flag,
     /// True once the server accepts no more connections, so that no session may expire.
-    pub(crate) is_unreachable: Flag,
+    pub(crate) are_grace_periods_paused: Flag,
     /// True while a server is about to start the service for the first time.
-    pub(crate) is_expected: Flag,
+    pub(crate) is_about_to_start: Flag,
     pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
 }
 
 impl Signals {
-    /// Returns the guard through which a stage runs the user's code. It catches panics, and reports to the
-    /// isolation. `stage` is empty for code that belongs to no single stage, such as decoding the inputs.
+    /// Returns the guard through which a stage runs the user's code. The guard catches panics. It also tells
+    /// `isolation`, if set, which handler is running, so that a crash of the process can be traced to it.
+    ///
+    /// `stage` is empty for code that belongs to no single stage, such as decoding the inputs.
     pub(crate) fn guard(&self, stage: &str) -> Guard {
         Guard::new(lock(&self.isolation).clone(), stage)
     }

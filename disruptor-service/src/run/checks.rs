@@ -10,7 +10,7 @@ use super::shared::{Shared, Streams};
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::sync::lock;
-use crate::snapshot::newest_snapshot;
+use crate::snapshot::read_newest_snapshot_end;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::position_name;
 use crate::stored::entry::{ChannelEntry, Entry};
@@ -20,10 +20,11 @@ use crate::stored::outputs::Written;
 use crate::stored::source::Source;
 
 /// Returns the name of an effect that has acted on the call with this sequence, if there is one.
-pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
+pub(crate) fn effect_that_acted_on(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
     let Some(manifest) = Manifest::load(log)? else { return Ok(None) };
-    // An earlier release wrote the entries below `strict_from`. It let an effect act on a call even if a
-    // stage had failed at that call. An operator must still be able to skip such a call, so report no effect.
+    // The entries below `strict_from` come from an earlier release, in which an effect could act on a call
+    // even if a stage had failed at that call. An operator must still be able to skip such a call, so report
+    // no effect.
     if sequence < manifest.strict_from {
         return Ok(None);
     }
@@ -34,8 +35,8 @@ pub(crate) fn effect_beyond(log: &impl Source, sequence: Sequence) -> Result<Opt
         if effect.first > sequence {
             continue;
         }
-        let is_past_call =
-            positions.iter().any(|(name, at)| *name == position_name(&effect.id) && *at > sequence);
+        let is_own = |name: &String| *name == position_name(&effect.id);
+        let is_past_call = positions.iter().any(|(name, position)| is_own(name) && *position > sequence);
         if is_past_call {
             return Ok(Some(effect.name.clone()));
         }
@@ -60,7 +61,7 @@ pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result
         | Entry::Received(_)
         | Entry::Channel(ChannelEntry::Resume { .. }) => false,
     };
-    Ok(log.find(sequence, is_proof)?.is_some() || effect_beyond(log, sequence)?.is_some())
+    Ok(log.find(sequence, is_proof)?.is_some() || effect_that_acted_on(log, sequence)?.is_some())
 }
 
 /// Returns true if the outputs, a snapshot or the log show that the stages have handled this entry.
@@ -70,13 +71,12 @@ pub(super) fn is_handled<D: Declaration>(
     sequence: Sequence,
 ) -> Result<bool, Failure> {
     let outputs_reach_entry =
-        matches!(Written::find(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    // An output of this entry or a later one shows that the stages got past the entry. They may have skipped
-    // it, though. `followed_skips` has every entry that a run of this process has skipped. That includes a
-    // standby's forced skips, even if a leader that lacked them has undone them since.
-    let was_skipped = lock(&shared.current).followed_skips.contains(&sequence);
+        matches!(Written::of_stream(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
+    // If the outputs reach the entry, the stages have either handled it or skipped it. So they are no proof
+    // if this process has ever skipped the entry, even if a leader has undone that skip since.
+    let was_skipped = lock(&shared.current).ever_skipped.contains(&sequence);
     let is_shown_by_outputs = outputs_reach_entry && !was_skipped;
-    Ok(is_shown_by_outputs || sequence < newest_snapshot(log)? || is_handled_in_log(log, sequence)?)
+    Ok(is_shown_by_outputs || sequence < read_newest_snapshot_end(log)? || is_handled_in_log(log, sequence)?)
 }
 
 /// Returns the reason why the input with this sequence must not be skipped: an effect has acted on it, or an
@@ -86,7 +86,7 @@ pub(crate) fn skip_obstacle<D: Declaration>(
     streams: &Streams,
     sequence: Sequence,
 ) -> Result<Option<String>, Failure> {
-    if let Some(effect) = effect_beyond(&streams.log, sequence)? {
+    if let Some(effect) = effect_that_acted_on(&streams.log, sequence)? {
         return Ok(Some(format!("the effect `{effect}` has acted on call {sequence}")));
     }
     if is_handled(shared, streams, sequence)? {
@@ -128,8 +128,8 @@ pub(super) fn force_skips<D: Declaration>(
         check_forced_skip(sequence, log.next_sequence(), || is_handled(shared, streams, sequence))?;
         decisions.force_skip(sequence);
         decisions.save(log)?;
-        // The decisions are saved as a note of the log. This flag makes a leader wait until the standbys have
-        // that note, before it runs effects or writes outputs.
+        // `save` has written a *note*, a small value that is replicated beside the log. This flag makes a
+        // leader wait until the standbys have the note, before it runs effects or writes outputs.
         lock(&shared.current).has_unreplicated_notes = true;
     }
     Ok(decisions)

@@ -41,39 +41,49 @@ impl<'a, R> EffectWatchdog<'a, R> {
     pub(super) fn is_stuck(&self) -> bool {
         let effects = &self.ports.effects;
         // An effect has work if its position is behind the entries that the service has processed.
-        let has_work = effects.iter().any(|effect| effect.next() < self.gate.processed());
+        let has_work = effects.iter().any(|effect| effect.position() < self.gate.processed());
         // Positions only grow, so their sum changes whenever an effect moves.
-        let sum: Sequence = effects.iter().map(EffectPort::next).sum();
-        let previous_sum = self.position_sum.replace(Some(sum));
-        let is_stalled = has_work && previous_sum == Some(sum);
-        if !is_stalled {
+        let sum: Sequence = effects.iter().map(EffectPort::position).sum();
+        let has_moved = self.position_sum.get() != Some(sum);
+        self.position_sum.set(Some(sum));
+        if has_moved || !has_work {
             self.stalled_since.set(Instant::now());
         }
         self.stalled_since.get().elapsed() >= MAX_STALL_AT_STOP
     }
 }
 
-/// On the leader, stores the ids of this build's effects in a note of the log, from which standbys learn
-/// them, and removes the positions of all other effects. Returns true if the note has changed.
-pub(super) fn announce(log: &Stream, manifest: &Manifest) -> Result<bool, Failure> {
-    // A position that no effect advances would block retention forever.
+/// Removes the positions of the effects that the manifest lacks. A position that no effect advances would
+/// block retention forever.
+pub(super) fn remove_unused_positions(log: &Stream, manifest: &Manifest) -> Result<(), Failure> {
     for (name, _) in log.effect_positions()? {
-        if !manifest.effects().any(|effect| position_name(&effect.id) == name) {
+        let has_effect = manifest.effects().any(|effect| position_name(&effect.id) == name);
+        if !has_effect {
             log.remove_consumer(&name).map_err(Failure::storage)?;
         }
     }
-    let ids: String = manifest.effects().flat_map(|effect| [&effect.id, "\n"]).collect();
-    if log.note(NOTE).is_ok_and(|note| note.as_deref() == Some(ids.as_bytes())) {
+    Ok(())
+}
+
+/// On the leader, saves the ids of this build's effects for the standbys, in a *note*: a small value that is
+/// replicated beside the log. Returns true if the note has changed.
+pub(super) fn save_list(log: &Stream, manifest: &Manifest) -> Result<bool, Failure> {
+    let mut ids = String::new();
+    for effect in manifest.effects() {
+        ids.push_str(&effect.id);
+        ids.push('\n');
+    }
+    let is_saved = matches!(log.note(NOTE), Ok(Some(saved)) if saved == ids.as_bytes());
+    if is_saved {
         return Ok(false);
     }
     log.save_note(NOTE, ids.as_bytes()).map_err(Failure::storage)?;
     Ok(true)
 }
 
-/// Sets `is_unknown_to_leader` for each effect that the leader's note doesn't list, and clears it for the
-/// others. On a standby, an unlisted effect skips its calls instead of waiting for the leader.
-/// If the note is missing or can't be read, nothing changes.
-pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
+/// Marks which of this build's effects the leader's list of effects lacks. On a standby, such an effect skips
+/// its calls instead of waiting for the leader. If the list is missing or can't be read, nothing changes.
+pub(super) fn mark_unknown_to_leader(log: &Stream, ports: &Ports, manifest: &Manifest) {
     if !ports.effects.is_empty()
         && let Ok(Some(ids)) = log.listed_effects()
     {
@@ -83,14 +93,16 @@ pub(super) fn compare(log: &Stream, ports: &Ports, manifest: &Manifest) {
     }
 }
 
-/// Repeats [`compare`] if the leader's list of effects has changed, so that an effect on a standby stops
-/// skipping calls once the leader has that effect too.
+/// On a standby, an effect skips its calls while the leader's list of effects lacks it. If any effect is
+/// skipping, this checks the list again, unless the list's version is still `known_version`.
 ///
-/// Call this before each batch. A new leader's list reaches a standby before that leader's calls do. So if
-/// the new leader has the effect, the standby stops skipping before the first of those calls.
-///
-/// `known_version` is the version of the list's note at the last comparison.
-pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_version: &mut Option<u64>) {
+/// Call this before each batch. A new leader's list arrives before its calls, so the skipping ends in time.
+pub(super) fn recheck_unknown_to_leader(
+    log: &Stream,
+    ports: &Ports,
+    manifest: &Manifest,
+    known_version: &mut Option<u64>,
+) {
     let is_any_skipping = ports.effects.iter().any(|port| port.is_unknown_to_leader.get());
     if !is_any_skipping {
         return;
@@ -98,7 +110,7 @@ pub(super) fn follow(log: &Stream, ports: &Ports, manifest: &Manifest, known_ver
     let list_version = Some(log.note_version(NOTE));
     if list_version != *known_version {
         *known_version = list_version;
-        compare(log, ports, manifest);
+        mark_unknown_to_leader(log, ports, manifest);
     }
 }
 
@@ -107,9 +119,9 @@ pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<
     let mut ports = Vec::new();
     for stage in effect_stages::<D>() {
         let id = &manifest.stage(D::STAGES[stage].name).id;
-        // Choose where the effect starts if it has no position. A new effect starts at the log's end, because
-        // it must not run for old calls. A known effect has lost its position, and starts at 0. It then runs
-        // again for every call that recovery replays after the snapshot.
+        // A new effect starts at the log's end, because it must not run for old calls. If a known effect has
+        // no position, the position was lost. Such an effect starts at 0, and so runs again for every call
+        // that recovery replays after the snapshot.
         let start_if_missing = if is_new_effect(log, id) { log.next_sequence() } else { 0 };
         let position = log.position(&position_name(id), start_if_missing).map_err(Failure::storage)?;
         ports.push(EffectPort::new(stage, Some(position)));

@@ -28,23 +28,23 @@ const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a run has started with.
 pub(super) struct Attempt {
-    pub(super) judged: Judged,
+    pub(super) build_check_inputs: BuildCheckInputs,
     pub(super) decisions: Result<Decisions, Failure>,
 }
 
 impl Attempt {
-    /// Whether a standby whose build didn't fit the stored data should start another run, because the build
-    /// might fit now. It should if this attempt failed on the settings or a snapshot, and if something has
-    /// changed since it began: the manifest, a snapshot, or whether this replica leads.
+    /// Whether a failed standby should try another run. If its build didn't fit the stored data, the build
+    /// may fit once the manifest, the snapshots or the replica's role have changed.
     fn should_recheck_build<D: Declaration>(
         &self,
         shared: &Shared<D>,
         streams: &Streams,
         failure: &Failure,
     ) -> bool {
-        let is_misfit = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
-        let was_standby = !self.judged.leads;
-        is_misfit && was_standby && Judged::now(shared, streams) != self.judged
+        let did_not_fit = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
+        let was_standby = !self.build_check_inputs.leads;
+        let have_inputs_changed = || BuildCheckInputs::now(shared, streams) != self.build_check_inputs;
+        did_not_fit && was_standby && have_inputs_changed()
     }
 
     /// Whether the stored decisions, such as skips, have changed since this attempt began.
@@ -55,13 +55,14 @@ impl Attempt {
 
 /// The inputs of the check whether this build may run on the stored data. If they change, so may its result.
 #[derive(PartialEq, Eq)]
-pub(super) struct Judged {
+pub(super) struct BuildCheckInputs {
     leads: bool,
     /// The versions of the notes with the manifest and the snapshots. A version grows with each save.
     note_versions: [u64; 3],
 }
 
-impl Judged {
+impl BuildCheckInputs {
+    /// Reads the replica's current role, and the current versions of the stored manifest and snapshots.
     pub(super) fn now<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> Self {
         let leads = shared.signals.leads.get();
         // `NOTES` names the two notes that hold snapshots.
@@ -93,9 +94,11 @@ impl Refusal {
     }
 }
 
-/// Reports a failure, and waits until another run may succeed, or the service is told to stop. While it
-/// waits, the leader also records a decision for the failure, once one is allowed. `attempt` describes the
-/// start of the failed run.
+/// Reports a failure, and waits until another run may succeed, or the service is told to stop. `attempt`
+/// describes the start of the failed run.
+///
+/// While the leader waits, it records a decision for the failure, such as a skip, once the operator allows
+/// one. It may also refuse the failed call, which skips the call without the operator.
 pub(super) fn wait<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -108,11 +111,12 @@ pub(super) fn wait<D: Declaration>(
     note_earlier_answer(shared, streams, refusal, &mut failure);
     let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
+    let call_to_refuse = refusal.call();
     loop {
         // Read the restart command before `decide_or_report` runs. If the operator has allowed a skip and
         // then asked for a restart, the skip is thus recorded before the restart.
         let must_restart = lock(&shared.commands).restart;
-        if let Some(next) = decide_or_report(shared, streams, &failure, attempt, refusal.call()) {
+        if let Some(next) = decide_or_report(shared, streams, &failure, attempt, call_to_refuse) {
             return next;
         }
         if must_restart || attempt.should_recheck_build(shared, streams, &failure) || is_retry_due() {
@@ -135,9 +139,10 @@ fn decide_or_report<D: Declaration>(
     attempt: &Attempt,
     call_to_refuse: Option<Sequence>,
 ) -> Option<Next> {
-    let decided = decide(shared, streams, failure, call_to_refuse.is_some());
-    // If the service is stopping, `decide` may have returned before its decision was replicated. The next
-    // leader might then apply the failed call, so the client must not be told that its call was refused.
+    let may_skip_without_operator = call_to_refuse.is_some();
+    let decided = record_decision_if_allowed(shared, streams, failure, may_skip_without_operator);
+    // If the service is stopping, the decision may not be replicated. The next leader might then apply the
+    // failed call, so the client must not be told that its call was refused.
     let is_stopping = shared.is_stopping();
     if decided.is_ok() && !is_stopping && attempt.has_new_decision(streams) {
         interrupt_after_decision(shared, failure, call_to_refuse);
@@ -149,7 +154,7 @@ fn decide_or_report<D: Declaration>(
     }
     // Fail the calls in flight only now, so that the status already shows the failure when their callers
     // check it.
-    shared.gate.interrupt(failure, None);
+    shared.gate.interrupt_callers(failure);
     if is_stopping { Some(Next::Stop) } else { None }
 }
 
@@ -164,8 +169,10 @@ fn may_pass_by_itself<D: Declaration>(shared: &Shared<D>, failure: &Failure) -> 
     lacks_snapshot && !shared.signals.leads.get()
 }
 
-/// Fails the calls in flight with `Interrupted`, which leaves open whether they were applied. If the decision
-/// has refused a call, the reason names that call, and its caller can be told that it had no effect.
+/// Fails the calls in flight with `Interrupted`, which leaves open whether they were applied.
+///
+/// `refused_call` is the call that the service has decided to skip by itself, if any. That call certainly had
+/// no effect, and the gate can tell its caller so.
 fn interrupt_after_decision<D: Declaration>(
     shared: &Shared<D>,
     failure: &Failure,
@@ -176,23 +183,21 @@ fn interrupt_after_decision<D: Declaration>(
             let reason = format!("call {sequence} was refused: {}", failure.reason);
             shared.gate.interrupt(&reason, refused_call);
         }
-        None => shared.gate.interrupt(failure, None),
+        None => shared.gate.interrupt_callers(failure),
     }
 }
 
-/// Decides whether the service may refuse the failed call. It must be a client's call whose output can't be
-/// stored, with no sign that an earlier run answered it.
+/// Decides whether the service may refuse the failed call, which skips it without the operator. The call must
+/// be a client's, with an output that can't be stored, and with no sign that an earlier run answered it.
 fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Refusal {
-    // `is_refusal` only says that a client's call has emitted an output that can't be stored. The checks
-    // below decide whether the call is refused.
+    let is_client_call_with_unstorable_output = failure.is_refusal;
     let sequence = match failure.sequence {
-        Some(sequence) if failure.is_refusal => sequence,
+        Some(sequence) if is_client_call_with_unstorable_output => sequence,
         _ => return Refusal::NotAllowed,
     };
-    // `live_from` is where the log ended when this replica went live as its leader. An earlier call may have
-    // been answered by another leader.
+    // With a quorum, another leader may have answered a call from before this replica went live.
     let may_be_from_other_leader =
-        streams.log.has_quorum() && lock(&shared.current).live_from.is_none_or(|from| sequence < from);
+        streams.log.has_quorum() && lock(&shared.current).sole_leader_from.is_none_or(|from| sequence < from);
     if may_be_from_other_leader {
         // With another build or other limits, that leader may have stored the output and answered the call.
         // `is_handled` can't rule that out, because a leader's last answers leave no trace in the log.
@@ -212,7 +217,7 @@ fn note_earlier_answer<D: Declaration>(
     refusal: Refusal,
     failure: &mut Failure,
 ) {
-    // The service won't skip this call by itself, so tell the operator what to check before skipping it.
+    // If another leader may have answered the call, only the operator can skip it. Say what to check first.
     if refusal == Refusal::MaybeAnsweredElsewhere {
         failure.reason += "; the call arrived before this server last became the leader, and may \
                            have been answered, so first check that all servers have the same build and \
@@ -239,67 +244,69 @@ fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure,
     if failure.kind == FailureKind::Diverged {
         return commands.accepted_divergences.contains(&sequence);
     }
-    // An answered call can't be skipped, but the operator's request for it still counts here. `decide` then
-    // goes on to `check_skippable`, whose error tells the operator why the skip is impossible.
+    // An answered call can't be skipped. The request still counts here, so that the attempt to record the
+    // skip fails, and tells the operator why.
     (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence)
 }
 
 /// Records a skip or an accepted divergence for this failure, if this replica may decide that now.
-/// `may_refuse` says that the service may skip the call without the operator.
 ///
 /// After recording, it waits until the decision is replicated, or the service is told to stop. It also
 /// returns `Ok` if it has recorded nothing.
-fn decide<D: Declaration>(
+fn record_decision_if_allowed<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
     failure: &Failure,
-    may_refuse: bool,
+    may_skip_without_operator: bool,
 ) -> Result<(), Failure> {
-    let Some(sequence) = sequence_to_decide(shared, failure, may_refuse) else { return Ok(()) };
+    let Some(sequence) = sequence_to_decide(shared, failure, may_skip_without_operator) else {
+        return Ok(());
+    };
     let mut decisions = Decisions::load(&streams.log)?;
     if failure.kind == FailureKind::Input {
         check_skippable(shared, streams, failure, sequence)?;
     }
     if needs_empty_note(streams)? {
-        // This is the first decision, so `decisions` is still empty. Replicate that empty note first. If a
-        // new leader misses the decision, it undoes the decision by sending this note to the other replicas.
+        // `decisions` is still empty. Replicate the empty list first, so that a new leader that misses this
+        // decision has a list with which to overwrite the other replicas' lists.
         decisions.save(&streams.log)?;
-        let is_replicated = shared.wait_for_standbys(&streams.log);
+        let is_replicated = shared.wait_for_note_replication(&streams.log);
         if !is_replicated {
             return Ok(());
         }
     }
     // This is the manifest with which the failed run started.
     let planned_manifest = lock(&shared.current).manifest.clone();
-    // `allow` adds the skip. For a divergence, it instead accepts all differences up to the log's end.
-    decisions.allow(failure, planned_manifest.as_ref(), streams.log.next_sequence());
+    let log_end = streams.log.next_sequence();
+    decisions.skip_or_accept_divergence(failure, planned_manifest.as_ref(), log_end);
     decisions.save(&streams.log)?;
     use_up_permission(shared, sequence);
-    let is_replicated = shared.wait_for_standbys(&streams.log);
+    let is_replicated = shared.wait_for_note_replication(&streams.log);
     if is_replicated {
-        // Store the number of the recovery whose run has failed. The operator's command reads it, to learn
-        // that the decision for that failure is replicated.
-        shared.update(|current| current.decided_recovery = current.status.recoveries);
+        // Tell the operator's command that the decision is replicated. Each run starts with a recovery, so
+        // the count `recoveries` identifies the failed run.
+        shared.update(|current| current.last_recovery_with_replicated_decision = current.status.recoveries);
     }
     Ok(())
 }
 
-/// Returns the failure's sequence if this replica may record a decision for it now. Only the leader may, and
-/// only if the operator has allowed it or the service refuses the call.
+/// Returns the failure's sequence if this replica may now record a decision for the failure, such as a skip.
+/// The replica must lead, and needs the operator's permission unless `may_skip_without_operator`.
 fn sequence_to_decide<D: Declaration>(
     shared: &Shared<D>,
     failure: &Failure,
-    may_refuse: bool,
+    may_skip_without_operator: bool,
 ) -> Option<Sequence> {
-    // A service that is stopping records no decision of the operator, but does record its own refusal.
-    if shared.is_stopping() && !may_refuse {
+    let needs_operator = !may_skip_without_operator;
+    if shared.is_stopping() && needs_operator {
         return None;
     }
     let sequence = failure.sequence?;
     if !shared.signals.leads.get() {
         return None;
     }
-    if is_allowed_by_operator(shared, failure, sequence) || may_refuse { Some(sequence) } else { None }
+    let is_allowed = is_allowed_by_operator(shared, failure, sequence) || may_skip_without_operator;
+    if is_allowed { Some(sequence) } else { None }
 }
 
 /// Fails if the input at `sequence` must not be skipped, because an effect has acted on it, or an earlier run
@@ -316,10 +323,11 @@ fn check_skippable<D: Declaration>(
     Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() })
 }
 
-/// Whether an empty note of decisions must be replicated before the first decision, as `quorum` requires.
+/// Whether the note that stores the decisions, such as skips, must be created empty and replicated before the
+/// first decision is added.
 ///
-/// A new leader that has missed a decision undoes it by sending its own note to the other replicas. On NATS,
-/// that works only if it has such a note.
+/// With `quorum`, a new leader may have missed a decision. That leader undoes the decision by sending its own
+/// copy of the note to the other replicas. On NATS, a leader can do that only if it has a copy.
 fn needs_empty_note(streams: &Streams) -> Result<bool, Failure> {
     if !streams.log.has_quorum() {
         return Ok(false);

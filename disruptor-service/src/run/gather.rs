@@ -32,8 +32,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(3);
 pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
     // Without a directory, this process runs all stages. `Places::check` rejects any other configuration.
     let Some(directory) = shared.config.directory.as_deref() else { return Ok(()) };
-    // `elsewhere` lists the stages that other processes must run.
-    if wiring.elsewhere.is_empty() {
+    if wiring.stages_elsewhere.is_empty() {
         return Ok(());
     }
     let listener = Listener::bind(directory).map_err(|error| cannot_listen(directory, error))?;
@@ -42,7 +41,8 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
     let has_side_run = wiring.ports.has_side_run.get();
     let ring = ring_name(directory, has_side_run).map_err(|error| cannot_listen(directory, error))?;
     let mut links = Vec::new();
-    let gathered = accept_processes::<D>(shared, &listener, directory, wiring.elsewhere.clone(), &mut links);
+    let missing = wiring.stages_elsewhere.clone();
+    let gathered = accept_processes::<D>(shared, &listener, directory, missing, &mut links);
     // Even if the wait has failed, the status is cleared, and `wiring` gets the links so far.
     shared.update(|current| current.status.missing_stages.clear());
     let shared = Arc::clone(shared);
@@ -59,7 +59,8 @@ fn accept_processes<D: Declaration>(
     mut missing: Vec<usize>,
     links: &mut Vec<Arc<Link>>,
 ) -> Result<(), Failure> {
-    let mut warn_at = Some(Instant::now() + WARNING_DELAY);
+    let warn_at = Instant::now() + WARNING_DELAY;
+    let mut has_warned = false;
     loop {
         let names: Vec<_> = missing.iter().map(|stage| D::STAGES[*stage].name).collect();
         // Compare first, because `update` wakes everyone who waits for a change of the service.
@@ -72,10 +73,9 @@ fn accept_processes<D: Declaration>(
         if shared.is_stopping() {
             return Err(stopping());
         }
-        if warn_at.is_some_and(|at| Instant::now() >= at) {
-            // Warn only once.
-            warn_at = None;
-            warn::<D>(&names, directory);
+        if !has_warned && Instant::now() >= warn_at {
+            has_warned = true;
+            warn_of_missing_stages::<D>(&names, directory);
         }
         // Wait only briefly, in order to notice a stop. `None` means that no process has connected.
         let accepted =
@@ -93,11 +93,11 @@ fn cannot_listen(directory: &Path, error: io::Error) -> Failure {
     Failure::storage(format!("cannot listen in {}: {error}", directory.display()))
 }
 
-/// Removes the shared-memory ring that a run has left behind because it ended before every stage had
-/// attached. A ring to which all stages have attached removes itself.
+/// Removes a leftover shared-memory ring, if there is one. A ring removes itself once all stages have
+/// attached, so it is left over only if its run has ended before that.
 pub(super) fn remove_ring(config: &Config) {
     let Some(directory) = config.directory.as_deref() else { return };
-    // Try both names that `gather` can give a ring: with a side run, and without one.
+    // The ring's name depends on whether its run had a side run, so try both names.
     for has_side_run in [false, true] {
         if let Ok(name) = ring_name(directory, has_side_run)
             && let Ok(ring) = disruptor_ipc::Ring::open(name)
@@ -107,7 +107,7 @@ pub(super) fn remove_ring(config: &Config) {
     }
 }
 
-fn warn<D: Declaration>(stages: &[&str], directory: &Path) {
+fn warn_of_missing_stages<D: Declaration>(stages: &[&str], directory: &Path) {
     // Don't panic if stderr is closed.
     let _ = writeln!(
         io::stderr(),
@@ -129,10 +129,11 @@ fn admit<D: Declaration>(
     stream.set_read_timeout(Some(SOCKET_TIMEOUT))?;
     stream.set_write_timeout(Some(SOCKET_TIMEOUT))?;
     let (hello, _) = message::read::<Hello>(&stream)?;
-    let build = message::build::<D>(shared.config.version);
+    let build = message::describe_build::<D>(shared.config.version);
     if hello.build != build {
         // Tell the process why it is refused, and which build the main process has.
-        return message::write(&stream, &Down::Refused { build }, &[]).map(|()| None);
+        message::write(&stream, &Down::Refused { build }, &[])?;
+        return Ok(None);
     }
     let stages: Vec<_> = missing.extract_if(.., |stage| hello.stages.contains(stage)).collect();
     if stages.is_empty() {

@@ -52,9 +52,8 @@ impl Pace {
             Role::Live { has_effects: true } | Role::Replaying => bulk,
             Role::Standby => {
                 let now = clock();
-                // A standby yields, so that it doesn't delay the threads that replicate. Yielding can take
-                // long, so the standby stops once it has been behind for `MAX_YIELDING_TIME`. That time
-                // counts from its first turn after `note_caught_up`.
+                // A standby yields, so that it doesn't delay the threads that replicate. But a yield can take
+                // long, so the standby stops yielding once it has been behind for `MAX_YIELDING_TIME`.
                 let behind_since = *self.behind_since.get_or_insert(now);
                 if now - behind_since < MAX_YIELDING_TIME {
                     Turn { max_entries: STANDBY_ENTRIES, yields: true }

@@ -35,7 +35,7 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::Identity;
 use crate::base::status::SnapshotStatus;
-use crate::base::sync::{catch, lock, time};
+use crate::base::sync::{catch_panic, lock, time};
 use crate::calls::clients::Clients;
 use crate::channels::SavedChannels;
 use crate::recovery::watch::Watch;
@@ -84,25 +84,27 @@ pub(super) fn start<D: Declaration>(
     let tail = recovery.read_outputs_to_compare()?;
     recovery.report(loaded.status);
 
-    // Start the stages from the snapshot's contents. They will send their parts of each new snapshot over
-    // this channel, to the thread that writes it.
-    let (sender, parts) = channel();
-    let ports = recovery.open_ports(side_run_effects, loaded.sessions, &loaded.states, sender)?;
+    // The stages will send their parts of each new snapshot over this channel, to the snapshot thread.
+    let (part_sender, part_receiver) = channel();
+
+    // Start the stages from the loaded snapshot's contents.
+    let ports = recovery.open_ports(side_run_effects, loaded.sessions, &loaded.states, part_sender)?;
     ports.channels.restore(loaded.channels, D::TARGETS);
     let collector = recovery.collector(loaded.replies, loaded.clients, tail);
     let mut wiring = recovery.wire(&ports, loaded.states, collector)?;
-    let Launched { feed, monitor, join, host, replicate } = launch(shared, &mut wiring)?;
+    let Launched { feed, monitor, join: stop_stages, feeder_sender, replicate } =
+        launch(shared, &mut wiring)?;
 
     // Start the threads that write snapshots, feed the log to the stages, and run queries.
     let consumer = log.consumer(Start::At(recovery.cursor.next));
     let handle = recovery.run_handle(ports, monitor, &consumer);
     let writer = recovery.snapshot_writer(&handle, store, outputs_hold, loaded.hash);
-    let sequencer = recovery.sequencer(&handle.ports, loaded.continued);
-    let feeder = recovery.feeder(&writer, consumer, sequencer, replicate, &wiring.placement);
+    let sequencer = recovery.sequencer(&handle.ports, loaded.inherited);
+    let feeder = recovery.feeder(&writer, consumer, sequencer, Replicate::new(replicate), &wiring.placement);
     let threads = Threads {
-        stages: join,
-        snapshots: spawn_snapshots(writer, parts),
-        feeder: spawn_feeder(feeder, feed, host, &wiring.placement),
+        stop_stages,
+        snapshots: spawn_snapshots(writer, part_receiver),
+        feeder: spawn_feeder(feeder, feed, feeder_sender, &wiring.placement),
     };
     spawn_queries::<D>(&handle.ports);
 
@@ -131,7 +133,6 @@ fn handled_end(found: &Survey, written: Written) -> Sequence {
     match written {
         // `sequence` is that of the log's entry that has caused the output.
         Written::UpTo(last_output) => snapshot_end.max(last_output.sequence + 1),
-        // The stream holds no output.
         Written::Count(_) => snapshot_end,
     }
 }
@@ -143,22 +144,23 @@ struct Loaded<R> {
     states: Vec<Saved>,
     replies: Replies,
     clients: Clients<R>,
-    continued: Identity,
+    inherited: Identity,
     sessions: Sessions,
     channels: SavedChannels,
 }
 
 impl<R> Loaded<R> {
+    /// Returns what a run starts with if it has no snapshot, and so begins at the start of the log.
     fn empty() -> Self {
+        // No call precedes sequence 0, so no client counts as forgotten.
+        let clients_forgotten_up_to = -1;
         Self {
             status: None,
             hash: None,
             states: Vec::new(),
             replies: Replies::default(),
-            // The argument is the last sequence that may hold a call of a client that the table lacks. At the
-            // start of the log, there is none.
-            clients: Clients::new(-1),
-            continued: Identity::default(),
+            clients: Clients::new(clients_forgotten_up_to),
+            inherited: Identity::default(),
             sessions: Sessions::default(),
             channels: SavedChannels::default(),
         }
@@ -176,13 +178,14 @@ impl<R> Loaded<R> {
             }),
             hash: Some(snapshot.hash()),
             sessions: snapshot.sessions()?,
-            // An older build's snapshot has no table of clients. All clients with calls before the snapshot
-            // then count as forgotten, so their retries get an unknown outcome and aren't applied twice.
+            // An older build's snapshot has no table of clients. Then use an empty table, in which every
+            // client with a call up to `next - 1` counts as forgotten. Such a client's retries get an unknown
+            // outcome, and aren't applied twice.
             clients: Clients::decode(&snapshot.clients, D::decode_reply)
                 .unwrap_or_else(|| Clients::new(next - 1)),
             states: snapshot.states,
             replies: snapshot.replies,
-            continued: snapshot.continued,
+            inherited: snapshot.inherited,
             channels: snapshot.channels,
         })
     }
@@ -202,12 +205,12 @@ struct Recovery<'a, D: Declaration> {
     manifest: Manifest,
     /// The stored manifest, and the version that its note had before it was read.
     stored_manifest: Manifest,
-    note_version: u64,
-    /// See [`Watch::planned_at`].
-    planned_at: Option<Sequence>,
+    manifest_version: u64,
+    /// See [`Watch::planned_for_log_end`].
+    planned_for_log_end: Option<Sequence>,
     resharded: Vec<String>,
-    /// See [`Sequencer::has_later_input`].
-    has_later_input: bool,
+    /// See [`Sequencer::checks_for_unknown_fields`].
+    may_have_later_inputs: bool,
     /// The samples of the newest snapshot, and why a snapshot was left out.
     samples: Vec<Sample>,
     snapshot_problem: Option<String>,
@@ -222,11 +225,11 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Streams { log, outputs }: &'a Streams,
         decisions: Decisions,
     ) -> Result<(Self, Loaded<D::Reply>), Failure> {
-        let written = Written::find(outputs)?;
+        let written = Written::of_stream(outputs)?;
         let leads = shared.signals.leads.get();
-        // Take the version before `survey` reads the manifest. If the manifest changes in between, the run
-        // then sees a newer version, and reads the manifest again.
-        let note_version = log.note_version(manifest::NOTE);
+        // Read the version before `survey` reads the manifest. If the manifest changes in between, the run
+        // later sees a newer version, and reads it again.
+        let manifest_version = log.note_version(manifest::NOTE);
         let found = survey(log, &lock(&shared.recipe), &shared.config, &decisions, Some(written))?;
 
         // `judge` consumes the survey, so first copy what the run needs from it.
@@ -250,11 +253,11 @@ impl<'a, D: Declaration> Recovery<'a, D> {
 
         let preconditions =
             Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
-        // Changes such as a new stage take effect at the end of the log, which only a leader knows. If the
-        // log ends elsewhere when the run goes live, such changes must be planned again.
-        let planned_at = if leads { Some(log_end) } else { None };
+        // A change such as a new stage takes effect at the end of the log, and only a leader knows that end.
+        // If the end has moved by the time the run goes live, the change must be planned again.
+        let planned_for_log_end = if leads { Some(log_end) } else { None };
         // True if the log may hold inputs of a later build, as after a rollback.
-        let has_later_input = manifest.schemas.has_later_input(&shared.config.contract);
+        let may_have_later_inputs = manifest.schemas.newest_input_differs_from(&shared.config.contract);
         let recovery = Self {
             shared,
             log,
@@ -265,10 +268,10 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             written,
             manifest,
             stored_manifest,
-            note_version,
-            planned_at,
+            manifest_version,
+            planned_for_log_end,
             resharded,
-            has_later_input,
+            may_have_later_inputs,
             samples,
             snapshot_problem,
             preconditions,
@@ -303,9 +306,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
                 self.replace_id_with_name(stage);
             }
             current.manifest = Some(self.manifest.clone());
-            // Add to the inputs that earlier runs of this process have skipped. `checks::is_handled` needs
-            // them all, because outputs that come after a skipped input don't prove that it was handled.
-            current.followed_skips.extend(self.decisions.skipped_inputs());
+            // A later entry's output proves that an input was handled, unless the input was ever skipped.
+            current.ever_skipped.extend(self.decisions.skipped_inputs());
         });
     }
 
@@ -316,8 +318,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// Creates the ports, which the run's threads share. `states` are the loaded states of the stages, and
-    /// `parts` leads to the thread that writes snapshots.
+    /// Creates the ports, which are the data that the run's threads share. `states` are the loaded states of
+    /// the stages, and `parts` sends the parts of a snapshot to the thread that writes it.
     fn open_ports(
         &self,
         side_run_effects: Option<Arc<[EffectPort]>>,
@@ -327,7 +329,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> Result<Arc<Ports>, Failure> {
         let has_side_run = side_run_effects.is_some();
         let effects = match side_run_effects {
-            // The side run runs the effects, so use its ports for them.
+            // An earlier run, the side run, goes on running the effects. Share its ports for them.
             Some(effects) => effects,
             // This run has the effects, which resume at their stored positions.
             None => effects::open::<D>(self.log, &self.manifest)?.into(),
@@ -337,7 +339,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         self.estimate_clone_cost(&ports, states);
         ports.strict_from.set(self.manifest.strict_from);
         ports.version.set(self.cursor.version.into());
-        ports.outputs.set(self.produced.count as i64);
+        ports.output_count.set(self.produced.count as i64);
         Ok(ports)
     }
 
@@ -358,15 +360,16 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         // The outputs' sync may wait for `LINGER`, because a recovery rewrites any outputs that a crash
         // loses.
         let publisher = self.outputs.publisher().linger(outputs::LINGER);
+        // The log recognizes a retry within this many entries of the original call, whose reply must be kept.
+        let retry_window = self.log.id_window();
+        // Keep replies for longer, because the collector may process more calls before it looks one up.
+        let lookup_margin = 2 * self.log.ring_size() as i64;
         Setup {
             gate: Arc::clone(&self.shared.gate),
             first: self.cursor.next,
             replies,
             clients,
-            // The log remembers a call's id for `id_window` entries, and a retry with that id needs the
-            // original's reply. The collector may process the calls in flight before that reply is looked up.
-            // So replies are kept for longer than ids, by twice the size of the log's queue (`ring_size`).
-            reply_window: self.log.id_window() + 2 * self.log.ring_size() as i64,
+            reply_window: retry_window + lookup_margin,
             writer: OutputWriter::new(publisher, self.written, tail, self.produced),
             skipped: self.decisions.skipped_inputs(),
             accepted_below: self.decisions.accepted_below,
@@ -398,19 +401,19 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let mut wiring = Wiring::new(Arc::clone(ports), basis, states, config);
         wiring.collector = Some(collector);
         wiring.placement = lock(placement).clone();
-        // These are the stages that other processes run.
-        wiring.elsewhere = lock(recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
+        wiring.stages_elsewhere =
+            lock(recipe).places.elsewhere(D::STAGES, config).map_err(Failure::storage)?;
         Ok(wiring)
     }
 
     /// Creates the handle through which other threads reach the run. `consumer` is the one with which the
-    /// feeder reads the log, so the handle's `stopper` interrupts the feeder's wait.
+    /// feeder reads the log, so that the handle can interrupt the feeder's wait.
     fn run_handle(&self, ports: Arc<Ports>, monitor: Monitor, consumer: &Consumer) -> Arc<RunHandle> {
         Arc::new(RunHandle {
             stalls: Mutex::new(vec![None; ports.effects.len()]),
             ports,
             monitor,
-            stopper: consumer.stopper(),
+            feeder_interrupt: consumer.stopper(),
             requests: Mutex::default(),
             watch: Mutex::new(self.watch()),
         })
@@ -422,12 +425,12 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Watch {
             planned: self.manifest.clone(),
             stored: self.stored_manifest.clone(),
-            note_version: self.note_version,
-            planned_at: self.planned_at,
+            manifest_version: self.manifest_version,
+            planned_for_log_end: self.planned_for_log_end,
             skips: self.decisions.skips.clone(),
-            skips_version: None,
+            checked_decisions_version: None,
             accepted_below: self.decisions.accepted_below,
-            first: self.cursor.next,
+            first_entry: self.cursor.next,
         }
     }
 
@@ -443,8 +446,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let mut replayer =
             Replayer { baselines: Vec::new(), decisions: self.decisions.clone(), limits: self.limits() };
         // The replayer computes a snapshot by replaying the log from a baseline: a point at which the hash of
-        // the states is known. The run's start is the first baseline, except after a reshard. A reshard
-        // redistributes the states among the workers, so `loaded_hash` no longer describes them.
+        // the states is known. The run's start is the first baseline. But if a reshard has moved the loaded
+        // states between workers, `loaded_hash` no longer describes them, so there is no baseline yet.
         if self.resharded.is_empty() {
             replayer.add_baseline(Baseline {
                 next: self.cursor.next,
@@ -466,34 +469,33 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// Creates the sequencer, with which the feeder decodes the log's entries into the ring. `continued`
-    /// comes from the snapshot, and is the caller and session that the next call inherits if it doesn't name
-    /// its client.
-    fn sequencer(&self, ports: &Arc<Ports>, continued: Identity) -> Sequencer<D> {
+    /// Creates the sequencer, with which the feeder decodes the log's entries into the ring. If the snapshot
+    /// was taken between calls that a client sent together, `inherited` has the caller and the session for
+    /// the remaining calls.
+    fn sequencer(&self, ports: &Arc<Ports>, inherited: Identity) -> Sequencer<D> {
         let config = &self.shared.config;
         let skipped = self.decisions.skipped_inputs();
-        let mut sequencer = Sequencer::new(self.cursor, continued, config.version, skipped, ports);
+        let mut sequencer = Sequencer::new(self.cursor, inherited, config.version, skipped, ports);
         sequencer.handled_below = self.preconditions.handled_below;
-        sequencer.has_later_input = self.has_later_input;
+        sequencer.checks_for_unknown_fields = self.may_have_later_inputs;
         sequencer
     }
 
-    /// Creates the feeder, which passes the entries from `consumer` to the stages. `replicate` is the index
-    /// of the progress word of the stage `replicate`, which the feeder moves past the committed entries.
+    /// Creates the feeder, which passes the entries from `consumer` to the stages.
     fn feeder(
         &self,
         writer: &SnapshotWriter<D>,
         consumer: Consumer,
         sequencer: Sequencer<D>,
-        replicate: Option<usize>,
+        replicate: Replicate,
         placement: &Placement,
     ) -> Feeder<D> {
         Feeder {
             shared: Arc::clone(self.shared),
-            holds_entry: false,
+            has_peeked_entry: false,
             consumer,
             wait: placement.wait.unwrap_or_default(),
-            replicate: Replicate::new(replicate),
+            replicate,
             sequencer,
             handle: Arc::clone(&writer.handle),
             // The snapshots' hashes are compared in this table. The feeder adds the leader's hashes from the
@@ -501,7 +503,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             snapshot_hashes: Arc::clone(&writer.snapshot_hashes),
             accepted_below: self.decisions.accepted_below,
             checked_from: self.first_after_skips(),
-            skipped_effects: self.skipped_effects(),
+            calls_skipped_by_effects: self.calls_skipped_by_effects(),
             effect_origins: self.manifest.effects().map(|effect| origin_of(&effect.id)).collect(),
             effects_version: None,
         }
@@ -511,11 +513,13 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     fn first_after_skips(&self) -> Sequence {
         let first = self.cursor.next;
         let last_skipped = self.decisions.skips.iter().map(|skip| skip.sequence).max();
-        last_skipped.map_or(first, |last| first.max(last + 1))
+        let Some(last_skipped) = last_skipped else { return first };
+        let after_skips = last_skipped + 1;
+        first.max(after_skips)
     }
 
-    /// Returns the sequences at which an effect is skipped.
-    fn skipped_effects(&self) -> Vec<Sequence> {
+    /// Returns the sequences of the calls that some effect skips.
+    fn calls_skipped_by_effects(&self) -> Vec<Sequence> {
         let of_effects = self.decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
         of_effects.map(|skip| skip.sequence).collect()
     }
@@ -525,9 +529,12 @@ impl<'a, D: Declaration> Recovery<'a, D> {
 fn launch<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<Launched<D>, Failure> {
     #[cfg(all(feature = "processes", target_os = "linux"))]
     super::gather::gather(shared, wiring)?;
-    // The recipe clones the user's handlers, which may panic.
-    let launched = catch(|| (lock(&shared.recipe).launch)(wiring));
-    launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))?
+    // Creating the stages clones the user's handlers, which may panic.
+    let create_stages = || (lock(&shared.recipe).launch)(wiring);
+    match catch_panic(create_stages) {
+        Ok(launched) => launched,
+        Err(panic) => Err(Failure::storage(format!("creating the stages {panic}"))),
+    }
 }
 
 /// Starts a thread of a run. If it can't, the run fails.
@@ -553,19 +560,19 @@ fn spawn_snapshots<D: Declaration>(
     spawn::<D>("snapshots", &ports, move || writer.run(&parts))
 }
 
-/// Starts the feeder on a new thread, and returns that thread. With a `host`, it sends the feeder to a thread
-/// of the ring instead, and returns `None`.
+/// Starts the feeder on a new thread, and returns that thread. With a `feeder_sender`, it sends the feeder to
+/// a thread of the ring instead, and returns `None`.
 fn spawn_feeder<D: Declaration>(
     feeder: Feeder<D>,
     feed: Box<dyn Feed<D::Event>>,
-    host: Option<Sender<HostWork>>,
+    feeder_sender: Option<Sender<HostWork>>,
     placement: &Placement,
 ) -> Option<JoinHandle<()>> {
-    if let Some(host) = host {
+    if let Some(feeder_sender) = feeder_sender {
         // The feeder shares its thread with some stages, the `guests`. The ring has already started that
         // thread, which waits for this closure. If the send fails, the thread has ended and the ring has
         // failed, which the supervisor notices.
-        drop(host.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
+        drop(feeder_sender.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
         return None;
     }
     let core = placement.cores.first().copied();
@@ -588,7 +595,7 @@ fn run_feeder_on<D: Declaration>(core: Option<usize>, feeder: Feeder<D>, feed: B
 fn spawn_queries<D: Declaration>(ports: &Arc<Ports>) {
     // `workers` lists only the workers of stateful stages.
     if !ports.workers.is_empty() {
-        let served = Arc::clone(ports);
-        spawn::<D>("queries", ports, move || served.serve_queries());
+        let thread_ports = Arc::clone(ports);
+        spawn::<D>("queries", ports, move || thread_ports.serve_queries());
     }
 }

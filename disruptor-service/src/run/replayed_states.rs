@@ -46,13 +46,12 @@ pub(super) struct Baseline {
 }
 
 /// Why a replay has no states.
-pub(super) enum Unreplayed {
-    /// The run is ending.
-    Abandoned,
+pub(super) enum ReplayError {
+    RunIsEnding,
     Failed(String),
 }
 
-impl From<Failure> for Unreplayed {
+impl From<Failure> for ReplayError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure.to_string())
     }
@@ -77,10 +76,9 @@ pub(super) struct Target<'a, D: Declaration> {
 }
 
 impl<D: Declaration> Target<'_, D> {
-    /// Fails with `Abandoned` if the run is ending.
-    fn ensure_running(&self) -> Result<(), Unreplayed> {
+    fn ensure_running(&self) -> Result<(), ReplayError> {
         let is_ending = self.handle.ports.is_stopping.get() || self.shared.is_stopping();
-        if is_ending { Err(Unreplayed::Abandoned) } else { Ok(()) }
+        if is_ending { Err(ReplayError::RunIsEnding) } else { Ok(()) }
     }
 }
 
@@ -97,24 +95,24 @@ impl Replayer {
     pub(super) fn states<D: Declaration>(
         &self,
         target: &Target<'_, D>,
-    ) -> Result<Vec<FrozenState>, Unreplayed> {
-        // The guard catches the replay's panic, and lets the server trace a crash of the process to the
-        // replay. It names no stage, because a replay runs all of them.
+    ) -> Result<Vec<FrozenState>, ReplayError> {
+        // The guard catches a panic. If the whole process crashes, the guard lets the server trace the crash
+        // to this replay. The guard names no stage, because a replay runs all stages.
         let no_stage = "";
         let guard = target.shared.signals.guard(no_stage);
-        // `guard.save` stores nothing. It runs the closure as code that saves a state.
-        let guarded_replay = || match guard.save(|| self.replay(target)) {
+        let guarded_replay = || match guard.run_snapshot_code(|| self.replay(target)) {
             Ok(replayed) => replayed,
             // The replay has panicked, or the guard has refused it because replays have crashed the process
-            // too often. The live stages then clone their states, so that a crash is traced to a stage.
-            Err(reason) => Err(Unreplayed::Failed(reason)),
+            // too often. The caller then falls back to cloning the live states, where a crash can be traced
+            // to one stage.
+            Err(reason) => Err(ReplayError::Failed(reason)),
         };
         run_on_large_stack(format!("{}/replay", D::NAME), guarded_replay)
     }
 
-    /// Loads a baseline into fresh stages, applies the entries from there to `target.next`, and returns the
-    /// workers' states.
-    fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, Unreplayed> {
+    /// Starts fresh stages at a baseline, which is an earlier point of this run whose states can be loaded.
+    /// Applies the entries from there to `target.next`, and returns the workers' states.
+    fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, ReplayError> {
         let (baseline, snapshot) = self.load_baseline(target.log)?;
         target.ensure_running()?;
         let mut machine = self.fresh_stages(target, baseline.next, snapshot)?;
@@ -122,17 +120,17 @@ impl Replayer {
         let mut digest = baseline.digest;
         let mut entries = target.log.consumer(Start::At(baseline.next));
         let replayed_entries = &target.handle.ports.replayed_entries;
-        while machine.next() < target.next {
+        while machine.next_sequence() < target.next {
             target.ensure_running()?;
             // A caller that waits for the snapshot doesn't time out while this count rises.
             replayed_entries.set(replayed_entries.get() + 1);
             apply_next_entry(&mut machine, &mut entries, &mut digest)?;
         }
-        assert_eq!(machine.next(), target.next, "a snapshot follows its own entry");
+        assert_eq!(machine.next_sequence(), target.next, "a snapshot follows its own entry");
 
-        // If the results differ from the live run's, the states may differ too.
+        // A digest is a hash of the calls' results. If those differ from the live run's, the states may too.
         if digest != target.digest {
-            return Err(Unreplayed::Failed(format!(
+            return Err(ReplayError::Failed(format!(
                 "the calls from sequence {} to {} have other results the second time, so a handler isn't \
                  deterministic",
                 baseline.next,
@@ -153,14 +151,15 @@ impl Replayer {
         // The manifest is the one under which the live stages run.
         let manifest = lock(&target.handle.watch).planned.clone();
         let decisions = self.decisions.clone();
-        // Nothing needs resharding, because a baseline has the states of this run's own workers.
+        // Nothing needs resharding, because `snapshot` has the states as this run's own workers had them.
         let basis = Basis { first, manifest, resharded: Vec::new(), decisions, limits: self.limits };
         let recipe = lock(&target.shared.recipe);
         Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
     }
 
-    /// Returns the newest baseline from which a replay can start, with its stored snapshot.
-    fn load_baseline(&self, log: &Stream) -> Result<(Baseline, Option<Snapshot>), Unreplayed> {
+    /// Returns the newest baseline from which a replay can start, with its stored snapshot. A baseline is a
+    /// sequence, `next`, together with the `hash` that this run's states had there.
+    fn load_baseline(&self, log: &Stream) -> Result<(Baseline, Option<Snapshot>), ReplayError> {
         let first_retained = log.first_sequence().map_err(Failure::storage)?;
         for &baseline in self.baselines.iter().rev() {
             // The log must still have the entries after the baseline.
@@ -168,22 +167,22 @@ impl Replayer {
                 continue;
             }
             let Some(hash) = baseline.hash else {
-                // This is the start of the log, which needs no snapshot.
+                // Only the baseline at the start of the log has no hash, and it needs no snapshot.
                 return Ok((baseline, None));
             };
             if let Some(snapshot) = find_snapshot(log, baseline.next, hash)? {
                 return Ok((baseline, Some(snapshot)));
             }
         }
-        Err(Unreplayed::Failed("no stored snapshot has states that this server has had".to_owned()))
+        Err(ReplayError::Failed("no stored snapshot has states that this server has had".to_owned()))
     }
 }
 
 /// Runs `replay`, which must not panic, on a new thread with a stack of `STACK_BYTES`, and waits for it.
 fn run_on_large_stack<T: Send>(
     thread_name: String,
-    replay: impl FnOnce() -> Result<T, Unreplayed> + Send,
-) -> Result<T, Unreplayed> {
+    replay: impl FnOnce() -> Result<T, ReplayError> + Send,
+) -> Result<T, ReplayError> {
     thread::scope(|scope| {
         let builder = thread::Builder::new().name(thread_name).stack_size(STACK_BYTES);
         let running = builder.spawn_scoped(scope, replay).map_err(Failure::storage)?;
@@ -196,8 +195,8 @@ fn apply_next_entry<D: Declaration>(
     machine: &mut Machine<D>,
     entries: &mut Consumer,
     digest: &mut Digest,
-) -> Result<(), Unreplayed> {
-    let missing = || Unreplayed::Failed(format!("the log lacks sequence {}", machine.next()));
+) -> Result<(), ReplayError> {
+    let missing = || ReplayError::Failed(format!("the log lacks sequence {}", machine.next_sequence()));
     // The live run has already handled this entry, so there is no need to wait for it.
     let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?.ok_or_else(missing)?;
     let entry = Entry::decode(&event).ok_or_else(missing)?;
@@ -211,12 +210,12 @@ fn apply_next_entry<D: Declaration>(
 }
 
 /// Returns the stored snapshot that ends at `next` and has this hash, if there is one.
-fn find_snapshot(log: &Stream, next: Sequence, hash: u64) -> Result<Option<Snapshot>, Unreplayed> {
+fn find_snapshot(log: &Stream, next: Sequence, hash: u64) -> Result<Option<Snapshot>, ReplayError> {
     // The log stores its two snapshots as notes with these names.
     for name in NOTES {
         // Skip a note that can't be read. A recovery reports such a note, and the next snapshot replaces it.
         let Ok(Some(bytes)) = log.note(name) else { continue };
-        if Snapshot::head(&bytes).is_ok_and(|head| head.cursor.next == next) {
+        if Snapshot::decode_head(&bytes).is_ok_and(|head| head.cursor.next == next) {
             let snapshot = Snapshot::decode(&bytes)?;
             if snapshot.hash() == hash {
                 return Ok(Some(snapshot));

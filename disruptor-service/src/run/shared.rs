@@ -60,18 +60,18 @@ pub(crate) struct Current {
     pub(crate) manifest: Option<Manifest>,
     /// The end of the log when this replica went live as its leader. No other replica has answered a later
     /// call.
-    pub(crate) live_from: Option<Sequence>,
+    pub(crate) sole_leader_from: Option<Sequence>,
     /// The end of the last snapshot from which this standby has started again, to get the states of its
     /// leader.
-    pub(crate) adopted_snapshot: Sequence,
-    /// True if a stop has ended the last [wait for the standbys](Shared::wait_for_standbys), or if a skip was
-    /// forced since that wait.
+    pub(crate) last_adopted_snapshot_end: Sequence,
+    /// True if a stop has ended the last [wait for the standbys](Shared::wait_for_note_replication), or
+    /// if a skip was forced since that wait.
     pub(crate) has_unreplicated_notes: bool,
     /// The number of the last recovery for whose failure this replica has recorded and replicated a decision.
-    pub(crate) decided_recovery: u64,
+    pub(crate) last_recovery_with_replicated_decision: u64,
     /// The inputs that any run of this process has skipped. A standby follows its forced skips at once, so a
     /// leader that lacks them may have undone them since.
-    pub(crate) followed_skips: BTreeSet<Sequence>,
+    pub(crate) ever_skipped: BTreeSet<Sequence>,
 }
 
 /// What the handles have asked the supervisor to do.
@@ -79,7 +79,9 @@ pub(crate) struct Current {
 pub(crate) struct Commands {
     pub(crate) stop: Option<Stop>,
     pub(crate) restart: bool,
-    pub(crate) snapshot: bool,
+    /// Set by `Service::snapshot`, by a run that goes live with states that must be stored, and when a
+    /// snapshot by replay has failed or was too slow.
+    pub(crate) wants_snapshot: bool,
     /// The sequences at which a failure may be skipped.
     pub(crate) skips: Vec<Sequence>,
     /// The sequences at which a divergence may be accepted.
@@ -98,7 +100,8 @@ pub(crate) enum Stop {
 pub(crate) struct RunHandle {
     pub(crate) ports: Arc<Ports>,
     pub(crate) monitor: Monitor,
-    pub(crate) stopper: Stopper,
+    /// Only interrupts the feeder's wait for the log. The feeder ends if `Requests::stop` is set.
+    pub(crate) feeder_interrupt: Stopper,
     pub(crate) requests: Mutex<Requests>,
     pub(crate) watch: Mutex<Watch>,
     /// For each effect, since when it has been at its position. It is `None` unless the effect has work.
@@ -120,20 +123,29 @@ pub(crate) struct Requests {
     /// Send a marker that asks for the scheduled calls that are due by this time.
     pub(crate) due_calls: Option<u64>,
     /// Take a snapshot that isn't in the log.
-    pub(crate) snapshot: bool,
+    pub(crate) unlogged_snapshot: bool,
     pub(crate) stop: bool,
 }
 
 impl RunHandle {
     /// Changes the requests to the feeder, and interrupts its wait for the log.
-    pub(crate) fn ask(&self, request: impl FnOnce(&mut Requests)) {
+    pub(crate) fn ask_feeder(&self, request: impl FnOnce(&mut Requests)) {
         request(&mut lock(&self.requests));
-        // Despite its name, this only interrupts the wait. The feeder ends if `Requests::stop` is set.
-        self.stopper.stop();
+        self.feeder_interrupt.stop();
+    }
+
+    #[inline]
+    pub(crate) fn is_feeder_interrupted(&self) -> bool {
+        self.feeder_interrupt.is_stopped()
+    }
+
+    #[inline]
+    pub(crate) fn clear_feeder_interrupt(&self) {
+        self.feeder_interrupt.resume();
     }
 
     pub(crate) fn send_marker(&self) {
-        self.ask(|requests| requests.marker = true);
+        self.ask_feeder(|requests| requests.marker = true);
     }
 }
 
@@ -190,11 +202,11 @@ impl<D: Declaration> Shared<D> {
         let Some(run) = &current.run else { return status };
         let ports = &run.ports;
         status.version = ports.version.get() as u32;
-        status.timers = ports.timers();
-        status.outputs = ports.outputs.get() as u64;
+        status.timers = ports.timer_count();
+        status.outputs = ports.output_count.get() as u64;
         let sessions = lock(&ports.sessions);
         status.sessions = sessions.len();
-        status.dropped_messages = sessions.dropped();
+        status.dropped_messages = sessions.dropped_messages();
         drop(sessions);
         status.warnings.clone_from(&lock(&ports.warnings));
         status.handlers = handler_statuses::<D>(ports, &status.handlers);
@@ -234,7 +246,7 @@ impl<D: Declaration> Shared<D> {
     /// The gate reports `CallError::Closed` whenever it accepts no calls. Replaces that error with the actual
     /// reason, and returns any other error unchanged.
     #[cold]
-    pub(crate) fn explain(&self, error: CallError) -> CallError {
+    pub(crate) fn explain_closed(&self, error: CallError) -> CallError {
         if error == CallError::Closed { self.refusal() } else { error }
     }
 
@@ -253,7 +265,7 @@ impl<D: Declaration> Shared<D> {
     /// are replicated. A standby that took over without them would compute a different state. Returns false
     /// if the service is told to stop first.
     #[must_use]
-    pub(crate) fn wait_for_standbys(&self, log: &Stream) -> bool {
+    pub(crate) fn wait_for_note_replication(&self, log: &Stream) -> bool {
         while !log.wait_for_notes(NOTES_TIMEOUT) {
             if self.is_stopping() {
                 // This makes a later run wait again before it acts as the leader.
@@ -266,7 +278,7 @@ impl<D: Declaration> Shared<D> {
         true
     }
 
-    /// Waits until `holds` returns true, or until the deadline. It is checked whenever the status or the
+    /// Waits until `holds` returns true, or until the deadline. `holds` runs again whenever the status or the
     /// processed sequence changes.
     pub(crate) fn wait_until(&self, deadline: Instant, holds: impl Fn() -> bool) {
         self.wait(Some(deadline), || if holds() { Some(()) } else { None });
@@ -307,15 +319,15 @@ fn handler_statuses<D: Declaration>(ports: &Ports, earlier: &[HandlerStatus]) ->
     handlers
 }
 
-/// Returns each effect's position, and how long it has been stuck there with work to do. An entry of `stalls`
-/// may be out of date, so it counts only while the effect is still at that position.
+/// Returns each effect's position, `next`, and how long the effect has been stuck there with work to do. A
+/// recorded stall may be out of date, so it counts only if the effect is still at `stall.next`.
 fn effect_statuses<D: Declaration>(ports: &Ports, stalls: &[Option<Stall>]) -> Vec<EffectStatus> {
     let effects = ports.effects.iter().zip(stalls).map(|(port, stall)| {
         let stalled = match stall {
-            Some(stall) if stall.next == port.next() => stall.since.elapsed(),
+            Some(stall) if stall.next == port.position() => stall.since.elapsed(),
             _ => Duration::ZERO,
         };
-        EffectStatus { stage: D::STAGES[port.stage].name, next: port.next(), stalled }
+        EffectStatus { stage: D::STAGES[port.stage].name, next: port.position(), stalled }
     });
     effects.collect()
 }

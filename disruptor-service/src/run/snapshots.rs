@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_engine::{Position, Receipt, Stream};
 use disruptor_journal::Sequence;
 
-use super::replayed_states::{Baseline, Replayer, Target, Unreplayed};
+use super::replayed_states::{Baseline, ReplayError, Replayer, Target};
 use super::shared::{RunHandle, Shared};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
@@ -28,7 +28,7 @@ use crate::channels::{Inboxes, Outboxes, SavedChannels};
 use crate::recovery::{recent_inputs, sample};
 use crate::ring::effect_port::EffectPort;
 use crate::ring::parts::{FrozenState, Part};
-use crate::snapshot::{Sample, Saved, Sizing, Snapshot, Store};
+use crate::snapshot::{Measurement, Sample, Saved, Snapshot, Store};
 use crate::stored::cursor::Cursor;
 use crate::stored::entry::{Entry, SnapshotHash};
 use crate::stored::hashes::{Digest, SnapshotHashes};
@@ -63,8 +63,8 @@ pub(super) struct SnapshotWriter<D: Declaration> {
 /// The circumstances in which a snapshot has begun.
 struct Occasion {
     began: Instant,
-    /// The time since the previous snapshot began.
-    interval: Duration,
+    /// The time between the starts of the previous snapshot and this one.
+    since_previous_began: Duration,
     /// Whether the other replicas take a snapshot at the same sequence.
     is_logged: bool,
     /// Whether this replica is the leader, and has replayed its log.
@@ -112,26 +112,25 @@ impl Received {
         }
     }
 
-    /// Adds the part of a worker, an effect or the collector. Any other message means that the run has ended.
+    /// Adds one stage's part of the snapshot. A `Part` that no stage sends means that the run has ended.
     fn add(&mut self, part: Part) -> Result<(), Unsaved> {
         match part {
             Part::State(state) => self.states.push(state),
-            Part::Collector { replies, clients, sessions, outboxes, produced, receipt, digest } => {
+            Part::Collector { replies, encode_clients, sessions, outboxes, produced, receipt, digest } => {
                 self.encoded_sessions = sessions.encode();
-                // `clients` is a closure that encodes the collector's copy of its table of clients.
-                self.encoded_clients = clients();
+                self.encoded_clients = encode_clients();
                 self.replies = replies;
                 self.outboxes = outboxes;
                 self.produced = produced;
                 self.receipt = receipt;
                 self.digest = digest;
             }
-            Part::Effect { effect, is_in_batch } => {
-                if is_in_batch {
+            Part::Effect { effect, has_unfinished_batch } => {
+                if has_unfinished_batch {
                     self.unfinished_effect.get_or_insert(effect);
                 }
             }
-            Part::Begin { .. } | Part::End => return Err(Unsaved::RunEnded),
+            Part::Begin { .. } | Part::StopThread => return Err(Unsaved::RunEnded),
         }
         Ok(())
     }
@@ -140,7 +139,7 @@ impl Received {
 /// Why a snapshot isn't saved.
 enum Unsaved {
     RunEnded,
-    Unreplayed(Unreplayed),
+    Replay(ReplayError),
     Failed(Failure),
 }
 
@@ -152,32 +151,33 @@ impl From<Failure> for Unsaved {
 
 impl<D: Declaration> SnapshotWriter<D> {
     /// The snapshots' thread. It handles one snapshot after the other, and shows each outcome in the status,
-    /// until the run ends.
+    /// until the run ends. For each snapshot, `parts` delivers a `Part::Begin`, and then the stages' parts.
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
         let mut previous_began = Instant::now();
-        while let Ok(Part::Begin { cursor, continued, inboxes, is_logged }) = parts.recv() {
+        while let Ok(Part::Begin { cursor, inherited, inboxes, is_logged }) = parts.recv() {
             assert!(self.handle.ports.is_snapshotting.get(), "only one snapshot is in progress at a time");
             let occasion = Occasion {
-                interval: previous_began.elapsed(),
+                since_previous_began: previous_began.elapsed(),
                 began: Instant::now(),
                 is_logged,
                 is_live_leader: self.handle.ports.is_live.get(),
             };
             previous_began = occasion.began;
-            let saved = match self.collect(parts, cursor, continued, inboxes) {
+            let saved = match self.collect(parts, cursor, inherited, inboxes) {
                 Ok(collected) => self.finish(collected, &occasion),
                 Err(Unsaved::RunEnded) => return,
-                // The replay has given up because the run is ending, which isn't a failure.
-                Err(Unsaved::Unreplayed(Unreplayed::Abandoned)) => Ok(None),
-                Err(Unsaved::Unreplayed(Unreplayed::Failed(reason))) => {
+                // A replay of the log was computing the states, and has stopped early. That isn't a failure.
+                Err(Unsaved::Replay(ReplayError::RunIsEnding)) => Ok(None),
+                Err(Unsaved::Replay(ReplayError::Failed(reason))) => {
                     self.fall_back_to_clone(&reason);
                     Ok(None)
                 }
                 Err(Unsaved::Failed(failure)) => Err(failure),
             };
-            // Let the feeder begin the next snapshot. The supervisor may be waiting for this one to end.
+            // Let the feeder begin the next snapshot.
             self.handle.ports.is_snapshotting.set(false);
             self.show_outcome(saved);
+            // The supervisor may be waiting for this snapshot to end.
             self.handle.ports.signals.supervisor.wake();
         }
     }
@@ -191,11 +191,11 @@ impl<D: Declaration> SnapshotWriter<D> {
     ) -> Result<Option<SnapshotStatus>, Failure> {
         let bytes = snapshot.states.iter().map(|state| state.bytes.len()).sum();
         let hash = snapshot.hash();
-        // A later snapshot by replay may begin at this snapshot. That replay checks its starting states
-        // against `hash`, and continues `digest`, which is a running hash of the calls' results.
+        // To compute a later snapshot, `replayer` may load this one and replay the log from there. It needs
+        // `hash` to recognize this snapshot, and `digest` to continue the running hash of the calls' results.
         self.replayer.add_baseline(Baseline { next: snapshot.cursor.next, hash: Some(hash), digest });
         let saved = self.save_or_verify(snapshot, hash, pause, occasion);
-        self.note_cost(Sizing { bytes, time: pause }, occasion.began.elapsed(), occasion.interval);
+        self.note_cost(Measurement { bytes, pause }, occasion);
         saved
     }
 
@@ -213,19 +213,19 @@ impl<D: Declaration> SnapshotWriter<D> {
         });
     }
 
-    /// Records what this snapshot has cost, so that the next one can choose between a clone and a replay.
-    /// Requests a snapshot by clone if a replay has been too slow to keep up with the calls.
-    ///
-    /// `measured` has the size of the states and the stages' longest pause. `took` is the duration of the
-    /// whole snapshot. `interval` is the time between the starts of the previous snapshot and this one.
-    fn note_cost(&self, measured: Sizing, took: Duration, interval: Duration) {
+    /// Records what this snapshot has cost. The cost decides whether the next snapshot clones the live
+    /// states, or computes them by a replay of the log. Requests a snapshot by clone if this snapshot's
+    /// replay was too slow to keep up with the calls.
+    fn note_cost(&self, measured: Measurement, occasion: &Occasion) {
+        let snapshot_duration = occasion.began.elapsed();
         let ports = &self.handle.ports;
-        if !ports.is_snapshot_replayed.get() {
+        if !ports.is_snapshot_by_replay.get() {
             lock(&ports.clone_cost).note_clone(measured, ports.usage());
             return;
         }
         lock(&ports.clone_cost).note_replay(measured.bytes, ports.usage());
-        if took > interval.max(MAX_LAGGING_REPLAY_TIME) {
+        let is_falling_behind = snapshot_duration > occasion.since_previous_began;
+        if is_falling_behind && snapshot_duration > MAX_LAGGING_REPLAY_TIME {
             self.fall_back_to_clone("it is slower than the calls arrive");
         }
     }
@@ -237,7 +237,7 @@ impl<D: Declaration> SnapshotWriter<D> {
             format!("calls pause for a snapshot, because a replay can't compute its states: {reason}");
         ports.warn(Warning { stage: None, reason, count: 1 });
         lock(&ports.clone_cost).note_failed_replay();
-        lock(&self.shared.commands).snapshot = true;
+        lock(&self.shared.commands).wants_snapshot = true;
     }
 
     /// Waits for a part from each worker, from each effect, and from the collector.
@@ -253,13 +253,15 @@ impl<D: Declaration> SnapshotWriter<D> {
     }
 
     /// Assembles a snapshot from every stage's part, once the effects and the outputs of all earlier calls
-    /// are complete. `cursor`, `continued` and `inboxes` are the feeder's part. `continued` identifies the
-    /// client of the next entry, if the snapshot falls between calls that one client has sent together.
+    /// are complete.
+    ///
+    /// The snapshot covers the log's entries below `cursor.next`. If that boundary splits a group of calls
+    /// that one client has sent together, `inherited` identifies the client.
     fn collect(
         &self,
         parts: &Receiver<Part>,
         cursor: Cursor,
-        continued: Identity,
+        inherited: Identity,
         inboxes: Inboxes,
     ) -> Result<Collected, Unsaved> {
         let received = self.receive(parts)?;
@@ -281,7 +283,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         let states = self.with_stage_ids(encoded_states, &manifest)?;
         let snapshot = Snapshot {
             clients: received.encoded_clients.map_err(Failure::storage)?,
-            continued,
+            inherited,
             sessions: received.encoded_sessions,
             channels: SavedChannels::new(inboxes, received.outboxes),
             ..Snapshot::new(cursor, received.produced, received.replies, states, &manifest)
@@ -289,19 +291,22 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(Collected { snapshot, pause, digest: received.digest })
     }
 
-    /// Encodes the state of each worker, in the order of the workers. For a snapshot by clone, `sent` has the
-    /// states. For a snapshot by replay, `sent` has only checks, and `replay` computes the states at `next`.
+    /// Encodes the state of each worker, in the order of the workers. The states are either the clones in
+    /// `worker_parts`, or come from a replay of the log up to `next`, whose results must hash to `digest`.
     fn encode_states(
         &self,
-        sent: Vec<FrozenState>,
+        worker_parts: Vec<FrozenState>,
         next: Sequence,
         digest: Digest,
     ) -> Result<Vec<EncodedState>, Unsaved> {
-        let is_by_replay = self.handle.ports.is_snapshot_replayed.get();
-        let mut states = if is_by_replay { self.replay(sent, next, digest)? } else { sent };
+        let mut states = if self.handle.ports.is_snapshot_by_replay.get() {
+            check_replay_is_safe(worker_parts)?;
+            self.replay(next, digest)?
+        } else {
+            worker_parts
+        };
         states.sort_by_key(|state| state.worker);
-        // `frozen` is a closure that owns a copy of the state, and encodes it.
-        Ok(states.into_iter().map(|state| (state.frozen)()).collect())
+        Ok(states.into_iter().map(|state| (state.encode)()).collect())
     }
 
     /// Returns the failure of a snapshot that found the effect with this index in the middle of a batch.
@@ -323,18 +328,7 @@ impl<D: Declaration> SnapshotWriter<D> {
 
     /// Computes the states for a snapshot by replaying the log up to `next`. The replay must arrive at
     /// `digest`, the live run's hash of the calls' results.
-    ///
-    /// For such a snapshot, each live worker sends a check in place of its state. The `checks` run first, and
-    /// fail if a replay would share data with a live state.
-    fn replay(
-        &self,
-        checks: Vec<FrozenState>,
-        next: Sequence,
-        digest: Digest,
-    ) -> Result<Vec<FrozenState>, Unsaved> {
-        for check in checks {
-            (check.frozen)().map_err(Failure::storage)?;
-        }
+    fn replay(&self, next: Sequence, digest: Digest) -> Result<Vec<FrozenState>, Unsaved> {
         let target = Target { shared: &self.shared, handle: &self.handle, log: &self.log, next, digest };
         self.handle.ports.is_replaying.set(true);
         let states = self.replayer.states(&target);
@@ -342,20 +336,19 @@ impl<D: Declaration> SnapshotWriter<D> {
         // Wake whoever waits for the replay to end, such as the supervisor of a service that is stopping.
         self.shared.signals.supervisor.wake();
         self.shared.gate.changed.notify(usize::MAX);
-        states.map_err(Unsaved::Unreplayed)
+        states.map_err(Unsaved::Replay)
     }
 
-    /// Waits until the effects have handled the calls below `next`, and their follow-up calls are committed.
-    /// A recovery from the snapshot won't run the effects for those calls.
+    /// Waits until the effects have handled the calls below `next`, because a recovery from the snapshot
+    /// won't repeat that work. Also waits until the follow-up calls made during that work are committed.
     fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
         let ports = &self.handle.ports;
         while ports.effects.iter().any(|effect| self.has_work_below(effect, next)) {
-            // A run is set aside if an effect is stuck. Another run then replaces it, and writes the
-            // snapshots.
-            if ports.is_stopping.get() || ports.side_run.is_aside() {
+            // Give up if this run is stopping, or has left everything but the effects to another run.
+            if ports.is_stopping.get() || ports.is_side_run() {
                 return Err(Unsaved::RunEnded);
             }
-            // The condition never holds, so this just sleeps for the interval.
+            // With the condition `|| false`, this just sleeps for the interval.
             self.shared.wait_until(Instant::now() + FOLLOW_UP_POLL_INTERVAL, || false);
         }
         Ok(())
@@ -364,21 +357,21 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// Whether an effect still has to handle a call below `next`, or has an uncommitted follow-up call for
     /// one.
     fn has_work_below(&self, effect: &EffectPort, next: Sequence) -> bool {
-        // Normally the effect has reached `next`, because it has sent its part of the snapshot. The exception
-        // is a side run: an earlier run that was set aside for a stuck effect. That run does the effects'
-        // work in place of this run, and can be behind.
-        if self.handle.ports.has_side_run.get() && effect.next() < next {
+        // An effect in this run has reached `next`, because it has sent its part of the snapshot. But once an
+        // effect has held up a recovery, all effects stay in a separate run, where they can lag behind.
+        let is_in_separate_run = self.handle.ports.has_side_run.get();
+        if is_in_separate_run && effect.position() < next {
             return true;
         }
         let uncommitted = lock(&effect.outbox);
         uncommitted.calls.front().is_some_and(|follow_up| follow_up.cause.sequence < next)
     }
 
-    /// Waits until the receipt's output and all earlier outputs are durable, because a recovery from the
-    /// snapshot won't produce them again. Then moves `outputs_hold` to the receipt's output, so that
-    /// retention may remove the earlier ones.
+    /// Waits until the outputs before the snapshot are durable, because a recovery from the snapshot won't
+    /// produce them again. `receipt` belongs to the last of these outputs.
     fn wait_for_outputs(&self, receipt: &Receipt) -> Result<(), Failure> {
         let last_output = receipt.wait_unless_broken().map_err(outputs::unavailable)?;
+        // Let retention remove the outputs before `last_output`.
         self.outputs_hold.advance(last_output);
         self.outputs_hold.store().map_err(outputs::unavailable)?;
         Ok(())
@@ -388,9 +381,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// `outputs_hold` keeps that output, because a recovery reads it to find where to resume.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
-        // If retention has emptied the output stream, a recovery uses the stream's first sequence as the
-        // number of outputs so far. That is right only if the stream has had exactly the `count` outputs that
-        // were produced before the snapshot.
+        // `count` outputs were produced before the snapshot. An empty output stream tells a recovery only how
+        // many outputs were written. So retention may empty the stream only if it ends exactly at `count`.
         let ends_at_snapshot = self.outputs.committed() == count && self.outputs.next_sequence() == count;
         if !ends_at_snapshot || self.outputs.retention_age().is_none() {
             return Ok(());
@@ -403,27 +395,29 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// Compares this replica's hash with the leader's, and fails the run if they differ. If the leader's hash
-    /// hasn't arrived yet, `verify` keeps this one, and the comparison happens when it arrives. A new
-    /// snapshot also clears the status's `snapshot_problem`.
+    /// Compares this replica's `hash` of a snapshot with the leader's, and fails the run if they differ. If
+    /// the leader's hash hasn't arrived yet, `hash` is kept and compared later.
     fn compare_with_leader(&self, hash: SnapshotHash) {
-        if let Err(failure) = lock(&self.snapshot_hashes).verify(hash) {
+        if let Err(failure) = lock(&self.snapshot_hashes).compare_and_remember(hash) {
             self.handle.ports.fail(failure);
         }
+    }
+
+    /// Clears the status's `snapshot_problem` if the snapshot that ends at `next` is new. The problem may be
+    /// a damaged snapshot, which only a new one replaces.
+    fn clear_problem_if_new(&self, next: Sequence) {
         self.shared.update(|current| {
-            // `snapshot_problem` might report a damaged snapshot that the recovery has ignored. Only a new
-            // snapshot replaces the damaged one. The recovery ends at `recovery_to`, so a snapshot up to
-            // there isn't new: it comes from replaying an old `Entry::Snapshot`.
-            let is_new_snapshot = hash.next > current.status.recovery_to;
+            // Up to `recovery_to`, the run replays the log, and only recomputes snapshots taken earlier.
+            let is_new_snapshot = next > current.status.recovery_to;
             if is_new_snapshot {
                 current.status.snapshot_problem = None;
             }
         });
     }
 
-    /// The leader saves the snapshot, and returns its status. A standby only compares the hash, and returns
-    /// `None`, because it receives the leader's snapshot. A leader that still replays its log only compares,
-    /// too.
+    /// On the live leader, saves the snapshot, and returns its status. A standby, or a leader that still
+    /// replays its log, only compares `hash` with the hash in the log, and returns `None`. A standby needn't
+    /// save, because it receives the leader's snapshot.
     fn save_or_verify(
         &mut self,
         snapshot: Snapshot,
@@ -431,12 +425,13 @@ impl<D: Declaration> SnapshotWriter<D> {
         pause: Duration,
         occasion: &Occasion,
     ) -> Result<Option<SnapshotStatus>, Failure> {
-        let hash = SnapshotHash { next: snapshot.cursor.next, build: self.shared.config.version, hash };
+        let hash_entry = SnapshotHash { next: snapshot.cursor.next, build: self.shared.config.version, hash };
         if !occasion.is_live_leader {
-            self.compare_with_leader(hash);
+            self.compare_with_leader(hash_entry);
+            self.clear_problem_if_new(snapshot.cursor.next);
             return Ok(None);
         }
-        self.save(snapshot, hash, pause, occasion.is_logged).map(Some)
+        self.save(snapshot, hash_entry, pause, occasion.is_logged).map(Some)
     }
 
     /// Stores the snapshot, and returns its status. If `is_logged`, this also writes the hash to the log, for
@@ -465,7 +460,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     }
 
     fn store_effect_positions(&self) -> Result<(), Failure> {
-        for position in self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
+        let effects = &self.handle.ports.effects;
+        for position in effects.iter().filter_map(|effect| effect.stored_position.as_ref()) {
             position.store().map_err(Failure::storage)?;
         }
         Ok(())
@@ -479,13 +475,15 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         let first_retained = self.log.first_sequence().map_err(Failure::storage)?;
         snapshot.replies.forget_before(first_retained);
-        // `add_samples` would reuse the previous snapshot's sample inputs, whose calls may have been removed.
+        // `samples` has inputs from the previous snapshot, which `add_samples` would carry over. Retention
+        // may have removed their calls since.
         self.samples.clear();
         Ok(())
     }
 
-    /// Adds samples to the snapshot, and keeps them for the next snapshot. A sample is a recent input, with
-    /// the workers to which it is routed. A later build routes it again, to notice changed shard keys.
+    /// Adds samples to the snapshot, and keeps them for the next snapshot. A sample is a recent input,
+    /// together with the workers that this build routes the input to. A later build routes the same input,
+    /// and notices a changed shard key if it gets other workers.
     fn add_samples(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
         let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
         let inputs = recent_inputs::<D>(&self.log, snapshot.cursor.next, &self.skipped, &self.samples)?;
@@ -493,6 +491,16 @@ impl<D: Declaration> SnapshotWriter<D> {
         snapshot.samples.clone_from(&self.samples);
         Ok(())
     }
+}
+
+/// Fails if a replay of the log could change a live state. The replay works on a clone of each worker's
+/// initial state, which may share data with the live state, for example through an `Arc<Mutex<_>>`.
+fn check_replay_is_safe(worker_parts: Vec<FrozenState>) -> Result<(), Failure> {
+    for part in worker_parts {
+        // When a replay computes the states, `encode` has nothing to encode, and only checks for shared data.
+        (part.encode)().map_err(Failure::storage)?;
+    }
+    Ok(())
 }
 
 fn longest_pause(states: &[FrozenState]) -> Duration {

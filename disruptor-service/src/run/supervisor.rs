@@ -3,7 +3,7 @@
 //! A *run* starts with a recovery, and ends with a failure or a stop. *Decisions* are stored in a note of the
 //! log, and say, for example, which failed inputs every replica *skips*. A skip is *tentative* until a leader
 //! knows that the standbys have it. `RunError::Replan` ends a run without a failure, so that the next one
-//! starts at once. `gate.interrupt` fails the calls that still wait for a reply.
+//! starts at once. `gate.interrupt_callers` fails the calls that still wait for a reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use disruptor_engine::Stream;
 use disruptor_engine::supervise::Backoff;
 
-use super::failed::{self, Attempt, Judged, Next};
+use super::failed::{self, Attempt, BuildCheckInputs, Next};
 use super::live::Run;
 use super::shared::{Shared, Streams};
 use super::{checks, recover};
@@ -29,9 +29,8 @@ const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
-    // `live_from` is the sequence from which only this replica has answered calls. Forget it, because this
-    // thread starts with each `attach`, and another replica may have led while the service was detached.
-    lock(&shared.current).live_from = None;
+    // This thread starts with each `attach`, and another replica may have led while the service was detached.
+    lock(&shared.current).sole_leader_from = None;
     run_until_stopped(shared, streams);
     // If stages run in other processes, the last run may have left their shared-memory ring behind.
     #[cfg(all(feature = "processes", target_os = "linux"))]
@@ -43,15 +42,16 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
     let mut backoff = RETRY_BACKOFF;
     loop {
         let (attempt, decisions) = begin_attempt(shared, streams);
-        // Replicate even if `decisions` is an error, because skips may have been stored before the failure.
+        // `decisions` says which inputs to skip. Replicate even if it is an error, because `begin_attempt`
+        // may have stored some skips before it failed.
         if !replicate_decisions(shared, streams) {
-            shared.gate.interrupt(&"the service stopped", None);
+            shared.gate.interrupt_callers(&"the service stopped");
             return;
         }
         let ended = recover_and_run(shared, streams, decisions, &mut backoff);
-        // Tell the code that tracks crashes of the process that no recovery is running. The run may have
-        // ended before its recovery was complete.
-        shared.signals.with_isolation(|it| it.end_recovery());
+        // The run may have ended in the middle of its recovery. So tell `isolation`, which tracks crashes of
+        // the process, that the recovery is over.
+        shared.signals.with_isolation(|isolation| isolation.end_recovery());
         if after_run(shared, streams, ended, &attempt, &mut backoff) == Next::Stop {
             return;
         }
@@ -67,8 +67,9 @@ fn recover_and_run<D: Declaration>(
     backoff: &mut Backoff,
 ) -> Result<(), RunError> {
     let decisions = decisions?;
-    // No run may start with a tentative skip, which a new leader could undo. A skip is still tentative
-    // here if a stop has interrupted `settle_skip`, or if the skip has arrived since.
+    // A decision to skip an input is tentative while a new leader could still undo it, and no run may start
+    // with such a skip. `settle_skip` has already waited for tentative skips, but a stop may have cut that
+    // wait short, or a new skip may have arrived since. `Replan` makes the caller start over.
     if decisions.is_tentative {
         return Err(RunError::Replan);
     }
@@ -87,11 +88,11 @@ fn after_run<D: Declaration>(
 ) -> Next {
     match ended {
         Ok(()) => {
-            shared.gate.interrupt(&"the service stopped", None);
+            shared.gate.interrupt_callers(&"the service stopped");
             Next::Stop
         }
-        // `Replan` needs no `interrupt`. It ends a live run only in `end_for_ordinary_run`, which has failed
-        // the waiting calls already.
+        // `Replan` asks for a new run, without a failure. It leaves no waiting calls to interrupt: either the
+        // run wasn't live, or `end_for_ordinary_run` has interrupted them already.
         Err(RunError::Replan) if shared.is_stopping() => Next::Stop,
         Err(RunError::Replan) => Next::Run,
         Err(RunError::Failed(failure)) if failure.kind == FailureKind::Process => {
@@ -101,33 +102,31 @@ fn after_run<D: Declaration>(
     }
 }
 
-/// Prepares the decisions for the next run, which say which inputs it skips. Returns them together with an
-/// `Attempt`, which records what the run starts with. If the run fails, `failed::wait` uses that record to
-/// notice what has changed since.
+/// Prepares the next run, and returns its `Decisions`, such as which inputs to skip. The `Attempt` records
+/// what the run starts with. If the run fails, the supervisor uses it to notice a change that merits a retry.
 fn begin_attempt<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
 ) -> (Attempt, Result<Decisions, Failure>) {
     begin_recovery(shared);
     let settled = settle_skip(shared, &streams.log);
-    // Whether this build may run on the stored data depends on the replica's role, the manifest and the
-    // snapshots. Record the role, and the versions of the other two.
-    let build_check_inputs = Judged::now(shared, streams);
+    // The run will check whether this build fits the stored data. Record what that check depends on: the
+    // replica's role, and the versions of the stored manifest and snapshots.
+    let build_check_inputs = BuildCheckInputs::now(shared, streams);
     let stored = Decisions::load(&streams.log);
-    let for_run = match (&stored, settled) {
-        // Add the skips that the configuration forces.
+    let with_forced_skips = match (&stored, settled) {
         (Ok(stored), Ok(())) => checks::force_skips(shared, streams, stored.clone()),
         (Ok(_), Err(failure)) => Err(failure),
         (Err(failure), _) => Err(failure.clone()),
     };
-    // `failed::wait` compares the attempt's decisions with the stored ones, and starts another run if they
-    // differ. So record what is stored now. If `force_skips` has succeeded, it has stored its result.
-    let now_stored = if for_run.is_ok() { for_run.clone() } else { stored };
-    (Attempt { judged: build_check_inputs, decisions: now_stored }, for_run)
+    // `Attempt` needs the decisions that are stored now. `force_skips` has stored the skips that it added.
+    let now_stored = if with_forced_skips.is_ok() { with_forced_skips.clone() } else { stored };
+    (Attempt { build_check_inputs, decisions: now_stored }, with_forced_skips)
 }
 
-/// Returns once no skip is [tentative](Decisions::is_tentative), or the service is told to stop. A leader
-/// confirms the skip. A standby waits until its leader has confirmed or undone it.
+/// Waits while the last decision to skip an input is [tentative](Decisions::is_tentative), which means that a
+/// new leader could still undo it. A leader confirms the skip itself. A standby waits until its leader has
+/// confirmed or undone the skip. Returns early if the service is told to stop.
 fn settle_skip<D: Declaration>(shared: &Shared<D>, log: &Stream) -> Result<(), Failure> {
     loop {
         // Read the role before the decisions. Otherwise, a replica that begins to lead in between could
@@ -147,17 +146,17 @@ fn settle_skip<D: Declaration>(shared: &Shared<D>, log: &Stream) -> Result<(), F
     }
 }
 
-/// Waits until the standbys have the last skip, and then stores that it is no longer tentative. If the
-/// service is told to stop first, the skip stays tentative.
+/// Waits until the last decision to skip an input is replicated, and then marks that skip as no longer
+/// tentative. If the service is told to stop first, the skip stays tentative.
 fn confirm_skip<D: Declaration>(
     shared: &Shared<D>,
     log: &Stream,
     mut decisions: Decisions,
 ) -> Result<(), Failure> {
-    // Save the unchanged decisions again. `wait_for_standbys` covers only the notes that were saved since the
-    // log was opened, and the skip may be older.
+    // `save` writes a *note*, a small value beside the log. The wait below covers only notes written since
+    // the log was opened, and the skip may be older. So save the decisions again, although they are the same.
     decisions.save(log)?;
-    if !shared.wait_for_standbys(log) {
+    if !shared.wait_for_note_replication(log) {
         return Ok(());
     }
     // If a failover loses this write, the next leader has the tentative skip, and confirms it again.
@@ -165,17 +164,16 @@ fn confirm_skip<D: Declaration>(
     decisions.save(log)
 }
 
-/// On a leader, waits until the standbys have its decisions. Returns false if the service is told to stop
-/// first.
+/// On a leader, waits until the standbys have its decisions, such as which inputs to skip. These are stored
+/// in a *note*, a small value beside the log. Returns false if the service is told to stop first.
 fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> bool {
     // A standby needn't wait here. If it begins to lead later, it waits before it goes live.
     if !shared.signals.leads.get() {
         return true;
     }
-    // A leader can't put off the wait, because it runs effects and writes outputs even during its replay.
-    // The decisions may be unreplicated if a stop has cut the last wait short, or a skip was forced since.
+    // A leader must wait now, because it runs effects and writes outputs even during its replay.
     let has_unreplicated_notes = lock(&shared.current).has_unreplicated_notes;
-    if has_unreplicated_notes { shared.wait_for_standbys(&streams.log) } else { true }
+    if has_unreplicated_notes { shared.wait_for_note_replication(&streams.log) } else { true }
 }
 
 /// Shows in the status that a recovery has begun. This also clears an operator's request to restart, which
@@ -201,17 +199,16 @@ fn run_to_end<D: Declaration>(
         if stop.is_some() || run.has_failed() {
             return run.stop(stop);
         }
-        // Note since when each effect has made no progress, which shows below whether one is stuck.
-        run.observe_effects();
-        // If a stuck effect holds up the recovery, the run becomes a side run: it only runs the effects, and
-        // a new main run does the rest.
-        if let Some(effects) = run.set_aside_if_stuck() {
+        run.note_effect_stalls();
+        // If a stuck effect holds up the recovery, the work is split. This run becomes a *side run*, which
+        // only runs the effects. A new *main run* answers the calls and writes the outputs.
+        if let Some(effects) = run.become_side_run_if_stuck() {
             run = start_main_run(shared, streams, run, effects);
-            // If the main run couldn't start, `run` is the failed side run. A side run writes no outputs, so
-            // it must not reach `take_turn`, in which it could go live.
+            // If the main run couldn't start, `run` is still the side run, now marked as failed. Go back to
+            // the check above. Otherwise `take_turn` could make the side run live, but it writes no outputs.
             continue;
         }
-        // Once the effects have caught up, one ordinary run replaces the two.
+        // Once the effects have caught up, one ordinary run replaces the main run and the side run.
         if run.has_side_run_caught_up() {
             return run.end_for_ordinary_run();
         }
@@ -221,9 +218,11 @@ fn run_to_end<D: Declaration>(
     }
 }
 
-/// Starts a main run, which does everything except the `effects`. Those stay with `side_run`, the run whose
-/// recovery a stuck effect has held up. Returns the main run, which then owns `side_run`. If the main run
-/// can't start, this returns `side_run` itself, marked as failed.
+/// A stuck effect has held up the recovery of `side_run`, which from now on only runs the `effects`. This
+/// starts a second run, the *main run*, to answer the calls and do all other work.
+///
+/// Returns the main run, which then owns `side_run`. If the main run can't start, this returns `side_run`
+/// itself, marked as failed.
 fn start_main_run<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -243,7 +242,7 @@ fn start_main_run<D: Declaration>(
 /// Interrupts the calls in flight after a stage process has died. The service isn't marked as failed: the
 /// next run starts as soon as the process is replaced, and new calls wait until then.
 fn note_lost_process<D: Declaration>(shared: &Shared<D>, failure: Failure) -> Next {
-    shared.gate.interrupt(&failure, None);
+    shared.gate.interrupt_callers(&failure);
     if shared.is_stopping() {
         return Next::Stop;
     }

@@ -22,8 +22,8 @@ const MAX_TAKEN_MESSAGES: usize = 256;
 pub(crate) enum Attached {
     Open(Attachment),
     Missing,
-    /// Ask again once the session is closed.
-    Closing,
+    /// The session is closing, or this replica doesn't lead.
+    AskAgain,
     Closed(Ending),
 }
 
@@ -73,11 +73,14 @@ pub(crate) struct Attachment {
     /// The number of the next message to pass on.
     next: u64,
     /// The sequence of the log entry that has sent the message `next`, as of the last `read`. It is
-    /// `Sequence::MAX` if there was no such message yet.
-    pub(crate) next_sequence: Sequence,
+    /// `NO_MESSAGE` if there was no such message yet.
+    pub(crate) next_message_sequence: Sequence,
 }
 
 impl Attachment {
+    /// The `next_message_sequence` while no unread message is known. It is above every entry's sequence.
+    pub(crate) const NO_MESSAGE: Sequence = Sequence::MAX;
+
     /// Gives the client's session to a new connection, or returns why that isn't possible. `resume` says how
     /// many messages the client has received, and the connection continues after those.
     pub(crate) fn attach(sessions: &Arc<Mutex<Sessions>>, client: u128, resume: Resume) -> Attached {
@@ -88,30 +91,30 @@ impl Attachment {
                 connection,
                 received: resume.received,
                 next: resume.received,
-                // Unknown until the first `read` or `look_ahead`.
-                next_sequence: Sequence::MAX,
+                // The first `read` or `peek_next_message` finds out whether there is a message.
+                next_message_sequence: Self::NO_MESSAGE,
             }),
             Verdict::Missing => Attached::Missing,
-            Verdict::Closing => Attached::Closing,
+            Verdict::AskAgain => Attached::AskAgain,
             Verdict::Closed(ending) => Attached::Closed(ending),
         }
     }
 
-    /// Returns the sequence below which the log's entries are *released*, so that their messages can be sent.
-    /// An entry is released once its reply has been passed to the caller's connection.
+    /// A log entry's messages may be sent only once the entry is *released*: its reply has been passed to the
+    /// caller's connection. Returns the sequence of the first entry that isn't released yet.
     ///
     /// Also registers `waker`, which is woken when the session's next message can be sent.
-    pub(crate) fn released(&self, waker: &Waker) -> Sequence {
+    pub(crate) fn poll_released_end(&self, waker: &Waker) -> Sequence {
         let mut sessions = lock(&self.sessions);
-        // If a newer connection has taken the session over, this is `None`, and that connection's waker
-        // stays.
+        // Register the waker only if this connection still has the session, so that it never replaces the
+        // waker of a newer connection.
         if let Some(record) = sessions.attached(self.session, self.connection) {
             match &mut record.waker {
                 Some(registered) => registered.clone_from(waker),
                 None => record.waker = Some(waker.clone()),
             }
         }
-        sessions.released
+        sessions.released_below
     }
 
     /// Passes the session's next messages to `each`, with their numbers. Only the messages of entries below
@@ -124,21 +127,25 @@ impl Attachment {
         let record = sessions.records.get(&self.session);
         let peek = |number| record.and_then(|record| record.message(number));
         for _ in 0..MAX_TAKEN_MESSAGES {
-            let Some(message) = peek(self.next).filter(|message| message.sequence < end) else { break };
             let number = self.next;
+            let Some(message) = peek(number) else { break };
+            if message.sequence >= end {
+                break;
+            }
             self.next += 1;
-            if !each(number, message) {
+            let wants_more = each(number, message);
+            if !wants_more {
                 break;
             }
         }
         // Note which entry has sent the first unread message, so that the connection can tell without the
         // lock whether a message is due.
-        self.next_sequence = peek(self.next).map_or(Sequence::MAX, |message| message.sequence);
+        self.next_message_sequence = peek(self.next).map_or(Self::NO_MESSAGE, |message| message.sequence);
     }
 
-    /// Updates `next_sequence` without passing on any message.
-    pub(crate) fn look_ahead(&mut self) {
-        // No message is from an entry below -1, so `read` only does its final update of `next_sequence`.
+    /// Updates `next_message_sequence` without passing on any message.
+    pub(crate) fn peek_next_message(&mut self) {
+        // Every `read` updates it. With this limit, `read` finds no message, and never calls the closure.
         let before_every_entry = -1;
         self.read(before_every_entry, |_, _| false);
     }
@@ -152,7 +159,7 @@ impl Attachment {
     /// Makes the leader close the session, because its client leaves.
     pub(crate) fn leave(&self) {
         // This only marks the session as closing. The leader then writes the entry that closes it.
-        lock(&self.sessions).condemn(self.session, CloseReason::Left);
+        lock(&self.sessions).mark_closing(self.session, CloseReason::Left);
     }
 
     /// Returns whether the session is still open, is about to close, or has closed.

@@ -19,6 +19,11 @@ pub(super) enum Presence {
 }
 
 impl Presence {
+    /// Whether this replica leads, and the session is neither closing nor closed.
+    pub(super) fn is_active(self) -> bool {
+        matches!(self, Self::Connected(_) | Self::Absent(_))
+    }
+
     /// Returns the time at which the session must close, which is normally the end of its grace period. If
     /// the leader has already decided to close it, this returns 0, so that it is due at once. Returns `None`
     /// if the session has no deadline.
@@ -39,5 +44,5 @@ pub(super) struct Leader {
     /// A session stays here until its closing entry is applied, so a lost entry is written again.
     pub(super) deadlines: BTreeSet<(u64, Session)>,
     /// The sessions with acknowledgements that the standbys don't know.
-    pub(super) unlogged: BTreeSet<Session>,
+    pub(super) sessions_with_unlogged_acks: BTreeSet<Session>,
 }

@@ -1,6 +1,6 @@
 //! The leader's decisions: who may attach to a session, and which sessions must close. It does no I/O.
 //!
-//! A session without a connection expires after a *grace period*. Closing takes two steps: `condemn` marks
+//! A session without a connection expires after a *grace period*. Closing takes two steps: the leader marks
 //! the session as closing, and the session is closed once an entry in the log says so. A session's *backlog*
 //! is the messages that its client hasn't acknowledged.
 
@@ -45,8 +45,8 @@ pub(super) enum Verdict {
         connection: u64,
     },
     Missing,
-    /// Ask again once the session is closed.
-    Closing,
+    /// The session is closing, or this replica doesn't lead.
+    AskAgain,
     Closed(Ending),
 }
 
@@ -59,8 +59,9 @@ impl Record {
         Ending { reason: Some(reason), missed }
     }
 
-    /// Whether the last message that the client has received is also in this log. After a failover has lost
-    /// a message, another one may get its number, so this compares the times too.
+    /// Whether the last message that the client has received is also in this log. The message's number isn't
+    /// proof enough: if a failover has lost the message, a new message may have the same number. So this
+    /// compares the message's time too.
     fn has_same_history(&self, resume: Resume) -> bool {
         self.time_of_last(resume.received) == Some(resume.time)
     }
@@ -78,26 +79,26 @@ impl Record {
 }
 
 impl Sessions {
-    /// Makes this replica the one that decides when sessions close. No client could connect to it before, so
-    /// each gets the whole grace period.
+    /// Makes this replica the one that decides when sessions close. Clients can connect to this replica only
+    /// from `now` on, so every open session starts a full grace period.
     pub(crate) fn lead(&mut self, now: u64, grace_nanos: u64) {
         self.leader = Some(Leader { grace_nanos, ..Leader::default() });
-        for session in self.open().into_values() {
+        for session in self.open_by_client().into_values() {
             self.start_grace(session, now);
         }
     }
 
     /// Returns the limit that another session of this caller would exceed.
     pub(crate) fn exceeded_limit(&self, caller: Option<&Caller>) -> Option<usize> {
-        // Only end users have a limit of their own. `own` is the number of this user's sessions.
-        let own = caller.filter(|caller| caller.is_user()).and_then(|caller| self.by_caller.get(caller));
-        if own.is_some_and(|own| *own >= MAX_USER_SESSIONS) {
-            Some(MAX_USER_SESSIONS)
-        } else if self.len() >= MAX_SESSIONS {
-            Some(MAX_SESSIONS)
-        } else {
-            None
+        // Only end users have a limit of their own.
+        if let Some(caller) = caller
+            && caller.is_user()
+            && let Some(&open_sessions) = self.open_count_by_caller.get(caller)
+            && open_sessions >= MAX_USER_SESSIONS
+        {
+            return Some(MAX_USER_SESSIONS);
         }
+        if self.len() >= MAX_SESSIONS { Some(MAX_SESSIONS) } else { None }
     }
 
     /// Gives a client's session to its new connection, or returns why the client can't continue it.
@@ -109,28 +110,29 @@ impl Sessions {
             Err(_) => return Verdict::Missing,
         };
         let record = &self.records[&session];
-        // For an open session, `Unknown` means that this replica doesn't lead, so it can't attach a client.
-        // `Verdict::Closing` serves for that case too: it means that the client must ask again.
-        if matches!(record.presence, Presence::Closing(_) | Presence::Unknown) {
-            return Verdict::Closing;
+        let is_closing = matches!(record.presence, Presence::Closing(_));
+        // Only the leader knows the presence of an open session.
+        let is_not_leader = record.presence == Presence::Unknown;
+        if is_closing || is_not_leader {
+            return Verdict::AskAgain;
         }
         if !record.has_same_history(resume) {
             // The client may have received messages that this log lacks, so the session must close.
-            self.condemn(session, CloseReason::Lost);
-            return Verdict::Closing;
+            self.mark_closing(session, CloseReason::Lost);
+            return Verdict::AskAgain;
         }
         let (_, connection) = self.connect(client).expect("the session is open");
         self.acknowledge(session, resume.received);
         Verdict::Attached { session, connection }
     }
 
-    /// Returns the session that a client wants to continue if it is open, and otherwise what is known of its
-    /// end. A client can continue only its latest session.
+    /// Returns the open session that a client wants to continue, which must be the client's latest session.
+    /// Otherwise the error says what is known about how the wanted session has ended.
     fn find_open(&self, client: u128, resume: Resume) -> Result<Session, Ending> {
-        let forgotten = Ending { reason: None, missed: None };
-        let latest = *self.by_client.get(&client).ok_or(forgotten)?;
-        if resume.session.is_some_and(|named| named != latest) {
-            return Err(forgotten);
+        let unknown_ending = Ending { reason: None, missed: None };
+        let latest = *self.by_client.get(&client).ok_or(unknown_ending)?;
+        if resume.session.is_some_and(|wanted| wanted != latest) {
+            return Err(unknown_ending);
         }
         let record = &self.records[&latest];
         match record.closed {
@@ -144,7 +146,7 @@ impl Sessions {
     /// this replica doesn't lead.
     pub(super) fn connect(&mut self, client: u128) -> Option<(Session, u64)> {
         let session = *self.by_client.get(&client)?;
-        if !matches!(self.records[&session].presence, Presence::Connected(_) | Presence::Absent(_)) {
+        if !self.records[&session].presence.is_active() {
             return None;
         }
         let leader = self.leader.as_mut()?;
@@ -156,7 +158,7 @@ impl Sessions {
 
     /// Moves the ends of all grace periods by `nanos`, to make up for time in which no client could connect.
     /// `nanos` is negative if the clock was set back.
-    pub(crate) fn postpone(&mut self, nanos: i64) {
+    pub(crate) fn postpone_grace_periods(&mut self, nanos: i64) {
         let Some(leader) = &self.leader else { return };
         let deadlines = leader.deadlines.clone();
         for (deadline, session) in deadlines {
@@ -181,35 +183,47 @@ impl Sessions {
         self.records.get_mut(&session).filter(|record| record.presence == Presence::Connected(connection))
     }
 
-    /// Drops the messages below this number, which the client has acknowledged. If there were any, marks the
-    /// session for `take_received`, through which the acknowledgement reaches the log and the standbys.
+    /// Drops the messages below this number, which the client has acknowledged. If there were any, a leader
+    /// notes that it must log the acknowledgement for the standbys.
     pub(super) fn acknowledge(&mut self, session: Session, below: u64) {
-        if self.trim(session, below)
-            && let Some(leader) = &mut self.leader
-        {
-            leader.unlogged.insert(session);
+        let has_dropped_messages = self.drop_acknowledged(session, below);
+        if has_dropped_messages && let Some(leader) = &mut self.leader {
+            leader.sessions_with_unlogged_acks.insert(session);
         }
     }
 
     /// Returns the earliest time at which a session must close, or 0 if one must close at once. Returns
     /// `None` if no session has a deadline, or if this replica doesn't lead.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
-        let first = self.leader.as_ref()?.deadlines.first().map(|(deadline, _)| *deadline);
-        // If the backlogs are too large in total, `due` must run at once, to close the largest.
-        if self.bytes > MAX_TOTAL_BYTES { Some(0) } else { first }
+        let leader = self.leader.as_ref()?;
+        if self.bytes > MAX_TOTAL_BYTES {
+            // The backlogs are too large in total, so the largest must be closed at once.
+            return Some(0);
+        }
+        leader.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Marks the sessions that are due as closing, and returns the entries that close them, each with the
-    /// session's caller. A session stays due until its entry is applied, so a lost entry is written again.
-    pub(crate) fn due(&mut self, now: u64, max_entries: usize) -> Vec<(SessionEntry, Option<Caller>)> {
+    /// Whether a session must close at once, for example because too many of its messages are unacknowledged.
+    pub(crate) fn must_close_one_now(&self) -> bool {
+        self.next_deadline() == Some(0)
+    }
+
+    /// Finds the sessions whose deadlines have passed, and marks them as closing. Returns the log entries
+    /// that close them, each with the session's caller. A session keeps being returned until its entry is
+    /// applied, so a lost entry is written again.
+    pub(crate) fn begin_closing_due(
+        &mut self,
+        now: u64,
+        max_entries: usize,
+    ) -> Vec<(SessionEntry, Option<Caller>)> {
         if self.bytes > MAX_TOTAL_BYTES {
-            // This makes the sessions with the largest backlogs due at once.
-            self.condemn_largest();
+            // A closing session is due at once, so the loop below includes these.
+            self.mark_largest_backlogs_closing();
         }
         let mut entries = Vec::new();
         for session in self.past_deadline(now, max_entries) {
             // A session that is already closing keeps its reason.
-            self.condemn(session, CloseReason::Expired);
+            self.mark_closing(session, CloseReason::Expired);
             entries.push(self.closing_entry(session));
         }
         entries
@@ -233,7 +247,7 @@ impl Sessions {
 
     /// Marks the sessions with the largest backlogs as closing, until the other backlogs add up to at most
     /// 90% of `MAX_TOTAL_BYTES`.
-    fn condemn_largest(&mut self) {
+    fn mark_largest_backlogs_closing(&mut self) {
         let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
         by_size.sort_unstable();
         let mut remaining_bytes = self.bytes;
@@ -241,21 +255,22 @@ impl Sessions {
             && let Some((bytes, session)) = by_size.pop()
         {
             remaining_bytes -= bytes;
-            self.condemn(session, CloseReason::Overflow);
+            self.mark_closing(session, CloseReason::Overflow);
         }
     }
 
     /// Takes the acknowledgements that aren't logged yet, as the payload of an `Entry::Received` of at most
     /// `max_bytes`: pairs of a session and its number of acknowledged messages. The payload is empty if there
     /// are none.
-    pub(crate) fn take_received(&mut self, max_bytes: usize) -> Vec<u8> {
+    pub(crate) fn take_unlogged_acks(&mut self, max_bytes: usize) -> Vec<u8> {
         const PAIR_BYTES: usize = 2 * size_of::<u64>();
         let Some(leader) = &mut self.leader else { return Vec::new() };
         let mut pairs = Vec::new();
         while pairs.len() + PAIR_BYTES <= max_bytes {
-            let Some(session) = leader.unlogged.pop_first() else { break };
+            let Some(session) = leader.sessions_with_unlogged_acks.pop_first() else { break };
             if let Some(record) = self.records.get(&session) {
-                pairs.extend([session.0, record.acknowledged].into_iter().flat_map(u64::to_le_bytes));
+                pairs.extend(session.0.to_le_bytes());
+                pairs.extend(record.acknowledged.to_le_bytes());
             }
         }
         pairs
@@ -280,7 +295,7 @@ mod tests {
 
     /// Closes the sessions that are due, and returns them.
     fn close_due(sessions: &mut Sessions, now: u64) -> Vec<(u64, CloseReason)> {
-        let due = sessions.due(now, usize::MAX);
+        let due = sessions.begin_closing_due(now, usize::MAX);
         let close = |(entry, _)| {
             let SessionEntry::Close { session, reason, .. } = entry else { unreachable!() };
             sessions.queue(Change::Close(session, reason));
@@ -313,7 +328,7 @@ mod tests {
         sessions.detach(Session(0), 1, 50);
         assert_eq!(sessions.next_deadline(), None);
         sessions.detach(Session(0), 2, 50);
-        sessions.postpone(100);
+        sessions.postpone_grace_periods(100);
         assert_eq!(close_due(&mut sessions, 159), []);
         assert_eq!(close_due(&mut sessions, 160), [(0, CloseReason::Expired)]);
     }
@@ -329,6 +344,6 @@ mod tests {
         });
         let closed = close_due(&mut sessions, 0);
         assert!(closed.iter().all(|(id, reason)| *id < 64 && *reason == CloseReason::Overflow));
-        assert_eq!((closed.len(), sessions.dropped(), sessions.len()), (7, 7, 93));
+        assert_eq!((closed.len(), sessions.dropped_messages(), sessions.len()), (7, 7, 93));
     }
 }

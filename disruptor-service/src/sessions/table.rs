@@ -160,35 +160,34 @@ pub(crate) struct Sessions {
     pub(super) records: BTreeMap<Session, Record>,
     /// The latest session of each client.
     pub(super) by_client: HashMap<u128, Session>,
-    /// The number of open sessions of each caller.
-    pub(super) by_caller: HashMap<Caller, usize>,
-    closed: VecDeque<Session>,
+    pub(super) open_count_by_caller: HashMap<Caller, usize>,
+    /// The closed sessions in `records`, oldest first, which is the order in which they are forgotten.
+    closed_sessions: VecDeque<Session>,
     /// The changes whose slots haven't reached the collector yet.
     changes: VecDeque<Change>,
     pub(super) bytes: usize,
-    dropped: u64,
+    dropped_messages: u64,
     /// The replies of all entries below this sequence are in their mailboxes, so their messages may follow.
-    pub(super) released: Sequence,
+    pub(super) released_below: Sequence,
     /// The sessions that have got messages since the last release.
-    touched: Vec<Session>,
+    sessions_to_wake: Vec<Session>,
     pub(super) leader: Option<Leader>,
 }
 
 impl Sessions {
     /// Returns the number of open sessions.
     pub(crate) fn len(&self) -> usize {
-        // `records` also has the recently closed sessions, which `closed` lists.
-        self.records.len() - self.closed.len()
+        self.records.len() - self.closed_sessions.len()
     }
 
     /// Returns the number of messages that were sent to a closed session, or not acknowledged before it
     /// closed.
-    pub(crate) fn dropped(&self) -> u64 {
-        self.dropped
+    pub(crate) fn dropped_messages(&self) -> u64 {
+        self.dropped_messages
     }
 
     /// Returns the open session of each client.
-    pub(crate) fn open(&self) -> HashMap<u128, Session> {
+    pub(crate) fn open_by_client(&self) -> HashMap<u128, Session> {
         let open = self.records.iter().filter(|(_, record)| record.closed.is_none());
         open.map(|(session, record)| (record.client, *session)).collect()
     }
@@ -199,8 +198,8 @@ impl Sessions {
         self.changes.push_back(change);
     }
 
-    /// Applies the oldest queued change. The sequencer queues changes in the order of the log, so that change
-    /// belongs to the entry with this stamp.
+    /// Opens or closes a session, or applies acknowledgements, as the log entry with this stamp says. The
+    /// entry's change is the first in `changes`, because changes are queued in the order of the log.
     pub(crate) fn apply(&mut self, Stamp { sequence, time }: Stamp) {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
@@ -214,22 +213,23 @@ impl Sessions {
             Change::Close(session, reason) => self.close(session, reason, time),
             Change::Received(pairs) => {
                 let mut fields = Fields(&pairs);
-                while let Some((session, acknowledged)) = fields.u64().zip(fields.u64()) {
-                    // This is for standbys and replays. The leader has dropped these messages already.
-                    self.trim(Session(session), acknowledged);
+                while let Some(session) = fields.u64()
+                    && let Some(acknowledged) = fields.u64()
+                {
+                    // The leader has dropped these messages already, but a standby or a replay hasn't.
+                    self.drop_acknowledged(Session(session), acknowledged);
                 }
             }
         }
-        // Remove the records of the sessions that closed long ago.
-        self.forget(time);
+        self.forget_old_closed_sessions(time);
     }
 
     /// Adds a record, of a new session or from a snapshot, and updates the indexes and the total size.
     fn insert(&mut self, session: Session, record: Record) {
         if record.closed.is_some() {
-            self.closed.push_back(session);
+            self.closed_sessions.push_back(session);
         } else if let Some(caller) = &record.caller {
-            *self.by_caller.entry(caller.clone()).or_default() += 1;
+            *self.open_count_by_caller.entry(caller.clone()).or_default() += 1;
         }
         self.bytes += record.bytes;
         self.by_client.insert(record.client, session);
@@ -244,30 +244,33 @@ impl Sessions {
         let record = self.records.get_mut(&session).expect("the sequencer closes only open sessions");
         assert!(record.closed.is_none(), "a session closes once");
         record.closed = Some(Closed { reason, time });
-        self.dropped += std::mem::take(&mut record.messages).len() as u64;
-        self.bytes -= std::mem::take(&mut record.bytes);
+        self.dropped_messages += record.messages.len() as u64;
+        record.messages = VecDeque::new();
+        self.bytes -= record.bytes;
+        record.bytes = 0;
         record.waker = None;
         // The session no longer counts towards its caller's limit on open sessions.
         if let Some(caller) = record.caller.take()
-            && let Some(count) = self.by_caller.get_mut(&caller)
+            && let Some(count) = self.open_count_by_caller.get_mut(&caller)
         {
             *count -= 1;
             if *count == 0 {
-                self.by_caller.remove(&caller);
+                self.open_count_by_caller.remove(&caller);
             }
         }
-        self.closed.push_back(session);
+        self.closed_sessions.push_back(session);
     }
 
     /// Removes the sessions that have been closed for long, and the oldest closed ones if there are too many.
-    fn forget(&mut self, now: u64) {
-        while let Some(&session) = self.closed.front() {
+    fn forget_old_closed_sessions(&mut self, now: u64) {
+        while let Some(&session) = self.closed_sessions.front() {
             let Record { client, closed, .. } = self.records[&session];
             let is_recent = closed.is_some_and(|closed| now.saturating_sub(closed.time) < CLOSED_KEPT_NANOS);
-            if is_recent && self.closed.len() <= MAX_CLOSED_SESSIONS {
+            let is_within_limit = self.closed_sessions.len() <= MAX_CLOSED_SESSIONS;
+            if is_recent && is_within_limit {
                 break;
             }
-            self.closed.pop_front();
+            self.closed_sessions.pop_front();
             self.records.remove(&session);
             // The client may have opened a newer session, which must stay in `by_client`.
             let is_latest_of_client = self.by_client.get(&client) == Some(&session);
@@ -279,9 +282,9 @@ impl Sessions {
 
     /// Counts a session's messages with numbers less than `below` as acknowledged, and drops them. Returns
     /// true if there were any.
-    pub(super) fn trim(&mut self, session: Session, below: u64) -> bool {
+    pub(super) fn drop_acknowledged(&mut self, session: Session, below: u64) -> bool {
         let Some(record) = self.records.get_mut(&session) else { return false };
-        let before = record.acknowledged;
+        let acknowledged_before = record.acknowledged;
         while record.acknowledged < below
             && let Some(message) = record.messages.pop_front()
         {
@@ -290,32 +293,32 @@ impl Sessions {
             record.bytes -= message.bytes();
             self.bytes -= message.bytes();
         }
-        // Give back the room of a past burst, but leave some for new messages.
-        record.messages.shrink_to(4 + 4 * record.messages.len());
-        record.acknowledged > before
+        // A burst of messages may have grown the queue. Free that memory, but keep some room for new ones.
+        let kept_capacity = 4 + 4 * record.messages.len();
+        record.messages.shrink_to(kept_capacity);
+        record.acknowledged > acknowledged_before
     }
 
     /// Adds a message for a session, from the entry with this sequence and time. If the session is closed or
     /// unknown, the message is dropped.
     pub(crate) fn push(&mut self, session: Session, Stamp { sequence, time }: Stamp, json: &[u8]) {
         let Some(record) = self.records.get_mut(&session) else {
-            self.dropped += 1;
+            self.dropped_messages += 1;
             return;
         };
         // A closed session counts the message too, so that its client can learn how many it has missed.
         record.sent += 1;
         if record.closed.is_some() {
-            self.dropped += 1;
+            self.dropped_messages += 1;
             return;
         }
         let message = Message { sequence, time, json: json.into() };
         record.bytes += message.bytes();
         self.bytes += message.bytes();
         record.messages.push_back(message);
-        // List the session, so that `release` finds its connection to wake. Duplicates do no harm, so only
-        // the last element is compared.
-        if self.touched.last() != Some(&session) {
-            self.touched.push(session);
+        // A duplicate in this list does no harm, so it is enough to check the last element.
+        if self.sessions_to_wake.last() != Some(&session) {
+            self.sessions_to_wake.push(session);
         }
         self.mark_closing_on_overflow(session);
     }
@@ -337,16 +340,16 @@ impl Sessions {
     /// Marks the client as absent, so that its session expires unless it connects within the grace period. On
     /// a standby, this does nothing.
     pub(super) fn start_grace(&mut self, session: Session, now: u64) {
-        let grace_nanos = self.leader.as_ref().map_or(0, |leader| leader.grace_nanos);
-        self.set_presence(session, Presence::Absent(now.saturating_add(grace_nanos)));
+        let Some(leader) = &self.leader else { return };
+        let deadline = now.saturating_add(leader.grace_nanos);
+        self.set_presence(session, Presence::Absent(deadline));
     }
 
     /// Marks an open session as closing, so that the supervisor logs its end. A session that is already
     /// closing keeps its first reason. On a standby, this does nothing.
-    pub(super) fn condemn(&mut self, session: Session, reason: CloseReason) {
-        if let Some(Record { presence: Presence::Connected(_) | Presence::Absent(_), .. }) =
-            self.records.get(&session)
-        {
+    pub(super) fn mark_closing(&mut self, session: Session, reason: CloseReason) {
+        let Some(record) = self.records.get(&session) else { return };
+        if record.presence.is_active() {
             self.set_presence(session, Presence::Closing(reason));
         }
     }
@@ -354,24 +357,30 @@ impl Sessions {
     /// Marks the session as closing if its unacknowledged messages take too much memory.
     fn mark_closing_on_overflow(&mut self, session: Session) {
         if self.records[&session].bytes > MAX_SESSION_BYTES {
-            self.condemn(session, CloseReason::Overflow);
+            self.mark_closing(session, CloseReason::Overflow);
         }
     }
 
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
-        self.released = next;
-        // Return the wakers of the sessions that got messages. They are taken here, and not in `push`,
-        // because a task may begin to wait between the two.
-        self.touched.drain(..).filter_map(|session| self.records.get_mut(&session)?.waker.take()).collect()
+        self.released_below = next;
+        // Take the wakers only now, because a task may have begun to wait since its session got a message.
+        let mut wakers = Vec::new();
+        for session in self.sessions_to_wake.drain(..) {
+            let Some(record) = self.records.get_mut(&session) else { continue };
+            if let Some(waker) = record.waker.take() {
+                wakers.push(waker);
+            }
+        }
+        wakers
     }
 
     /// Encodes the sessions for a snapshot. The result is empty if there is no session and no dropped
     /// message.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut into = Vec::new();
-        if self.dropped > 0 || !self.records.is_empty() {
-            into.extend(self.dropped.to_le_bytes());
+        if self.dropped_messages > 0 || !self.records.is_empty() {
+            into.extend(self.dropped_messages.to_le_bytes());
         }
         for (session, record) in &self.records {
             record.encode(*session, &mut into);
@@ -383,16 +392,17 @@ impl Sessions {
     pub(crate) fn decode(bytes: &[u8], next: Sequence) -> Option<Self> {
         let mut fields = Fields(bytes);
         // `bytes` is empty if there was no session and no dropped message.
-        let dropped = fields.u64().unwrap_or(0);
-        // `released: next` lets connections send all the messages in the snapshot.
-        let mut sessions = Self { dropped, released: next, ..Self::default() };
+        let dropped_messages = fields.u64().unwrap_or(0);
+        // Every message in the snapshot is from an entry below `next`, and may be sent at once.
+        let mut sessions = Self { dropped_messages, released_below: next, ..Self::default() };
         while !fields.0.is_empty() {
             let (session, record) = Record::decode(&mut fields)?;
             sessions.insert(session, record);
         }
-        // `forget` expects the closed sessions in the order in which they have closed.
-        let Self { closed, records, .. } = &mut sessions;
-        closed.make_contiguous().sort_by_key(|session| records[session].closed.map(|closed| closed.time));
+        // The snapshot lists the sessions by id, but the closed ones are forgotten in the order of closing.
+        let Self { closed_sessions, records, .. } = &mut sessions;
+        let closing_time = |session: &Session| records[session].closed.map(|closed| closed.time);
+        closed_sessions.make_contiguous().sort_by_key(closing_time);
         Some(sessions)
     }
 }

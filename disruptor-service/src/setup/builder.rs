@@ -75,9 +75,8 @@ impl<D: Declaration> Builder<D> {
 
     /// Pins the service's threads. The first core is for the feeder, the thread that decodes the log.
     ///
-    /// If the list has a further core for each thread of the declaration, those threads are pinned to them.
-    /// With fewer cores, the feeder itself runs all stages except the effects. Cores that the declaration
-    /// names take precedence.
+    /// Each thread of the declaration gets one of the remaining cores. If too few remain, the feeder itself
+    /// runs all stages except the effects. Cores that the declaration names take precedence.
     pub fn cores(mut self, cores: impl IntoIterator<Item = usize>) -> Self {
         self.config.placement.cores = cores.into_iter().collect();
         self
@@ -190,10 +189,10 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Confirms that the stage's `shard` option has another text, but still gives every call the same key.
+    /// Confirms that the stage's `shard` option was rewritten, but still gives every call the same key.
     ///
-    /// `old` is the former text, which the service quotes when it refuses such a build. If the keys do
-    /// change, call [`reshard`](Self::reshard).
+    /// `old` is the option's former text, which the service quotes when it refuses such a build. If the keys
+    /// do change, call [`reshard`](Self::reshard).
     pub fn renamed_shard_key(mut self, stage: impl Into<String>, old: impl Into<String>) -> Self {
         self.config.renamed_shard_keys.push(RenamedShardKey { stage: stage.into(), old: old.into() });
         self
@@ -222,11 +221,10 @@ impl<D: Declaration> Builder<D> {
         // Override the user's `keep_at_most`. That limit would let retention remove entries that a recovery
         // from a snapshot needs.
         let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
-        // `fallocate_in_bulk` suits the outputs, because no call waits for their syncs. `first_sequence`
-        // matters only for a new stream: if the log can't be replayed from its start, the stream begins at
-        // the first output that a replay can produce.
-        let outputs = self.outputs.clone().fallocate_in_bulk().first_sequence(first_output(&log)?);
-        let outputs = outputs.open(directory.join("outputs"))?;
+        // `fallocate_in_bulk` writes less to the disk, but slows syncs. No call waits for the outputs' syncs.
+        let options = self.outputs.clone().fallocate_in_bulk();
+        // If the output stream is new, it begins at the first output that a replay of the log can produce.
+        let outputs = options.first_sequence(first_output(&log)?).open(directory.join("outputs"))?;
         let service = self.detached();
         // This service has no other replicas, so it is the leader. `attach` starts the recovery.
         service.lead();

@@ -70,7 +70,7 @@ impl Channels {
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] if a name is invalid or used twice, or if a target is missing or has
-    /// another input.
+    /// a different input type than its sender declares.
     pub fn connect(self) -> Result<(), Error> {
         self.check().map_err(|reason| Error::Rejected { reason })?;
         let members: Arc<[Member]> = self.members.into();
@@ -94,14 +94,16 @@ impl Channels {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
         for (index, Member { name, targets, .. }) in self.members.iter().enumerate() {
             let is_taken = names[..index].contains(&name.as_str());
-            if !(1..=MAX_NAME_BYTES).contains(&name.len()) || is_taken {
+            let has_valid_length = (1..=MAX_NAME_BYTES).contains(&name.len());
+            if is_taken || !has_valid_length {
                 let name = name.escape_debug();
                 return Err(format!(
                     "`{name}` can't name a service: give each its own 1 to {MAX_NAME_BYTES} bytes"
                 ));
             }
             for target in *targets {
-                resolve(name, target, &names, |index| self.members[index].input)?;
+                let input_of = |receiver: usize| self.members[receiver].input;
+                resolve(name, target, &names, input_of)?;
             }
         }
         Ok(())

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use crate::base::declaration::{Declaration, Keeps};
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 use crate::config::Reshard;
 use crate::expansion::{ShardKey, worker_of};
 use crate::handler::state::State;
@@ -17,11 +17,11 @@ use crate::stored::timers::Timers;
 
 /// The new workers of a shard, while [`Builder::reshard`] moves the state of one old worker to them.
 pub struct Workers<S> {
-    new: Vec<NewWorker<S>>,
+    new_workers: Vec<NewWorker<S>>,
     /// The old worker's timers that haven't been moved.
-    timers: Timers,
+    unmoved_timers: Timers,
     /// A timer that was moved to a worker which already had a timer with its id.
-    collision: Option<u64>,
+    colliding_timer: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -31,56 +31,56 @@ struct NewWorker<S> {
 }
 
 impl<S: State> NewWorker<S> {
-    /// Encodes the worker as a snapshot stores it. `ids` is its counter for `next_id`.
-    fn encode(self, ids: u64) -> Result<Vec<u8>, String> {
+    /// Encodes the worker as a snapshot stores it.
+    fn encode(self, id_counter: u64) -> Result<Vec<u8>, String> {
         let state = save_state(&self.state)?;
-        Ok(WorkerState { ids, timers: self.timers, state: &state }.encode())
+        Ok(WorkerState { id_counter, timers: self.timers, state: &state }.encode())
     }
 }
 
 impl<S> Workers<S> {
     /// Returns the state of the worker that gets the calls with this key. It begins as the initial state.
     pub fn of(&mut self, key: &impl ShardKey) -> &mut S {
-        let worker = worker_of(key, self.new.len());
-        &mut self.new[worker].state
+        let worker = worker_of(key, self.new_workers.len());
+        &mut self.new_workers[worker].state
     }
 
     /// Returns the ids of the old worker's timers that you haven't moved yet. Every timer must be moved.
     #[must_use]
     pub fn timers(&self) -> Vec<u64> {
-        self.timers.ids()
+        self.unmoved_timers.ids()
     }
 
     /// Moves the old worker's timer with this id, if it has one, to the worker of this key.
     pub fn move_timer(&mut self, id: u64, key: &impl ShardKey) {
-        let worker = worker_of(key, self.new.len());
-        let new_timers = &mut self.new[worker].timers;
-        let both_have_timer = self.timers.due(id).is_some() && new_timers.due(id).is_some();
+        let worker = worker_of(key, self.new_workers.len());
+        let new_timers = &mut self.new_workers[worker].timers;
+        let both_have_timer = self.unmoved_timers.due(id).is_some() && new_timers.due(id).is_some();
         if both_have_timer {
-            // `check_moved_timers` turns this into an error.
-            self.collision = Some(id);
+            // This makes the reshard fail, once the user's function has returned.
+            self.colliding_timer = Some(id);
         }
-        self.timers.copy_to(id, new_timers);
-        self.timers.cancel(id);
+        self.unmoved_timers.copy_to(id, new_timers);
+        self.unmoved_timers.cancel(id);
     }
 
     /// Gives every new worker the old worker's timer with this id. Use this for a timer that each worker has,
     /// such as a periodic sweep. The earliest due time among the old workers applies.
     pub fn share_timer(&mut self, id: u64) {
-        for new in &mut self.new {
-            self.timers.copy_to(id, &mut new.timers);
+        for worker in &mut self.new_workers {
+            self.unmoved_timers.copy_to(id, &mut worker.timers);
         }
-        self.timers.cancel(id);
+        self.unmoved_timers.cancel(id);
     }
 
     /// Fails if two timers have collided, or if one of the old worker's timers wasn't moved.
     fn check_moved_timers(&self) -> Result<(), String> {
-        if let Some(id) = self.collision {
+        if let Some(id) = self.colliding_timer {
             return Err(format!(
                 "`reshard` has moved two timers with the id {id} to the same worker: use `share_timer`"
             ));
         }
-        if let Some(id) = self.timers().first() {
+        if let Some(id) = self.unmoved_timers.ids().first() {
             return Err(format!(
                 "`reshard` has left the timer {id} behind: call `move_timer` for each timer"
             ));
@@ -91,7 +91,7 @@ impl<S> Workers<S> {
 
 impl<S> fmt::Debug for Workers<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Workers").field("workers", &self.new.len()).finish_non_exhaustive()
+        f.debug_struct("Workers").field("workers", &self.new_workers.len()).finish_non_exhaustive()
     }
 }
 
@@ -113,7 +113,7 @@ impl<D: Declaration> Builder<D> {
         // The config stores one type of function for all stages, so the state is passed as `dyn Any`.
         let erased = move |initial: &dyn Any, saved: &[Vec<u8>]| {
             let initial = initial.downcast_ref().expect("the declaration names this type");
-            convert(initial, saved, D::STAGES[STAGE].workers, &divide)
+            divide_saved_states(initial, saved, D::STAGES[STAGE].workers, &divide)
         };
         let reshard = Reshard(Arc::new(AssertUnwindSafe(Box::new(erased))));
         self.config.reshards.push((D::STAGES[STAGE].name, reshard));
@@ -123,25 +123,24 @@ impl<D: Declaration> Builder<D> {
 
 /// Divides the old workers' saved states among the new workers. Returns each new worker's state, encoded like
 /// those in `saved`.
-fn convert<S: State>(
+fn divide_saved_states<S: State>(
     initial: &S,
     saved: &[Vec<u8>],
-    new_workers: usize,
+    new_worker_count: usize,
     divide: &dyn Fn(S, &mut Workers<S>),
 ) -> Result<Vec<Vec<u8>>, String> {
-    let new = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; new_workers];
-    let mut workers = Workers { new, timers: Timers::default(), collision: None };
-    // `ids` is a worker's counter for `Context::next_id`.
+    let new_workers = vec![NewWorker { state: initial.clone(), timers: Timers::default() }; new_worker_count];
+    let mut workers = Workers { new_workers, unmoved_timers: Timers::default(), colliding_timer: None };
     let mut highest_counter = 0;
     for bytes in saved {
         let old = WorkerState::decode(bytes)?;
-        highest_counter = highest_counter.max(old.ids);
+        highest_counter = highest_counter.max(old.id_counter);
         move_old_worker(old, initial, &mut workers, divide)?;
     }
     // All new workers get the same counter, which is high enough that no id is issued twice.
-    let old_workers = saved.len();
-    let new_counter = new_id_counter(highest_counter, old_workers, new_workers);
-    workers.new.into_iter().map(|worker| worker.encode(new_counter)).collect()
+    let old_worker_count = saved.len();
+    let new_counter = new_id_counter(highest_counter, old_worker_count, new_worker_count);
+    workers.new_workers.into_iter().map(|worker| worker.encode(new_counter)).collect()
 }
 
 /// Loads one old worker's state, and lets `divide` move that state and the timers to the new `workers`.
@@ -153,17 +152,17 @@ fn move_old_worker<S: State>(
 ) -> Result<(), String> {
     let mut state = initial.clone();
     load_state(&mut state, old.state)?;
-    workers.timers = old.timers;
-    catch(|| divide(state, workers)).map_err(|panic| format!("`reshard` {panic}"))?;
+    workers.unmoved_timers = old.timers;
+    catch_panic(|| divide(state, workers)).map_err(|panic| format!("`reshard` {panic}"))?;
     workers.check_moved_timers()
 }
 
-/// Returns the counter for `next_id` with which the new workers issue only ids above all old ones. No old
-/// worker has issued more than `most_ids` ids.
-fn new_id_counter(most_ids: u64, old_workers: usize, new_workers: usize) -> u64 {
+/// Returns the `next_id` counter with which every new worker starts, so that all new ids are above the old
+/// ones. A worker's counter counts the ids that it has issued. `highest_counter` is the old workers' maximum.
+fn new_id_counter(highest_counter: u64, old_workers: usize, new_workers: usize) -> u64 {
     // The workers' ids interleave: the first of three workers issues 1, 4, 7 and so on. If each worker has
     // the counter `n`, the ids so far are at most `n * workers`, and all later ids are higher. So find the
     // lowest `n` with `n * new_workers >= highest_id`.
-    let highest_id = most_ids * old_workers as u64;
+    let highest_id = highest_counter * old_workers as u64;
     highest_id.div_ceil(new_workers as u64)
 }

@@ -24,10 +24,10 @@ fn as_json<T: JsonSchema>(direction: Direction) -> StoredType {
 
 /// Reads the types that a contract's file records. A missing file records none.
 fn read_history(file: &Path) -> Result<History, String> {
-    // `InvalidData` means that the file isn't UTF-8.
     let text = match fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(History::default()),
+        // The file isn't UTF-8.
         Err(error) if error.kind() == ErrorKind::InvalidData => return Err(damaged(&error)),
         Err(error) => return Err(format!("the file can't be read: {error}")),
     };
@@ -62,9 +62,9 @@ impl<D: Declaration> Builder<D> {
         D::Input: AsRef<[u8]>,
     {
         self.config.contract.raw_input = Some(SchemaGenerator::subschema_for::<T>);
-        // Use the schema of what `T` can read, even when asked what it writes. Clients have written these
-        // bytes, so they may hold anything that `T` accepts.
-        self.config.contract.add(RAW_INPUT, |_| as_json::<T>(Direction::Read));
+        // The contract asks what the type writes, and what it can read. Here the clients do the writing, and
+        // they may send anything that `T` can read. So `Direction::Read` answers both questions.
+        self.config.contract.add(RAW_INPUT, |_direction| as_json::<T>(Direction::Read));
         self
     }
 
@@ -106,7 +106,8 @@ impl<D: Declaration> Builder<D> {
         self
     }
 
-    /// Checks in a test that this build's types can read those in a file, which you keep in version control.
+    /// Checks in a test that this build can read the data of earlier builds. `file` records their types, so
+    /// keep it in version control.
     ///
     /// The check creates the file if it is missing, and adds each compatible change to it. If the environment
     /// variable `CI` is set, the check fails instead of writing the file.
@@ -115,24 +116,25 @@ impl<D: Declaration> Builder<D> {
     /// Panics with the path of each field that can't be read.
     #[track_caller]
     pub fn assert_contract(self, file: impl AsRef<Path>) {
-        let may_write = env::var_os("CI").is_none_or(|value| value.is_empty() || value == "false");
+        let is_in_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
+        let may_write = !is_in_ci;
         if let Err(reason) = self.check_contract(file.as_ref(), may_write) {
             panic!("{}: {reason}", file.as_ref().display());
         }
     }
 
-    /// Checks that this build's types can read those in the file, and adds any new types to the file. Without
-    /// `may_write`, a new type is an error instead.
+    /// Checks that this build can read data of every type that `file` records. If the build has new types,
+    /// this adds them to the file, or fails if `may_write` is false.
     fn check_contract(&self, file: &Path, may_write: bool) -> Result<(), String> {
         if self.config.contract.parts.is_empty() {
             return Err("the service has no contract: call `schemas` on its builder".to_owned());
         }
         let stored = read_history(file)?;
         let mut updated = stored.clone();
-        // `admit` needs a function from a part's name to its key in the history. Here, the key is the name.
+        // In the file, each part of the contract, such as `input`, is simply stored under its name.
         let key_of_part = str::to_owned;
-        // `admit` adds this build's types, and fails if they can't read an earlier type's data. A test has no
-        // stored data to try, so a rollback to an earlier type is judged by the schemas alone.
+        // `admit` adds this build's types, and fails if they can't read an earlier type's data. If the build
+        // goes back to an earlier type, only the schemas can judge that, because a test has no stored data.
         updated.admit(&self.config.contract, key_of_part, Rollback::JudgedByTypes)?;
         if updated == stored {
             return Ok(());

@@ -69,7 +69,7 @@ pub(super) enum Fate {
 }
 
 impl Step {
-    pub(super) fn is_slow(&self) -> bool {
+    pub(super) fn is_slow_check(&self) -> bool {
         matches!(self, Self::Pause | Self::Clock | Self::Process)
     }
 }
@@ -82,11 +82,11 @@ impl Case {
     }
 
     /// Returns true if the case has a step that takes real time.
-    pub(super) fn pauses(&self) -> bool {
-        self.0.iter().any(Step::is_slow)
+    pub(super) fn has_slow_check(&self) -> bool {
+        self.0.iter().any(Step::is_slow_check)
     }
 
-    /// Generates `steps` random steps. `generate` makes the input of each call.
+    /// Generates `steps` random steps.
     ///
     /// If `callers` isn't empty, the case has one client for each caller. Each step may then be preceded by
     /// an extra one, in which a client connects, reads, disconnects or leaves.
@@ -94,7 +94,7 @@ impl Case {
         random: &mut Random,
         steps: usize,
         callers: &[Caller],
-        generate: &mut Generator<D>,
+        generate_input: &mut Generator<D>,
     ) -> Result<Self, Counterexample> {
         let mut case = Vec::new();
         let mut buffer = EncodeBuffer::new();
@@ -110,7 +110,8 @@ impl Case {
             // steps and their numbers.
             case.push(match random.number(0..100) {
                 0..70 => {
-                    let input = codec::encode_input::<D>(&mut buffer, &generate(random)).map_err(refused)?;
+                    let input = codec::encode_input::<D>(&mut buffer, &generate_input(random))
+                        .map_err(refused_input_fault)?;
                     Step::Call(input.to_vec())
                 }
                 70..74 => Step::Retry(random.number(0..20)),
@@ -146,7 +147,7 @@ fn generate_client_step(random: &mut Random, callers: &[Caller], is_first: bool)
 
 /// Returns the counterexample for a generated input that can't be encoded as a call. It has no steps, because
 /// the case was never run.
-fn refused(error: String) -> Counterexample {
+fn refused_input_fault(error: String) -> Counterexample {
     let description = format!("The service would refuse a generated input: {error}");
     Counterexample { fault: Fault::Encoding, description, seed: None, case: Case::default() }
 }
@@ -161,7 +162,7 @@ impl fmt::Display for Case {
             Step::Read(client) => writeln!(f, "read {client}"),
             Step::Disconnect(client) => writeln!(f, "disconnect {client}"),
             Step::Leave(client) => writeln!(f, "leave {client}"),
-            Step::Retry(calls) => writeln!(f, "retry {calls}"),
+            Step::Retry(calls_ago) => writeln!(f, "retry {calls_ago}"),
             Step::Wait(millis) => writeln!(f, "wait {millis}"),
             Step::Outage(millis) => writeln!(f, "outage {millis}"),
             Step::Snapshot => writeln!(f, "snapshot"),
@@ -173,7 +174,7 @@ impl fmt::Display for Case {
             Step::Send(target, Fate::Delivered) => writeln!(f, "deliver {target}"),
             Step::Send(target, Fate::AnswerLost) => writeln!(f, "lose {target}"),
             Step::Send(target, Fate::Delayed) => writeln!(f, "delay {target}"),
-            Step::Arrive(batch) => writeln!(f, "arrive {batch}"),
+            Step::Arrive(batches_ago) => writeln!(f, "arrive {batches_ago}"),
             Step::Pause => writeln!(f, "pause"),
             Step::Clock => writeln!(f, "clock"),
             Step::Process => writeln!(f, "process"),
@@ -198,9 +199,9 @@ impl FromStr for Case {
 
 /// Parses one line in the format of the table at `Case`. Returns `None` if the line isn't a step.
 fn parse_step(line: &str) -> Option<Step> {
-    // Below, `parse_shown` reads bytes that are written as plain text, or as `0x` and hexadecimal digits.
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     Some(match (word, rest.trim()) {
+        // `parse_shown` reads bytes that are written as plain text, or as `0x` and hexadecimal digits.
         ("call", input) => Step::Call(parse_shown(input)?),
         ("client", arguments) => {
             let (client, caller) = arguments.split_once(' ')?;
@@ -211,7 +212,7 @@ fn parse_step(line: &str) -> Option<Step> {
         ("read", client) => Step::Read(client.parse().ok()?),
         ("disconnect", client) => Step::Disconnect(client.parse().ok()?),
         ("leave", client) => Step::Leave(client.parse().ok()?),
-        ("retry", calls) => Step::Retry(calls.parse().ok()?),
+        ("retry", calls_ago) => Step::Retry(calls_ago.parse().ok()?),
         ("wait", millis) => Step::Wait(millis.parse().ok()?),
         ("outage", millis) => Step::Outage(millis.parse().ok()?),
         ("crash", entries) => Step::Crash(entries.parse().ok()?),
@@ -220,7 +221,7 @@ fn parse_step(line: &str) -> Option<Step> {
         ("deliver", target) => Step::Send(target.to_owned(), Fate::Delivered),
         ("lose", target) => Step::Send(target.to_owned(), Fate::AnswerLost),
         ("delay", target) => Step::Send(target.to_owned(), Fate::Delayed),
-        ("arrive", batch) => Step::Arrive(batch.parse().ok()?),
+        ("arrive", batches_ago) => Step::Arrive(batches_ago.parse().ok()?),
         ("snapshot", "") => Step::Snapshot,
         ("follow", "") => Step::Follow,
         ("upgrade", "") => Step::Upgrade,

@@ -23,7 +23,7 @@ pub(super) struct Clients {
     /// The last id that a client has taken, or 0. Each session has a new one.
     last_id: u128,
     /// The messages of each open session, from its start.
-    open: BTreeMap<Session, Vec<Vec<u8>>>,
+    open_sessions: BTreeMap<Session, Vec<Vec<u8>>>,
 }
 
 struct Client {
@@ -33,6 +33,15 @@ struct Client {
     attachment: Option<Attachment>,
 }
 
+/// The outcome of a client's attempt to connect.
+pub(super) enum Connection {
+    Attached,
+    /// The client has taken a new id. Log the opening of a session for it, and then connect again.
+    NeedsSession {
+        client_id: u128,
+    },
+}
+
 fn fault<T>(text: String) -> Result<T, Found> {
     Err(Found(Fault::Delivery, text))
 }
@@ -40,19 +49,17 @@ fn fault<T>(text: String) -> Result<T, Found> {
 /// Returns the session's new messages as a client receives them, and advances `resume` past them.
 fn receive_all(attachment: &mut Attachment, resume: &mut Resume) -> Vec<Vec<u8>> {
     let mut messages = Vec::new();
-    // One read passes on only a limited number of messages.
+    // One `read` passes on only a limited number of messages, so repeat it until none is left.
     let mut has_more = true;
     while has_more {
-        let of_all_entries = Sequence::MAX;
-        attachment.read(of_all_entries, |number, message| {
+        let after_every_entry = Sequence::MAX;
+        attachment.read(after_every_entry, |number, message| {
             resume.received = number + 1;
             resume.time = message.time;
             messages.push(message.json.to_vec());
             true
         });
-        // `read` sets `next_sequence` to the log sequence of the next unread message, or to `MAX` if there is
-        // none.
-        has_more = attachment.next_sequence != Sequence::MAX;
+        has_more = attachment.next_message_sequence != Attachment::NO_MESSAGE;
     }
     // Acknowledge all messages but the last, to simulate an acknowledgement that is still in flight.
     attachment.acknowledge(resume.received.saturating_sub(1));
@@ -60,21 +67,31 @@ fn receive_all(attachment: &mut Attachment, resume: &mut Resume) -> Vec<Vec<u8>>
 }
 
 impl Clients {
-    pub(super) fn all(&self) -> Vec<u64> {
+    pub(super) fn numbers(&self) -> Vec<u64> {
         self.clients.keys().copied().collect()
     }
 
-    /// Tracks the open sessions, and the messages that were sent to each, from the results of one entry in
-    /// the reference replica. `read` later expects those messages. Fails if a session opens or closes twice.
-    pub(super) fn observe(&mut self, event: Option<SessionEvent>, results: &Results) -> Result<(), Found> {
+    /// Records what the clients should see of one log entry: the session that the entry has opened or closed,
+    /// and the entry's messages to open sessions. Fails if a session opens or closes twice.
+    pub(super) fn record_sessions_and_messages(
+        &mut self,
+        event: Option<SessionEvent>,
+        results: &Results,
+    ) -> Result<(), Found> {
         let is_repeated = match event {
-            Some(SessionEvent::Opened(session)) => self.open.insert(session, Vec::new()).is_some(),
-            Some(SessionEvent::Closed(session, _)) => self.open.remove(&session).is_none(),
+            Some(SessionEvent::Opened(session)) => {
+                let earlier_opening = self.open_sessions.insert(session, Vec::new());
+                earlier_opening.is_some()
+            }
+            Some(SessionEvent::Closed(session, _)) => {
+                let was_open = self.open_sessions.remove(&session).is_some();
+                !was_open
+            }
             None => false,
         };
         for (output, _) in results.outputs() {
             if let Some(session) = output.session()
-                && let Some(messages) = self.open.get_mut(&session)
+                && let Some(messages) = self.open_sessions.get_mut(&session)
             {
                 messages.push(output.payload.to_vec());
             }
@@ -82,28 +99,25 @@ impl Clients {
         if is_repeated { fault(format!("The stages got {event:?} twice.")) } else { Ok(()) }
     }
 
-    /// Drops the client's connection, if it has one, and connects the client to its open session. Returns
-    /// `None` if that works.
-    ///
-    /// If the client has no open session as this `caller`, this gives it a new id, and returns that id. The
-    /// simulation must then log the opening of a session for the id, and call this again.
+    /// Drops the client's connection, if it has one, and connects the client to its open session. If it has
+    /// none as this `caller`, the client stays unconnected, and starts over with a new id.
     pub(super) fn connect(
         &mut self,
         number: u64,
         caller: &Caller,
         sessions: &Arc<Mutex<Sessions>>,
         now: u64,
-    ) -> Result<Option<u128>, Found> {
+    ) -> Result<Connection, Found> {
         self.disconnect(number, now);
         let has_resumed = self.try_to_resume(number, caller, sessions)?;
         if has_resumed {
-            return Ok(None);
+            return Ok(Connection::Attached);
         }
         self.last_id += 1;
         let client =
             Client { id: self.last_id, caller: caller.clone(), resume: Resume::default(), attachment: None };
         self.clients.insert(number, client);
-        Ok(Some(self.last_id))
+        Ok(Connection::NeedsSession { client_id: self.last_id })
     }
 
     /// Attaches a client to its session. Returns false if it has no open session as this `caller`. Fails if
@@ -123,17 +137,18 @@ impl Clients {
             client.attachment = Some(attachment);
             return Ok(true);
         }
-        // The leader has refused the client, which is wrong if the session is open in the reference replica.
-        if client.resume.session.is_some_and(|session| self.open.contains_key(&session)) {
+        // The leader has refused the client, which is wrong if no log entry has closed its session.
+        if client.resume.session.is_some_and(|session| self.open_sessions.contains_key(&session)) {
             return fault(format!("Client {number} can't resume its open session."));
         }
         Ok(false)
     }
 
     /// Returns the origin with which a call of this client is logged. The client's id in the origin links the
-    /// call to the client's session.
-    pub(super) fn origin(&self, number: u64) -> Origin {
-        Origin::Connection(Some(ClientCall { client: self.clients[&number].id, number: 0, acknowledged: 0 }))
+    /// call to the client's session. Simulated clients don't number their calls or acknowledge replies.
+    pub(super) fn origin(&self, client_number: u64) -> Origin {
+        let client = self.clients[&client_number].id;
+        Origin::Connection(Some(ClientCall { client, number: 0, acknowledged: 0 }))
     }
 
     /// Drops the client's connection. Its session stays open for a grace period that begins at `now`, so that
@@ -159,7 +174,7 @@ impl Clients {
         let Some(Client { resume, attachment: Some(attachment), .. }) = self.clients.get_mut(&number) else {
             return Ok(0);
         };
-        let Some(sent) = self.open.get(&attachment.session) else { return Ok(0) };
+        let Some(sent) = self.open_sessions.get(&attachment.session) else { return Ok(0) };
         let expected = &sent[resume.received as usize..];
         let found = receive_all(attachment, resume);
         if found == expected {
@@ -173,7 +188,7 @@ impl Clients {
     }
 
     pub(super) fn check_all_closed(&self) -> Result<(), Found> {
-        match self.open.keys().next() {
+        match self.open_sessions.keys().next() {
             Some(session) => fault(format!("Session {session} was never closed.")),
             None => Ok(()),
         }

@@ -53,12 +53,15 @@ fn now() -> i64 {
 /// the results of each entry, up to the first failure.
 fn replay<D: Declaration>(checks: &Checks<D>, disk: &Disk, entries: usize, start: i64) -> Vec<Results> {
     let shift = start.saturating_sub_unsigned(disk.log[0].time);
-    let Ok(mut replica) = checks.start_shifted(disk, None, shift) else { return Vec::new() };
-    let results = (0..).zip(&disk.log[..entries]).map(|(sequence, logged)| {
-        let time = logged.time.saturating_add_signed(shift);
-        replica.machine.apply(Stamp::new(sequence, time), logged.written.entry())
-    });
-    results.map_while(Result::ok).collect()
+    let no_snapshot = None;
+    let Ok(mut replica) = checks.start_shifted(disk, no_snapshot, shift) else { return Vec::new() };
+    let mut all_results = Vec::new();
+    for (sequence, logged) in (0..).zip(&disk.log[..entries]) {
+        let stamp = Stamp::new(sequence, logged.time.saturating_add_signed(shift));
+        let Ok(results) = replica.machine.apply(stamp, logged.written.entry()) else { break };
+        all_results.push(results);
+    }
+    all_results
 }
 
 /// Returns the results of one entry, as if the log had begun at `start`. They are empty if the replay fails.
@@ -74,17 +77,18 @@ struct Extremes {
 }
 
 impl Extremes {
+    /// Replays the whole log at two dates far in the past, and at two dates far in the future.
     fn of<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Self {
-        let run = |offset: i64| replay(checks, disk, disk.log.len(), now() + offset);
-        // The two dates of a side are a week apart, so that they have the same weekday and time of day.
+        let replay_at_offset = |offset: i64| replay(checks, disk, disk.log.len(), now() + offset);
+        // The dates of each pair are a week apart, so that they have the same weekday and time of day.
         let week = 7 * DAY_NANOS;
-        let past = [-EXTREME_NANOS, -EXTREME_NANOS - week].map(run);
-        let future = [EXTREME_NANOS, EXTREME_NANOS + week].map(run);
+        let past = [-EXTREME_NANOS, -EXTREME_NANOS - week].map(replay_at_offset);
+        let future = [EXTREME_NANOS, EXTREME_NANOS + week].map(replay_at_offset);
         Self { past, future }
     }
 
     /// Returns how many entries have results in all four replays.
-    fn entries(&self) -> usize {
+    fn entry_count(&self) -> usize {
         self.past.iter().chain(&self.future).map(Vec::len).min().unwrap_or(0)
     }
 }
@@ -108,7 +112,7 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
         return Ok(());
     }
     let extremes = Extremes::of(checks, disk);
-    let suspects = (0..extremes.entries()).filter_map(|entry| Suspect::find(entry, &extremes));
+    let suspects = (0..extremes.entry_count()).filter_map(|entry| Suspect::find(entry, &extremes));
     for suspect in suspects.take(MAX_SUSPECTS) {
         suspect.examine(|start| replay_entry(checks, disk, suspect.entry, start))?;
     }
@@ -116,17 +120,18 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
 }
 
 impl Suspect {
-    /// Returns a suspect if the entry's result depends on whether the log is dated in the past or in the
-    /// future.
+    /// Returns `Some` if the entry's result depends on whether the log is dated in the past or in the future,
+    /// which suggests that a stage reads the real clock. `extremes` has the results of replays at two past
+    /// dates and at two future dates.
     fn find(entry: usize, extremes: &Extremes) -> Option<Self> {
         for measure in MEASURES {
-            let [past, other_past] = extremes.past.each_ref().map(|run| measure(&run[entry]));
-            let [future, other_future] = extremes.future.each_ref().map(|run| measure(&run[entry]));
+            let [past, other_past] = extremes.past.each_ref().map(|results| measure(&results[entry]));
+            let [future, other_future] = extremes.future.each_ref().map(|results| measure(&results[entry]));
             if past == future {
                 continue;
             }
-            // The results differ, but perhaps only because they contain the date. Rule that out by finding a
-            // side on which two dates give the same result.
+            // The results differ, but perhaps only because they contain the date. That is ruled out if the
+            // two past dates give the same result, or if the two future dates do.
             if past == other_past {
                 return Some(Self { entry, measure, stable: Stable::InPast(past) });
             }
@@ -137,7 +142,9 @@ impl Suspect {
         None
     }
 
-    /// Whether the entry has behaved as it does in a log that is dated in the past.
+    /// Whether `results` look like the entry's results in a log that is dated in the past, rather than in the
+    /// future. `self.measure` reduces results to a number, and `self.stable` has the expected number for only
+    /// one of these two cases.
     fn is_like_past(&self, results: &Results) -> bool {
         let measured = (self.measure)(results);
         match self.stable {
@@ -149,18 +156,20 @@ impl Suspect {
 
     /// Fails if the entry's result changes as real time passes. `replay_at` returns that result for a log
     /// that begins at the given time.
+    ///
+    /// The entry has one result if the log begins before a certain time, the *flip*, and another if the log
+    /// begins later. If a stage reads the real clock, the flip moves forward with that clock. So this picks a
+    /// `start` just after the flip, and watches whether the flip overtakes `start`.
     fn examine(&self, replay_at: impl Fn(i64) -> Results) -> Result<(), Found> {
         let flip_offset = self.find_flip_offset(&replay_at);
         for doublings in 0..MAX_MARGINS {
-            // Date the log `margin` after the flip, so that it gives the future's result. If a stage reads
-            // the real clock, the date of the flip advances with that clock, and passes `start` once `margin`
-            // has elapsed. The same log then gives the past's result.
+            // A moving flip reaches `start` once `margin` has elapsed.
             let margin = PRECISION_NANOS << doublings;
             let start = now() + flip_offset + margin;
             let before = replay_at(start);
             if self.is_like_past(&before) {
                 // The result has flipped already: on a slow machine, the replay may take longer than
-                // `margin`. Try a larger one. If none is large enough, nothing is proven, and the check
+                // `margin`. Try a larger margin. If none is large enough, nothing is proven, and the check
                 // passes.
                 continue;
             }
@@ -170,8 +179,9 @@ impl Suspect {
         Ok(())
     }
 
-    /// Finds by bisection the date of the log at which the result flips. Returns a date just after that, as
-    /// an offset from the real clock. `replay_at` is as in `examine`.
+    /// The entry has one result if the log begins far in the past, and another if it begins far in the
+    /// future. This bisects for the start time at which the result flips, and returns a time just after it,
+    /// as an offset from the real clock. `replay_at` returns the result for one start time.
     fn find_flip_offset(&self, replay_at: &impl Fn(i64) -> Results) -> i64 {
         let mut early = -EXTREME_NANOS;
         let mut late = EXTREME_NANOS;
@@ -191,14 +201,14 @@ impl Suspect {
         &self,
         before: &Results,
         deadline: Instant,
-        result: impl Fn() -> Results,
+        compute_result: impl Fn() -> Results,
     ) -> Result<(), Found> {
         loop {
             // Read the clock first, so that the last result is computed after the deadline.
             let is_last = Instant::now() >= deadline;
-            let after = result();
+            let after = compute_result();
             if after != *before {
-                return Err(found(self.entry, before, &after));
+                return Err(real_clock_fault(self.entry, before, &after));
             }
             if is_last {
                 return Ok(());
@@ -209,7 +219,7 @@ impl Suspect {
 }
 
 /// Returns the fault for an entry whose results have changed with real time.
-fn found(sequence: usize, before: &Results, after: &Results) -> Found {
+fn real_clock_fault(sequence: usize, before: &Results, after: &Results) -> Found {
     let before = before.show();
     let after = after.show();
     let text = format!(

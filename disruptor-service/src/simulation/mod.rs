@@ -24,7 +24,7 @@ use std::fmt;
 use std::ops::Range;
 
 use case::Step;
-use network::{Member, Network, Settled};
+use network::{Member, Network, SettledCondition};
 use process::SecondProcess;
 use replica::{Checks, Found};
 use world::{Simulated, World};
@@ -57,18 +57,18 @@ type Generator<D> = dyn FnMut(&mut Random) -> <D as Declaration>::Input;
 #[must_use = "a simulation does nothing until you call `assert` or `run`"]
 pub struct Simulation<D: Declaration> {
     checks: Checks<D>,
-    generate: Box<Generator<D>>,
+    generate_input: Box<Generator<D>>,
     seeds: Range<u64>,
     steps: usize,
     callers: Vec<Caller>,
     checks_clock: bool,
     /// `None` means that a second process runs if this is a test.
-    has_second_process: Option<bool>,
+    wants_second_process: Option<bool>,
     /// How the current run starts that process.
     second_process: Cell<Option<SecondProcess>>,
     name: String,
     others: Vec<Box<dyn Member>>,
-    settled: Vec<Settled>,
+    settled_conditions: Vec<SettledCondition>,
 }
 
 /// What a simulation has done.
@@ -138,19 +138,19 @@ impl<D: Declaration> Simulation<D> {
         service: impl Fn() -> Builder<D> + 'static,
         generate: impl FnMut(&mut Random) -> D::Input + 'static,
     ) -> Self {
-        let checks = Checks { service: Box::new(service), invariants: Vec::new(), probes: Vec::new() };
+        let checks = Checks { service: Box::new(service), invariants: Vec::new(), queries: Vec::new() };
         Self {
             checks,
-            generate: Box::new(generate),
+            generate_input: Box::new(generate),
             seeds: 0..50,
             steps: 200,
             callers: Vec::new(),
             checks_clock: true,
-            has_second_process: None,
+            wants_second_process: None,
             second_process: Cell::new(None),
             name: D::NAME.to_lowercase(),
             others: Vec::new(),
-            settled: Vec::new(),
+            settled_conditions: Vec::new(),
         }
     }
 
@@ -178,13 +178,13 @@ impl<D: Declaration> Simulation<D> {
         Self { checks_clock: false, ..self }
     }
 
-    /// Sets whether a second process repeats the last case, to find state in a `static`. That process is this
-    /// program again, and runs until it reaches this simulation.
+    /// Sets whether a second process repeats the last case, to find stages that keep state in a `static`. The
+    /// process runs this program from its start up to this simulation. In a test, it runs only that test.
     ///
-    /// By default, the first four simulations of a `#[test]` do this, and only that test runs again. Turn it
-    /// on in a `main` function if the code before the simulation may run twice.
+    /// By default, this is on for the first four simulations of a `#[test]`. In a `main` function, turn it on
+    /// only if the code before the simulation can safely run twice.
     pub fn second_process(self, runs: bool) -> Self {
-        Self { has_second_process: Some(runs), ..self }
+        Self { wants_second_process: Some(runs), ..self }
     }
 
     /// Adds a condition on a stage's state. It must hold after every entry and after every restart.
@@ -216,10 +216,10 @@ impl<D: Declaration> Simulation<D> {
     where
         D: Keeps<S, STAGE>,
     {
-        let probe = move |view: &mut View<'_, D>| {
+        let query_all_workers = move |view: &mut View<'_, D>| {
             view.workers().iter().map(|state| format!("{:?}", query(state))).collect::<Vec<_>>().join(", ")
         };
-        self.checks.probes.push((name.to_owned(), Box::new(probe)));
+        self.checks.queries.push((name.to_owned(), Box::new(query_all_workers)));
         self
     }
 
@@ -229,11 +229,11 @@ impl<D: Declaration> Simulation<D> {
         Self { name: name.into(), ..self }
     }
 
-    /// Runs another service beside this one, with its own calls, failures and invariants. Their batches of
-    /// [messages](crate::To) get lost, come late and are repeated. The seeds and steps of this simulation
-    /// apply.
+    /// Runs another service beside this one, with its own calls, failures and invariants. The simulation
+    /// loses, delays and repeats batches of [messages](crate::To) between the services. The seeds and the
+    /// number of steps come from `self`, and not from `other`.
     pub fn with<Other: Declaration>(mut self, mut other: Simulation<Other>) -> Self {
-        self.settled.append(&mut other.settled);
+        self.settled_conditions.append(&mut other.settled_conditions);
         self.others.append(&mut other.others);
         self.others.push(Box::new(other));
         self
@@ -242,7 +242,7 @@ impl<D: Declaration> Simulation<D> {
     /// Adds a condition on the states of all services. It must hold whenever no message is waiting, which is
     /// at least at the end of each case.
     pub fn settled(mut self, name: &str, holds: impl Fn(&Services<'_>) -> bool + 'static) -> Self {
-        self.settled.push(Settled { name: name.to_owned(), holds: Box::new(holds) });
+        self.settled_conditions.push(SettledCondition { name: name.to_owned(), holds: Box::new(holds) });
         self
     }
 
@@ -272,10 +272,10 @@ impl<D: Declaration> Simulation<D> {
             self.run_and_shrink(seed, &case, &mut report)?;
             last = Some((seed, case));
         }
-        // Only the last case gets the slow checks, for the real clock and for state in a `static`. They come
-        // last, because other faults are faster to shrink without them.
+        // The slow checks find stages that read the real clock or keep state in a `static`. Only the last
+        // case gets them, and only now, because a case with another fault shrinks faster without them.
         if let Some((seed, case)) = last {
-            // This runs the case a second time. Its other counts are in `report` already.
+            // `report` has counted this case already, except for the extra processes that check it now.
             report.processes = self.run_with_slow_checks(seed, case)?.processes;
         }
         Ok(report)
@@ -292,8 +292,7 @@ impl<D: Declaration> Simulation<D> {
         }
         let case = Case(steps);
         let mut report = Report::default();
-        let has_slow_step = case.pauses();
-        if has_slow_step {
+        if case.has_slow_check() {
             self.run_and_shrink(seed, &case, &mut report)?;
         }
         Ok(report)
@@ -304,13 +303,13 @@ impl<D: Declaration> Simulation<D> {
     fn generate_case(&mut self, seed: u64) -> Result<Case, Counterexample> {
         let mut random = Random::new(seed);
         let steps = self.steps;
-        let own = Member::generate(self, &mut random, seed, steps)?;
+        let own = self.generate_own_steps(&mut random, seed, steps)?;
         if self.others.is_empty() {
             return Ok(own);
         }
         let mut cases = vec![own];
         for other in &mut self.others {
-            cases.push(other.generate(&mut random, seed, steps)?);
+            cases.push(other.generate_own_steps(&mut random, seed, steps)?);
         }
         Ok(network::interleave(&mut random, &self.members(), cases))
     }
@@ -321,10 +320,10 @@ impl<D: Declaration> Simulation<D> {
         members
     }
 
-    /// Runs a case once on all services. The check that an encoded value reads back the same then covers all
-    /// types, even those that have opted out of it.
+    /// Runs a case once on all services.
     fn run_case(&self, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
-        checking_all_types(|| Network::run(&self.members(), &self.settled, case, report))
+        // Check that encoded values decode to the same value, even for types that opt out of that check.
+        checking_all_types(|| Network::run(&self.members(), &self.settled_conditions, case, report))
     }
 
     /// Runs a case. If it fails, cuts it down to a shorter case that still fails, and returns that one.
@@ -349,7 +348,7 @@ impl<D: Declaration> Simulation<D> {
         };
         self.prepare_second_process();
         // A fault may not appear in every run, but a case that waits in real time is too slow to repeat.
-        let runs = if case.pauses() { 1 } else { REPLAY_RUNS };
+        let runs = if case.has_slow_check() { 1 } else { REPLAY_RUNS };
         for _ in 0..runs {
             self.run_case(&case, &mut Report::default())?;
         }
@@ -357,10 +356,12 @@ impl<D: Declaration> Simulation<D> {
     }
 
     /// Decides whether this simulation gets a second process, which runs this program again to find state in
-    /// a `static`. In that second process, this call repeats the first one's log and exits, so it never
-    /// returns.
+    /// a `static`.
+    ///
+    /// The second process reaches this call too. There, the call never returns: it replays the log of the
+    /// first process, and exits.
     fn prepare_second_process(&self) {
-        self.second_process.set(SecondProcess::for_next_simulation(&self.checks, self.has_second_process));
+        self.second_process.set(SecondProcess::for_next_simulation(&self.checks, self.wants_second_process));
     }
 }
 
@@ -378,14 +379,20 @@ impl<D: Declaration> Member for Simulation<D> {
     }
 
     /// Generates this service's own steps: perhaps some upgrades, and then random steps.
-    fn generate(&mut self, random: &mut Random, seed: u64, steps: usize) -> Result<Case, Counterexample> {
-        // Create the service's builder only to read its settings. It has a grace period if sessions are on.
+    fn generate_own_steps(
+        &mut self,
+        random: &mut Random,
+        seed: u64,
+        steps: usize,
+    ) -> Result<Case, Counterexample> {
+        // Create the service's builder only to read its settings.
         let config = (self.checks.service)().config;
+        // The grace period is set only if sessions are on.
         let has_sessions = config.grace.is_some();
         if has_sessions && self.callers.is_empty() {
             self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
         }
-        let Case(random_steps) = Case::generate::<D>(random, steps, &self.callers, &mut self.generate)?;
+        let Case(random_steps) = Case::generate::<D>(random, steps, &self.callers, &mut self.generate_input)?;
         Ok(Case([initial_upgrades(seed, config.version), random_steps].concat()))
     }
 

@@ -16,7 +16,7 @@ use super::world::Simulated;
 use super::{Case, Counterexample, Fault, Random, Report};
 use crate::base::declaration::{InputType, Target};
 use crate::base::identity::Caller;
-use crate::base::sync::{catch, lock};
+use crate::base::sync::{catch_panic, lock};
 use crate::channels::{Batch, Message, resolve};
 use crate::handler::state::State;
 use crate::stages::machine::ReadState;
@@ -36,12 +36,17 @@ pub(super) trait Member {
     fn name(&self) -> &str;
     fn input(&self) -> InputType;
     fn targets(&self) -> &'static [Target];
-    fn generate(&mut self, random: &mut Random, seed: u64, steps: usize) -> Result<Case, Counterexample>;
+    fn generate_own_steps(
+        &mut self,
+        random: &mut Random,
+        seed: u64,
+        steps: usize,
+    ) -> Result<Case, Counterexample>;
     fn start(&self) -> Result<Box<dyn Simulated + '_>, Found>;
 }
 
-/// A condition on all services.
-pub(super) struct Settled {
+/// A condition on all services, which must hold whenever no message is waiting.
+pub(super) struct SettledCondition {
     pub(super) name: String,
     pub(super) holds: Box<dyn Fn(&Services<'_>) -> bool>,
 }
@@ -66,10 +71,14 @@ impl Services<'_> {
     #[must_use]
     pub fn states<S: State>(&self) -> Vec<S> {
         let states = Arc::new(Mutex::new(Vec::new()));
-        let collected = Arc::clone(&states);
-        // Each worker passes its state to this function, which keeps a clone if the state is an `S`.
-        let read: ReadState =
-            Arc::new(move |state: &dyn Any| lock(&collected).extend(state.downcast_ref::<S>().cloned()));
+        let states_for_read = Arc::clone(&states);
+        // Each worker passes its state to `read`, which adds a clone to `states` if the state is an `S`.
+        let read: ReadState = Arc::new(move |state: &dyn Any| {
+            let mut states = lock(&states_for_read);
+            if let Some(state) = state.downcast_ref::<S>() {
+                states.push(state.clone());
+            }
+        });
         for service in &self.0 {
             service.read_states(&read);
         }
@@ -114,8 +123,7 @@ struct Channel {
     receiver: usize,
     caller: Caller,
     target: &'static str,
-    /// The receiver's last answer.
-    answer: Position,
+    last_answer: Position,
 }
 
 /// A batch that was sent on the channel with this index.
@@ -129,19 +137,18 @@ struct Sent {
 pub(super) struct Network<'a> {
     names: Vec<&'a str>,
     services: Services<'a>,
-    /// What must hold whenever no message is waiting.
-    conditions: &'a [Settled],
+    conditions: &'a [SettledCondition],
     channels: Vec<Channel>,
-    sent: Vec<Sent>,
+    sent_batches: Vec<Sent>,
     /// The service that the steps concern.
-    current: usize,
+    current_service: usize,
 }
 
 impl<'a> Network<'a> {
     /// Runs a case. A counterexample ends with the step that showed the fault.
     pub(super) fn run(
         members: &[&'a dyn Member],
-        conditions: &'a [Settled],
+        conditions: &'a [SettledCondition],
         case: &Case,
         report: &mut Report,
     ) -> Result<(), Counterexample> {
@@ -162,12 +169,12 @@ impl<'a> Network<'a> {
         })
     }
 
-    fn new(members: &[&'a dyn Member], conditions: &'a [Settled]) -> Result<Self, Found> {
+    fn new(members: &[&'a dyn Member], conditions: &'a [SettledCondition]) -> Result<Self, Found> {
         let names: Vec<_> = members.iter().map(|member| member.name()).collect();
         // A service that is simulated alone has no channels, so its messages stay in its outboxes.
         let channels = if members.len() > 1 { Self::channels_between(members, &names)? } else { Vec::new() };
         let services = Services(members.iter().map(|member| member.start()).collect::<Result<_, _>>()?);
-        Ok(Self { names, services, conditions, channels, sent: Vec::new(), current: 0 })
+        Ok(Self { names, services, conditions, channels, sent_batches: Vec::new(), current_service: 0 })
     }
 
     /// Creates a channel from each service to each of its targets. Fails if two services have the same name,
@@ -186,7 +193,8 @@ impl<'a> Network<'a> {
                 let target = target.name();
                 let has_channel = channels.iter().any(|it| it.sender == sender && it.target == target);
                 if !has_channel {
-                    channels.push(Channel { sender, receiver, caller, target, answer: Position::default() });
+                    let last_answer = Position::default();
+                    channels.push(Channel { sender, receiver, caller, target, last_answer });
                 }
             }
         }
@@ -201,7 +209,8 @@ impl<'a> Network<'a> {
         members: &[&'a dyn Member],
         names: &[&str],
     ) -> Result<usize, Found> {
-        // `reason` begins with the sender's name, and ends with advice. Add `Simulation::named` as a remedy.
+        // `reason` reads like "`a` sends to `b`, which isn't among …: add that service". In a simulation, the
+        // user can also rename a service with `Simulation::named`, so add that advice.
         resolve(sender, target, names, |index| members[index].input())
             .map_err(|reason| Found(Fault::Failure, format!("The service {reason}, or call `named`.")))
     }
@@ -211,42 +220,43 @@ impl<'a> Network<'a> {
         match step {
             Step::Service(name) => {
                 let index = self.names.iter().position(|known| known == name);
-                self.current =
+                self.current_service =
                     index.ok_or_else(|| Found(Fault::Failure, format!("No service is `{name}`.")))?;
             }
             Step::Send(target, fate) => {
-                let leads_to_target = |it: &Channel| it.sender == self.current && it.target == target;
+                let sender = self.current_service;
+                let leads_to_target = |it: &Channel| it.sender == sender && it.target == target;
                 if let Some(channel) = self.channels.iter().position(leads_to_target) {
                     self.send(channel, *fate, report)?;
                 }
             }
             Step::Arrive(batches_ago) => {
-                if let Some(sent) = self.sent.iter().rev().nth(*batches_ago as usize).cloned() {
+                if let Some(sent) = self.sent_batches.iter().rev().nth(*batches_ago as usize).cloned() {
                     self.arrive(&sent, report)?;
                 }
             }
             // These steps let time pass, or check a replay of the log, so they apply to every service.
             Step::Wait(_) | Step::Clock | Step::Pause | Step::Process => {
                 for index in 0..self.names.len() {
-                    self.on(index, |it| it.step(step, report))?;
+                    self.on_service(index, |service| service.step(step, report))?;
                 }
             }
             Step::Outage(millis) => {
                 // Only the current service has no leader for this time. For the others, the same time passes
                 // normally.
                 for index in 0..self.names.len() {
-                    let step = if index == self.current { step } else { &Step::Wait(*millis) };
-                    self.on(index, |service| service.step(step, report))?;
+                    let step = if index == self.current_service { step } else { &Step::Wait(*millis) };
+                    self.on_service(index, |service| service.step(step, report))?;
                 }
             }
-            _ => self.on(self.current, |service| service.step(step, report))?,
+            _ => self.on_service(self.current_service, |service| service.step(step, report))?,
         }
         Ok(())
     }
 
     /// Runs `act` on the service with this index. If there are several services, a fault's text says in which
     /// one it happened.
-    fn on<T>(
+    fn on_service<T>(
         &mut self,
         index: usize,
         act: impl FnOnce(&mut dyn Simulated) -> Result<T, Found>,
@@ -257,13 +267,14 @@ impl<'a> Network<'a> {
         })
     }
 
-    /// Sends a channel's next batch. `fate` says whether the batch and the receiver's answer arrive.
+    /// Sends a channel's next batch of messages. A receiver answers each batch with its position in the
+    /// channel, and the next batch starts there. `fate` says whether the batch and its answer arrive.
     fn send(&mut self, channel: usize, fate: Fate, report: &mut Report) -> Result<(), Found> {
-        let Channel { sender, target, answer: last_answer, .. } = self.channels[channel];
+        let Channel { sender, target, last_answer, .. } = self.channels[channel];
         let messages = lock(&self.services.0[sender].channels().outboxes)[target].batch(last_answer);
         let sent = Sent { channel, start: last_answer, messages };
         // A later `Step::Arrive` may deliver the batch late, or a second time.
-        self.sent.push(sent.clone());
+        self.sent_batches.push(sent.clone());
         if fate == Fate::Delayed {
             return Ok(());
         }
@@ -274,21 +285,21 @@ impl<'a> Network<'a> {
         self.take_answer(channel, answer)
     }
 
-    /// Gives a channel's sender the answer, which is the receiver's position. If that position is new, the
-    /// sender logs the delivery.
+    /// Gives a channel's sender the receiver's `answer` to a batch: the position up to which the receiver has
+    /// the messages. If that position has changed, the sender logs the delivery.
     fn take_answer(&mut self, channel: usize, answer: Position) -> Result<(), Found> {
-        let Channel { sender, target, answer: last_answer, .. } = self.channels[channel];
+        let Channel { sender, target, last_answer, .. } = self.channels[channel];
         if answer == last_answer {
             return Ok(());
         }
-        self.channels[channel].answer = answer;
-        self.on(sender, |service| {
+        self.channels[channel].last_answer = answer;
+        self.on_service(sender, |service| {
             // If the answer isn't a position in the outbox, one of the two ends has lost or changed messages.
-            let found = lock(&service.channels().outboxes)[target].find(answer);
-            if let Err(mismatch) = found {
+            let received = lock(&service.channels().outboxes)[target].count_received(answer);
+            if let Err(mismatch) = received {
                 return Err(Found(Fault::Delivery, format!("The channel to `{target}` halts: {mismatch}")));
             }
-            service.log_delivery(target, answer.next)
+            service.log_delivery(target, answer.message_count)
         })
     }
 
@@ -297,24 +308,24 @@ impl<'a> Network<'a> {
         let Channel { receiver, ref caller, .. } = self.channels[sent.channel];
         let caller = caller.clone();
         let batch = Batch::new(sent.start, &sent.messages);
-        self.on(receiver, |service| service.receive(&caller, &batch, report))
+        self.on_service(receiver, |service| service.receive(&caller, &batch, report))
     }
 
     /// Returns true if every receiver has all messages that were sent to it.
     fn is_settled(&self) -> bool {
         self.channels.iter().all(|Channel { sender, receiver, caller, target, .. }| {
             let end = lock(&self.services.0[*sender].channels().outboxes)[*target].end();
-            end == self.services.0[*receiver].channels().inbox(caller.as_str())
+            end == self.services.0[*receiver].channels().accepted_until(caller.as_str())
         })
     }
 
-    /// Checks `self.conditions`. Does nothing while a message is waiting, because they needn't hold then.
+    /// Checks the user's conditions. Does nothing while a message is waiting, because they needn't hold then.
     fn check_conditions(&self) -> Result<(), Found> {
         if self.conditions.is_empty() || !self.is_settled() {
             return Ok(());
         }
-        for Settled { name, holds } in self.conditions {
-            let detail = match catch(|| holds(&self.services)) {
+        for SettledCondition { name, holds } in self.conditions {
+            let detail = match catch_panic(|| holds(&self.services)) {
                 Ok(true) => continue,
                 Ok(false) => String::new(),
                 Err(panic) => format!(" It {panic}"),
@@ -327,10 +338,10 @@ impl<'a> Network<'a> {
     }
 
     /// Ends a case. This runs each service's final checks, and delivers messages without faults until none is
-    /// waiting. It then checks the deliveries, and `self.conditions`.
+    /// waiting. It then checks the deliveries, and the user's conditions.
     fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
         for index in 0..self.names.len() {
-            self.on(index, |service| service.finish(report))?;
+            self.on_service(index, |service| service.finish(report))?;
         }
         for _ in 0..MAX_FINAL_ROUNDS {
             if self.is_settled() {

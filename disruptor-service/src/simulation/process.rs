@@ -22,25 +22,25 @@ use crate::stored::entry::{ChannelEntry, Entry, Origin};
 use crate::stored::position::Position;
 
 /// Set in the second process, to the number of the simulation that it repeats.
-const VARIABLE: &str = "DISRUPTOR_SIMULATION";
+const SECOND_PROCESS_VARIABLE: &str = "DISRUPTOR_SIMULATION";
 
 /// Begins each line of results, among whatever else the program prints.
 const PREFIX: &str = "\ndisruptor-simulation: ";
 
 /// The second process runs all earlier simulations of its test again, so only the first few have one.
-const MAX_SIMULATIONS: usize = 4;
+const MAX_CHECKED_SIMULATIONS: usize = 4;
 
 thread_local! {
     /// The number of simulations that this thread has begun.
-    static BEGUN: Cell<usize> = const { Cell::new(0) };
+    static SIMULATIONS_BEGUN: Cell<usize> = const { Cell::new(0) };
 }
 
 #[derive(Clone, Copy)]
 pub(super) enum SecondProcess {
     /// The process repeats the simulation with this number.
-    Of(usize),
+    ToStart(usize),
     /// This is the second process of a later simulation, so the first process has done this check already.
-    Done,
+    AlreadyChecked,
 }
 
 /// Returns the name of the test that this thread runs. Cargo builds tests into `deps`, and Rust's test
@@ -62,37 +62,39 @@ impl SecondProcess {
         checks: &Checks<D>,
         setting: Option<bool>,
     ) -> Option<Self> {
-        let number = BEGUN.get();
-        BEGUN.set(number + 1);
-        let is_wanted = setting.unwrap_or_else(|| number < MAX_SIMULATIONS && test_name().is_some());
-        let Ok(to_repeat) = env::var(VARIABLE) else {
+        let number = SIMULATIONS_BEGUN.get();
+        SIMULATIONS_BEGUN.set(number + 1);
+        let is_wanted = setting.unwrap_or_else(|| number < MAX_CHECKED_SIMULATIONS && test_name().is_some());
+        let second_process = match env::var(SECOND_PROCESS_VARIABLE) {
             // This is the first process.
-            return is_wanted.then_some(Self::Of(number));
+            Err(_) => Self::ToStart(number),
+            // This is a second process that was started for a later simulation. The first process has checked
+            // the current simulation already.
+            Ok(to_repeat) if to_repeat != number.to_string() => Self::AlreadyChecked,
+            // This is the second process of this very simulation.
+            Ok(_) => {
+                let exit_code = if replay_stdin_and_print(checks).is_some() { 0 } else { 1 };
+                std::process::exit(exit_code)
+            }
         };
-        if to_repeat != number.to_string() {
-            // This is a second process, on its way to a later simulation.
-            return is_wanted.then_some(Self::Done);
-        }
-        // This is the second process of this very simulation. It repeats the log, and exits.
-        let exit_code = if repeat(checks).is_some() { 0 } else { 1 };
-        std::process::exit(exit_code)
+        if is_wanted { Some(second_process) } else { None }
     }
 
     /// Lets a second process recover from a snapshot in the middle of the log, and fails if its results
     /// differ from those in the log. Returns false, after a warning, if that process didn't reach the
     /// simulation, and so has checked nothing.
     pub(super) fn check<D: Declaration>(self, checks: &Checks<D>, disk: &Disk) -> Result<bool, Found> {
-        let number = match self {
-            Self::Of(number) => number,
+        let simulation_number = match self {
+            Self::ToStart(number) => number,
             // This process is itself a second one, and the first has done the check.
-            Self::Done => return Ok(true),
+            Self::AlreadyChecked => return Ok(true),
         };
         let middle = disk.log.len() / 2;
         // Take the snapshot from a new replica that has applied the first half of the log.
         let mut replica = checks.start(disk, None)?;
-        replica.follow(&disk.log, middle as Sequence)?;
+        replica.apply_until(&disk.log, middle as Sequence)?;
         let snapshot = replica.machine.snapshot()?.encode();
-        let printed = Self::run(number, &encode(disk, &snapshot));
+        let printed = Self::rerun_program(simulation_number, &encode_stdin(disk, &snapshot));
         let lines = match result_lines(printed) {
             Ok(lines) => lines,
             Err(cause) => {
@@ -105,16 +107,16 @@ impl SecondProcess {
         Ok(true)
     }
 
-    /// Runs this program or test again with this standard input, and returns what it has printed. `number`
-    /// says at which simulation the new process reads that input.
-    fn run(number: usize, input: &[u8]) -> io::Result<String> {
+    /// Runs this program or test again as the second process of one simulation, with this standard input.
+    /// Returns what it has printed.
+    fn rerun_program(simulation_number: usize, input: &[u8]) -> io::Result<String> {
         let mut command = Command::new(env::current_exe()?);
         match test_name() {
             Some(name) => command.args([&name, "--exact", "--include-ignored", "--nocapture"]),
             None => command.args(env::args_os().skip(1)),
         };
-        command.env(VARIABLE, number.to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut child = command.stderr(Stdio::null()).spawn()?;
+        command.env(SECOND_PROCESS_VARIABLE, simulation_number.to_string());
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
         let mut stdin = child.stdin.take().expect("it is piped");
         let output = thread::scope(|scope| {
             // Write on another thread, so that neither process waits forever for a full pipe. Ignore an
@@ -148,7 +150,9 @@ fn compare_results(log: &[Logged], middle: usize, lines: &[String]) -> Result<()
 /// simulation.
 fn result_lines(printed: io::Result<String>) -> Result<Vec<String>, String> {
     let printed = printed.map_err(|error| error.to_string())?;
-    let mut lines = printed.split(PREFIX).skip(1).map(first_line);
+    // Each line of the simulation begins with `PREFIX`. Whatever precedes the first one is other output.
+    let after_each_prefix = printed.split(PREFIX).skip(1);
+    let mut lines = after_each_prefix.map(first_line);
     // The first line has no results. It only shows that the process has reached the simulation.
     let _started = lines.next().ok_or("it ended before the simulation")?;
     Ok(lines.collect())
@@ -161,17 +165,18 @@ fn first_line(text: &str) -> String {
 /// Runs in the second process: reads a snapshot and a log from the standard input, and prints the results of
 /// each entry after the snapshot, or a failure. The first line only shows that the process has reached the
 /// simulation. Returns `None` if the input can't be read, or a line can't be printed.
-fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
+fn replay_stdin_and_print<D: Declaration>(checks: &Checks<D>) -> Option<()> {
     let mut input = Vec::new();
     io::stdin().read_to_end(&mut input).ok()?;
-    let (disk, snapshot) = decode(&input)?;
+    let (disk, snapshot) = decode_stdin(&input)?;
     let print = |line: &str| writeln!(io::stdout(), "{PREFIX}{line}").ok();
     print("started")?;
     let mut machine = match checks.start(&disk, Some(snapshot)) {
         Ok(replica) => replica.machine,
         Err(Found(_, reason)) => return print(&reason),
     };
-    for (sequence, Logged { time, written, .. }) in (0..).zip(&disk.log).skip(machine.next() as usize) {
+    let entries_in_snapshot = machine.next_sequence() as usize;
+    for (sequence, Logged { time, written, .. }) in (0..).zip(&disk.log).skip(entries_in_snapshot) {
         match machine.apply(Stamp::new(sequence, *time), written.entry()) {
             Ok(results) => print(&results.show())?,
             Err(failure) => return print(&failure.reason),
@@ -183,7 +188,7 @@ fn repeat<D: Declaration>(checks: &Checks<D>) -> Option<()> {
 /// Encodes the standard input of the second process: the snapshot, and then each entry of the log. An entry
 /// consists of its time and four byte strings: its kind, its causation (where a call comes from), its caller
 /// and its payload. A missing one is empty.
-fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
+fn encode_stdin(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     put_bytes(&mut bytes, snapshot);
     for Logged { time, written, .. } in &disk.log {
@@ -199,8 +204,8 @@ fn encode(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes what `encode` has written: returns a disk with the log, and the snapshot.
-fn decode(bytes: &[u8]) -> Option<(Disk, &[u8])> {
+/// Decodes the standard input of the second process. Returns a disk with the log, and the snapshot.
+fn decode_stdin(bytes: &[u8]) -> Option<(Disk, &[u8])> {
     let mut fields = Fields(bytes);
     let mut disk = Disk::default();
     let snapshot = fields.bytes()?;
@@ -243,7 +248,8 @@ fn to_written(entry: Entry<'_>, caller: Option<Caller>) -> Written {
         Entry::Channel(ChannelEntry::Delivered { target, count, .. }) => {
             Written::Delivered(target.to_owned(), count)
         }
-        // These have no results, so another entry without results can stand in for them.
+        // These entries produce no reply and no outputs, and neither does `Entry::Snapshot`, so it can stand
+        // in for them.
         Entry::Hashes(_) | Entry::SnapshotHash(_) | Entry::Channel(ChannelEntry::Resume { .. }) => {
             Written::Other(Entry::Snapshot)
         }

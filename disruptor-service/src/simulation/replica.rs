@@ -13,7 +13,7 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
 use crate::base::identity::Caller;
 use crate::base::stamp::Stamp;
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 use crate::recovery::{judge, survey};
 use crate::setup::builder::Builder;
 use crate::snapshot::{NOTES, WorkerState};
@@ -29,14 +29,14 @@ const MAX_SHOWN_CHARS: usize = 400;
 
 type Named<F> = (String, Box<F>);
 type Invariant<D> = dyn Fn(&mut View<'_, D>) -> bool;
-type Probe<D> = dyn Fn(&mut View<'_, D>) -> String;
+type Query<D> = dyn Fn(&mut View<'_, D>) -> String;
 
 /// What the user has given to the simulation.
 pub(super) struct Checks<D: Declaration> {
     pub(super) service: Box<dyn Fn() -> Builder<D>>,
     pub(super) invariants: Vec<Named<Invariant<D>>>,
-    /// The user's queries. Each describes the state as a text, which must be equal on all replicas.
-    pub(super) probes: Vec<Named<Probe<D>>>,
+    /// Each describes the state as a text, which must be equal on all replicas.
+    pub(super) queries: Vec<Named<Query<D>>>,
 }
 
 /// A fault that the simulation has found in the service, and its description for the user.
@@ -68,15 +68,15 @@ impl Written {
         match self {
             Self::Call(origin, caller, input) => {
                 let caller = caller.as_ref().map(Caller::as_str);
-                // Each simulated call with the origin `Client` counts as having an id. In a real log, no call
-                // with another origin has one.
+                // In a real log, only a call with the origin `Client` can have an id. In a simulation, each
+                // such call counts as having one.
                 Entry::Call { input, has_id: *origin == Origin::Client, origin: *origin, caller }
             }
             Self::Session(entry, caller) => Entry::Session(*entry, caller.as_ref().map(Caller::as_str)),
             Self::Received(pairs) => Entry::Received(pairs),
             Self::Delivered(target, count) => {
-                // In a real log, `handled` says which entries the stages had handled at the time of the
-                // delivery. The value 0 says nothing about that.
+                // `handled` says that the stages had handled the entries below that sequence at the time of
+                // the delivery. The simulation doesn't track that, and 0 claims nothing.
                 Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled: 0 })
             }
             Self::Other(entry) => *entry,
@@ -125,11 +125,11 @@ impl Source for Stored<'_> {
     fn find(
         &self,
         from: Sequence,
-        mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
+        mut is_wanted: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure> {
-        let mut entries = (0..).zip(&self.disk.log).skip(from.max(0) as usize);
-        let found = entries.find(|(sequence, logged)| meets(*sequence, logged.written.entry()));
-        Ok(found.map(|(sequence, _)| sequence))
+        let log = &self.disk.log;
+        let mut sequences = from.max(0)..log.len() as Sequence;
+        Ok(sequences.find(|&sequence| is_wanted(sequence, log[sequence as usize].written.entry())))
     }
 }
 
@@ -158,13 +158,16 @@ impl<D: Declaration> Checks<D> {
         // Load the snapshot even if the user's builder calls `ignore_snapshots`. That setting is meant for
         // one start, and later starts need working snapshots.
         service.config.ignores_snapshots = false;
-        // Skip the contract: all replicas have the same types, and describing the types would take longer
-        // than the rest of a start.
+        // The contract describes the service's types, for comparison with those of other builds. Leave it
+        // empty: all replicas have the same types, and describing them would take longer than the rest of a
+        // start.
         service.config.contract.parts.clear();
-        // No call was skipped, and no divergence was accepted. As in a real recovery, `survey` reads the
-        // manifest and the snapshot, and `judge` decides whether this build may start from them.
+        // No call was skipped, and no divergence was accepted.
         let decisions = Decisions::default();
-        let survey = survey(&Stored { disk, snapshot }, &service.recipe, &service.config, &decisions, None)?;
+        // As in a real recovery, read the manifest and the snapshot, and decide if this build may use them.
+        let stored = Stored { disk, snapshot };
+        let written_outputs = None;
+        let survey = survey(&stored, &service.recipe, &service.config, &decisions, written_outputs)?;
         let leads = true;
         let plan = judge(D::STAGES, &service.config, survey, leads)?;
         let restored_at = plan.snapshot.as_ref().map(|snapshot| snapshot.cursor.next);
@@ -177,7 +180,7 @@ impl<D: Declaration> Checks<D> {
     /// sequence in the message, such as "after".
     pub(super) fn check_invariants(&self, mut view: View<'_, D>, when: &str) -> Result<(), Found> {
         for (name, holds) in &self.invariants {
-            let detail = match catch(|| holds(&mut view)) {
+            let detail = match catch_panic(|| holds(&mut view)) {
                 Ok(true) => continue,
                 Ok(false) => String::new(),
                 Err(panic) => format!(" It {panic}"),
@@ -189,30 +192,29 @@ impl<D: Declaration> Checks<D> {
         Ok(())
     }
 
-    /// Returns the name and the text of each value that is compared between two replicas at the same
-    /// sequence.
-    pub(super) fn observe(&self, machine: &mut Machine<D>) -> Result<Vec<(String, String)>, Found> {
-        let mut observed = Vec::new();
+    /// Returns a label and the text of each value that must be equal on two replicas at the same sequence.
+    pub(super) fn labeled_values(&self, machine: &mut Machine<D>) -> Result<Vec<(String, String)>, Found> {
+        let mut values = Vec::new();
         for saved in machine.snapshot()?.states {
             let WorkerState { timers, state, .. } = WorkerState::decode(&saved.bytes).unwrap_or_default();
-            observed.push((format!("the saved state of `{}`", saved.stage), show(state)));
-            observed.push((format!("the timers of `{}`", saved.stage), timers.show()));
+            values.push((format!("the saved state of `{}`", saved.stage), show(state)));
+            values.push((format!("the timers of `{}`", saved.stage), timers.show()));
         }
-        // The queries look only at the states, so the view has no current call and no results.
+        // The user's queries look only at the states, so the view has no current call and no results.
         let mut view = View { machine, call: None, results: &Results::default() };
-        for (name, probe) in &self.probes {
+        for (name, query) in &self.queries {
             // If the query panics, the panic's description is compared in place of its result.
-            let result = catch(|| probe(&mut view)).unwrap_or_else(|panic| panic);
-            observed.push((format!("the query \"{name}\""), result));
+            let result = catch_panic(|| query(&mut view)).unwrap_or_else(|panic| panic);
+            values.push((format!("the query \"{name}\""), result));
         }
-        Ok(observed)
+        Ok(values)
     }
 }
 
 impl<D: Declaration> Replica<D> {
     /// Applies the log up to `end`, and compares the results with those of the reference.
-    pub(super) fn follow(&mut self, log: &[Logged], end: Sequence) -> Result<(), Found> {
-        for sequence in self.machine.next()..end {
+    pub(super) fn apply_until(&mut self, log: &[Logged], end: Sequence) -> Result<(), Found> {
+        for sequence in self.machine.next_sequence()..end {
             let Logged { time, written, results: expected } = &log[sequence as usize];
             let results = self.machine.apply(Stamp::new(sequence, *time), written.entry())?;
             self.compare(sequence, expected, &results)?;
@@ -224,19 +226,28 @@ impl<D: Declaration> Replica<D> {
     fn compare(&self, sequence: Sequence, expected: &Results, found: &Results) -> Result<(), Found> {
         if found.reply != expected.reply {
             let show_reply = |results: &Results| show(results.reply.as_deref().unwrap_or_default());
-            return Err(self.differs("the reply", sequence, &show_reply(expected), &show_reply(found)));
+            let [expected, found] = [expected, found].map(show_reply);
+            return Err(self.describe_difference("the reply", sequence, &expected, &found));
         }
         // The replies are equal, so any other difference is in the outputs, which include the messages.
         if found != expected {
-            let has_messages = found.outputs().chain(expected.outputs()).any(|(it, _)| !it.is_event());
+            let mut all_outputs = found.outputs().chain(expected.outputs());
+            let has_messages = all_outputs.any(|(output, _)| !output.is_event());
             let what = if has_messages { "the outputs or the messages" } else { "the outputs or their keys" };
-            return Err(self.differs(what, sequence, &expected.show_outputs(), &found.show_outputs()));
+            let [expected, found] = [expected, found].map(Results::show_outputs);
+            return Err(self.describe_difference(what, sequence, &expected, &found));
         }
         Ok(())
     }
 
     /// Describes a value in which this replica differs from the reference, which never stopped.
-    pub(super) fn differs(&self, what: &str, sequence: Sequence, expected: &str, found: &str) -> Found {
+    pub(super) fn describe_difference(
+        &self,
+        what: &str,
+        sequence: Sequence,
+        expected: &str,
+        found: &str,
+    ) -> Found {
         let Diagnosis { fault, replica, causes } = self.diagnose();
         let [expected, found] = around_first_difference(expected, found);
         let text = format!(

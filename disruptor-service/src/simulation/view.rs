@@ -54,13 +54,14 @@ impl<D: Declaration> View<'_, D> {
     pub fn outputs<T: Decode + Default>(&self) -> Vec<T> {
         let decode = |payload| {
             let mut value = T::default();
+            if let Err(error) = value.decode(payload) {
+                panic!("cannot decode an output: {error}");
+            }
             value
-                .decode(payload)
-                .map(|()| value)
-                .unwrap_or_else(|error| panic!("cannot decode an output: {error}"))
         };
         // `outputs()` also yields the private messages to sessions. `is_event` leaves those out.
-        self.results.outputs().filter(|(it, _)| it.is_event()).map(|(it, _)| decode(it.payload)).collect()
+        let events = self.results.outputs().filter(|(output, _)| output.is_event());
+        events.map(|(event, _)| decode(event.payload)).collect()
     }
 
     /// Decodes the entry's private messages, and returns each with its recipient.
@@ -72,8 +73,13 @@ impl<D: Declaration> View<'_, D> {
         let decode = |json| {
             serde_json::from_slice(json).unwrap_or_else(|error| panic!("cannot decode a message: {error}"))
         };
-        // `outputs()` also yields the events for the output stream. They have no session, and are left out.
-        self.results.outputs().filter_map(|(it, _)| Some((it.session()?, decode(it.payload)))).collect()
+        let mut messages = Vec::new();
+        for (output, _encoded) in self.results.outputs() {
+            if let Some(session) = output.session() {
+                messages.push((session, decode(output.payload)));
+            }
+        }
+        messages
     }
 
     /// Returns the entry's [caller](crate::Context::caller).
@@ -97,7 +103,7 @@ impl<D: Declaration> View<'_, D> {
     /// Returns the sequence of the last entry.
     #[must_use]
     pub fn sequence(&self) -> Sequence {
-        self.machine.next() - 1
+        self.machine.next_sequence() - 1
     }
 
     /// Returns the virtual time of the last entry.

@@ -1,9 +1,8 @@
 //! Runs the steps of one service on its simulated replicas.
 //!
 //! The replicas share one log in memory. The *reference* applies each entry first, and its results are logged
-//! with the entry. The twin, the leader and the standby `follow` the log: they apply it up to a given end,
-//! and fail if their results differ from the reference's. An error of the type `Found` is a fault that the
-//! simulation has found in the service.
+//! with the entry. The twin, the leader and the standby apply it later, and fail if their results differ from
+//! the reference's. An error of the type `Found` is a fault that the simulation has found in the service.
 //!
 //! A *scheduled call* is a call that a stage has set a timer for, and that the leader logs when it is due.
 //! Any other timer is *plain*, and is fired by the next entry, or by a *tick*, an entry that only advances
@@ -15,14 +14,14 @@ use std::time::Duration;
 use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 
 use super::case::Step;
-use super::clients::Clients;
+use super::clients::{Clients, Connection};
 use super::process::SecondProcess;
 use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
 use super::{Fault, Report, View, clock};
 use crate::base::declaration::Declaration;
 use crate::base::identity::Caller;
 use crate::base::stamp::Stamp;
-use crate::base::sync::{catch, lock};
+use crate::base::sync::{catch_panic, lock};
 use crate::channels::{Batch, ChannelPorts};
 use crate::stages::machine::{Machine, ReadState, Results, show};
 use crate::stored::cause::Cause;
@@ -37,9 +36,9 @@ const START_NANOS: u64 = 1_893_456_000_000_000_000;
 /// The virtual time that each call takes.
 const CALL_NANOS: u64 = 1_000;
 
-/// The maximum number of ticks in one wait. A short periodic timer would otherwise fill a long wait with
-/// ticks.
-const MAX_TICKS: usize = 20;
+/// How often one wait may stop for timers or sessions. A short periodic timer would otherwise fill a long
+/// wait with ticks.
+const MAX_WAIT_ROUNDS: usize = 20;
 
 /// The maximum number of rounds of scheduled calls and of follow-ups before a call, because a chain of them
 /// may be as long as a wait, or endless.
@@ -65,18 +64,18 @@ pub(super) struct World<'a, D: Declaration> {
     twin: Replica<D>,
     leader: Replica<D>,
     standby: Replica<D>,
-    snapshot: Option<Vec<u8>>,
+    last_snapshot: Option<Vec<u8>>,
     /// The leader has definitely run the effects of all entries below this sequence.
-    effects_done: Sequence,
+    effects_done_below: Sequence,
     clock: u64,
     version: u32,
     max_version: u32,
     max_input_bytes: usize,
     /// The cause of the last follow-up call that each effect has in the log.
-    followed_up: BTreeMap<u64, Cause>,
+    last_logged_causes: BTreeMap<u64, Cause>,
     clients: Clients,
     /// The client that makes the calls.
-    current: Option<(u64, Caller)>,
+    current_client: Option<(u64, Caller)>,
     /// `None` if the service has no sessions.
     grace_nanos: Option<u64>,
 }
@@ -87,8 +86,8 @@ impl<'a, D: Declaration> World<'a, D> {
         let service = (checks.service)();
         // The leader starts first, on an empty disk. Its manifest is then stored for the other replicas.
         let leader = checks.start(&disk, None)?;
+        // Let the leader run its effects, and decide when sessions close.
         leader.machine.lead();
-        // The first `lead` makes the effects run. This one lets the leader decide when sessions close.
         lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
         disk.manifest = Some(leader.machine.manifest.encode());
         Ok(Self {
@@ -99,21 +98,21 @@ impl<'a, D: Declaration> World<'a, D> {
             leader,
             standby: checks.start(&disk, None)?,
             disk,
-            snapshot: None,
-            effects_done: 0,
+            last_snapshot: None,
+            effects_done_below: 0,
             clock: START_NANOS,
             version: 1,
             max_version: service.config.version,
             max_input_bytes: service.log.max_event_bytes(),
-            followed_up: BTreeMap::new(),
+            last_logged_causes: BTreeMap::new(),
             clients: Clients::default(),
-            current: None,
+            current_client: None,
             grace_nanos: service.config.grace.map(|_| service.config.grace_nanos()),
         })
     }
 
     /// Returns the sequence of the log's next entry.
-    fn end(&self) -> Sequence {
+    fn log_end(&self) -> Sequence {
         self.disk.log.len() as Sequence
     }
 
@@ -124,23 +123,18 @@ impl<'a, D: Declaration> World<'a, D> {
         match step {
             Step::Call(input) => self.call(input, report)?,
             Step::Client(client, caller) => {
-                self.current = Some((*client, caller.clone()));
-                self.connect(report)?;
+                self.current_client = Some((*client, caller.clone()));
+                self.connect_current_client(report)?;
             }
             Step::Read(client) => report.messages += self.clients.read(*client)?,
             Step::Disconnect(client) => self.clients.disconnect(*client, self.clock),
             Step::Leave(client) => self.clients.leave(*client),
-            Step::Retry(calls) => self.retry(*calls, report)?,
+            Step::Retry(calls_ago) => self.check_retry(*calls_ago, report)?,
             Step::Wait(millis) => self.wait_until(self.clock.saturating_add(nanos(millis)), report)?,
             // Unlike in a wait, no timer fires on the way.
             Step::Outage(millis) => self.clock = self.clock.saturating_add(nanos(millis)),
-            Step::Snapshot => self.snapshot(report)?,
-            Step::Crash(entries_to_repeat) => {
-                report.restarts += 1;
-                self.leader = self.restart()?;
-                // The effects of the last entries may run again.
-                self.take_over(self.end().saturating_sub_unsigned(*entries_to_repeat))?;
-            }
+            Step::Snapshot => self.take_snapshot(report)?,
+            Step::Crash(entries_to_repeat) => self.crash_leader(*entries_to_repeat, report)?,
             Step::Follow => self.catch_up_standby()?,
             Step::Failover(millis) => self.fail_over(nanos(millis), report)?,
             Step::Upgrade if self.version < self.max_version => {
@@ -150,24 +144,18 @@ impl<'a, D: Declaration> World<'a, D> {
             // There is no version left to upgrade to, or the step concerns the network between the services,
             // which `network.rs` simulates.
             Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
-            Step::Pause => {
-                // A new twin replays the whole log a real second later, to catch a handler that reads the
-                // system's clock.
-                std::thread::sleep(PAUSE);
-                self.twin = self.checks.start(&self.disk, None)?;
-                self.twin.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
-                self.compare_states()?;
-            }
+            Step::Pause => self.replay_after_pause()?,
             // Check that no result in the log changes as real time passes.
             Step::Clock => clock::check(self.checks, &self.disk)?,
             Step::Process => {
-                // Check that a second process gets the log's results. `check` returns whether it could check.
+                // Check that a second process gets the log's results.
                 if let Some(process) = self.second_process {
-                    report.processes += u64::from(process.check(self.checks, &self.disk)?);
+                    let could_check = process.check(self.checks, &self.disk)?;
+                    report.processes += u64::from(could_check);
                 }
             }
         }
-        self.close_sessions(report)?;
+        self.close_due_sessions(report)?;
         self.log_follow_ups(report)
     }
 
@@ -180,14 +168,14 @@ impl<'a, D: Declaration> World<'a, D> {
             let text = format!("An input has {} bytes, and the log's `max_event` allows {max}.", input.len());
             return Err(Found(Fault::Encoding, text));
         }
-        let origin = self.connect(report)?;
+        let origin = self.connect_current_client(report)?;
         self.fire_due_calls(report)?;
-        let caller = self.current.as_ref().map(|(_, caller)| caller.clone());
+        let caller = self.current_client.as_ref().map(|(_, caller)| caller.clone());
         self.append(Written::Call(origin, caller, input.to_vec()), self.clock)
     }
 
     /// Checks the reply that a retry would get for the call that was made this many calls ago.
-    fn retry(&self, calls_ago: u64, report: &mut Report) -> Result<(), Found> {
+    fn check_retry(&self, calls_ago: u64, report: &mut Report) -> Result<(), Found> {
         let mut replies = self.disk.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
         let Some(stored) = replies.nth(calls_ago as usize) else { return Ok(()) };
         report.retries += 1;
@@ -195,42 +183,64 @@ impl<'a, D: Declaration> World<'a, D> {
     }
 
     /// Advances the clock to `until`. On the way, timers fire and sessions expire in the order of their
-    /// times, for at most `MAX_TICKS` rounds. Whatever is still due after that happens late.
+    /// times, for at most `MAX_WAIT_ROUNDS` rounds. Whatever is still due after that happens late.
     fn wait_until(&mut self, until: u64, report: &mut Report) -> Result<(), Found> {
-        for _ in 0..MAX_TICKS {
+        for _ in 0..MAX_WAIT_ROUNDS {
             let next_expiry = lock(self.leader.machine.sessions()).next_deadline().unwrap_or(NEVER);
-            let next_timer = self.leader.machine.due().first();
-            let first = next_timer.min(next_expiry);
-            if first > until || first == NEVER {
+            let next_timer = self.leader.machine.due().of_any_kind();
+            let next_due = next_timer.min(next_expiry);
+            if next_due > until || next_due == NEVER {
                 break;
             }
-            self.clock = self.clock.max(first);
-            if next_timer <= next_expiry { self.fire(report)? } else { self.close_sessions(report)? }
+            self.clock = self.clock.max(next_due);
+            if next_timer <= next_expiry {
+                self.fire_first_timer(report)?;
+            } else {
+                self.close_due_sessions(report)?;
+            }
         }
         self.clock = until;
         Ok(())
     }
 
     /// Compares the replicas' states, and takes the leader's snapshot, from which later restarts begin.
-    fn snapshot(&mut self, report: &mut Report) -> Result<(), Found> {
+    fn take_snapshot(&mut self, report: &mut Report) -> Result<(), Found> {
         report.snapshots += 1;
         self.append(Written::Other(Entry::Snapshot), self.clock)?;
         self.compare_states()?;
-        self.snapshot = Some(self.leader.machine.snapshot()?.encode());
+        self.last_snapshot = Some(self.leader.machine.snapshot()?.encode());
         // A restart begins after the snapshot, so it can't repeat the effects of the entries so far.
-        self.effects_done = self.end();
+        self.effects_done_below = self.log_end();
         Ok(())
     }
 
     /// Logs how far the clients have received their sessions' messages, and lets the standby catch up. The
     /// effects of all entries count as done from then on.
     fn catch_up_standby(&mut self) -> Result<(), Found> {
-        let received = lock(self.leader.machine.sessions()).take_received(usize::MAX);
+        let received = lock(self.leader.machine.sessions()).take_unlogged_acks(usize::MAX);
         if !received.is_empty() {
             self.append(Written::Received(received), self.clock)?;
         }
-        self.effects_done = self.end();
-        self.standby.follow(&self.disk.log, self.effects_done)
+        self.effects_done_below = self.log_end();
+        self.standby.apply_until(&self.disk.log, self.effects_done_below)
+    }
+
+    /// Sleeps for `PAUSE` of real time, and then replaces the replica `twin` with a new one, which replays
+    /// the whole log. That catches a handler that reads the system's clock.
+    fn replay_after_pause(&mut self) -> Result<(), Found> {
+        std::thread::sleep(PAUSE);
+        self.twin = self.checks.start(&self.disk, None)?;
+        self.twin.apply_until(&self.disk.log, self.disk.log.len() as Sequence)?;
+        self.compare_states()
+    }
+
+    /// Restarts the leader from the last snapshot. The effects of the log's last `entries_to_repeat` entries
+    /// may run again.
+    fn crash_leader(&mut self, entries_to_repeat: u64, report: &mut Report) -> Result<(), Found> {
+        report.restarts += 1;
+        self.leader = self.start_from_snapshot()?;
+        let effects_done_below = self.log_end().saturating_sub_unsigned(entries_to_repeat);
+        self.take_over(effects_done_below)
     }
 
     /// Makes the standby the leader, and starts a new standby from the last snapshot. The new leader's clock
@@ -238,47 +248,47 @@ impl<'a, D: Declaration> World<'a, D> {
     fn fail_over(&mut self, behind_nanos: u64, report: &mut Report) -> Result<(), Found> {
         report.failovers += 1;
         report.restarts += 1;
-        let new_standby = self.restart()?;
-        self.leader = std::mem::replace(&mut self.standby, new_standby);
+        let new_standby = self.start_from_snapshot()?;
+        let old_standby = std::mem::replace(&mut self.standby, new_standby);
+        self.leader = old_standby;
         self.clock = self.clock.saturating_sub(behind_nanos);
         // The old leader may not have run the last entry's effects.
-        self.take_over(self.end() - 1)
+        let effects_done_below = self.log_end() - 1;
+        self.take_over(effects_done_below)
     }
 
-    /// Logs the scheduled calls that are due, because they must come before a client's next entry. Plain
-    /// timers alone need no tick here, because the client's entry fires them.
+    /// Logs the scheduled calls that are due, because they must come before a client's next entry. If only
+    /// plain timers (those without a call) are due, this logs nothing, because the client's entry fires them.
     fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
-        // One `fire` logs either a tick for earlier plain timers, or a limited number of calls, which can
-        // schedule further calls. So run several rounds. Once no call is due, the remaining ones do nothing.
+        // One round may not be enough: a plain timer may be due first, a round logs a limited number of
+        // calls, and those can schedule further ones.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             let first_call_time = self.leader.machine.due().call;
             if first_call_time <= self.clock {
-                self.fire(report)?;
+                self.fire_first_timer(report)?;
             }
         }
         Ok(())
     }
 
     /// Connects the current client if the service has sessions, and returns the origin of its calls.
-    fn connect(&mut self, report: &mut Report) -> Result<Origin, Found> {
+    fn connect_current_client(&mut self, report: &mut Report) -> Result<Origin, Found> {
         let has_sessions = self.grace_nanos.is_some();
-        let (client, caller) = match &self.current {
+        let (client, caller) = match &self.current_client {
             Some(current) if has_sessions => current.clone(),
             _ => return Ok(Origin::Client),
         };
         // Close the sessions that are due first, so that the client can't resume one that has expired.
-        self.close_sessions(report)?;
-        if let Some(new_id) = self.try_connect(client, &caller)? {
-            self.open_session(new_id, &caller, report)?;
-            // Now the client has a session to connect to.
+        self.close_due_sessions(report)?;
+        if let Connection::NeedsSession { client_id } = self.try_connect(client, &caller)? {
+            self.open_session(client_id, &caller, report)?;
             self.try_connect(client, &caller)?;
         }
         Ok(self.clients.origin(client))
     }
 
-    /// Connects a client to its session. If it has none to resume, this returns the id under which the log
-    /// must open one first.
-    fn try_connect(&mut self, client: u64, caller: &Caller) -> Result<Option<u128>, Found> {
+    /// Connects a client to its open session on the leader, if it has one.
+    fn try_connect(&mut self, client: u64, caller: &Caller) -> Result<Connection, Found> {
         self.clients.connect(client, caller, self.leader.machine.sessions(), self.clock)
     }
 
@@ -291,8 +301,8 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Logs the end of each session that is due to close, for example because its client has left or its
     /// grace period is over.
-    fn close_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
-        let due = lock(self.leader.machine.sessions()).due(self.clock, usize::MAX);
+    fn close_due_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
+        let due = lock(self.leader.machine.sessions()).begin_closing_due(self.clock, usize::MAX);
         for (entry, caller) in due {
             self.fire_due_calls(report)?;
             self.append(Written::Session(entry, caller), self.clock)?;
@@ -303,18 +313,18 @@ impl<'a, D: Declaration> World<'a, D> {
     /// Lets the connected clients read the rest, and then lets all sessions expire.
     fn end_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
         let Some(grace_nanos) = self.grace_nanos else { return Ok(()) };
-        for client in self.clients.all() {
+        for client in self.clients.numbers() {
             report.messages += self.clients.read(client)?;
             self.clients.disconnect(client, self.clock);
         }
         self.clock = self.clock.saturating_add(grace_nanos);
-        self.close_sessions(report)?;
+        self.close_due_sessions(report)?;
         self.clients.check_all_closed()
     }
 
-    /// Logs the entries for the timer that is due first: a tick for a plain timer, or else the scheduled
-    /// calls that are due.
-    fn fire(&mut self, report: &mut Report) -> Result<(), Found> {
+    /// Fires the timer that is due first. If that timer has no call, this logs a tick, an entry that only
+    /// advances the time. Otherwise it logs the scheduled calls that are due.
+    fn fire_first_timer(&mut self, report: &mut Report) -> Result<(), Found> {
         if let Some(Firing::Tick(time)) = self.leader.machine.due().firing(self.clock) {
             report.ticks += 1;
             return self.append(Written::Other(Entry::Tick), time);
@@ -329,11 +339,11 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Logs the follow-up calls that the leader's effects have made, and drops those beyond `MAX_FOLLOW_UPS`.
     fn log_follow_ups(&mut self, report: &mut Report) -> Result<(), Found> {
-        let max_end = self.end() + MAX_FOLLOW_UPS;
+        let max_end = self.log_end() + MAX_FOLLOW_UPS;
         // The calls of one round may cause further ones.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             for (origin, input) in self.leader.machine.take_follow_ups() {
-                if self.end() < max_end {
+                if self.log_end() < max_end {
                     self.log_follow_up(origin, input, report)?;
                 }
             }
@@ -347,67 +357,69 @@ impl<'a, D: Declaration> World<'a, D> {
         let Origin::Effect(effect, cause) = origin else { unreachable!("an effect has made the call") };
         // An effect that runs again after a crash or a failover repeats its calls. An effect's causes ascend,
         // so a call is a repeat unless its cause is beyond the last logged one.
-        let is_duplicate = self.followed_up.get(&effect).is_some_and(|last| cause <= *last);
+        let is_duplicate = self.last_logged_causes.get(&effect).is_some_and(|last| cause <= *last);
         if is_duplicate {
             return Ok(());
         }
-        self.followed_up.insert(effect, cause);
+        self.last_logged_causes.insert(effect, cause);
         report.own_calls += 1;
         self.append(Written::Call(origin, None, input), self.clock)
     }
 
     /// Starts a replica from the last snapshot, and checks the invariants on its state. The replica hasn't
     /// applied the entries after the snapshot yet.
-    fn restart(&self) -> Result<Replica<D>, Found> {
-        let mut replica = self.checks.start(&self.disk, self.snapshot.as_deref())?;
+    fn start_from_snapshot(&self) -> Result<Replica<D>, Found> {
+        let mut replica = self.checks.start(&self.disk, self.last_snapshot.as_deref())?;
         let view = View { machine: &mut replica.machine, call: None, results: &Results::default() };
         self.checks.check_invariants(view, "after a restart from the snapshot at")?;
         Ok(replica)
     }
 
     /// Lets a new leader catch up with the log, and take over the effects and the sessions. The old leader
-    /// had run the effects of at least the entries below `effects_reached`.
-    fn take_over(&mut self, effects_reached: Sequence) -> Result<(), Found> {
-        self.effects_done = self.effects_done.max(effects_reached);
+    /// had run the effects of at least the entries below `effects_done_below`.
+    fn take_over(&mut self, effects_done_below: Sequence) -> Result<(), Found> {
+        self.effects_done_below = self.effects_done_below.max(effects_done_below);
         // A machine runs effects only while it leads. So apply the entries whose effects are done first, then
         // make it lead, and then apply the rest.
-        self.leader.follow(&self.disk.log, self.effects_done)?;
+        self.leader.apply_until(&self.disk.log, self.effects_done_below)?;
         self.leader.machine.lead();
-        self.leader.follow(&self.disk.log, self.disk.log.len() as Sequence)?;
+        self.leader.apply_until(&self.disk.log, self.disk.log.len() as Sequence)?;
         self.take_over_sessions();
         Ok(())
     }
 
     /// Disconnects all clients from the old leader, and lets the new one decide when their sessions close.
     fn take_over_sessions(&mut self) {
-        for client in self.clients.all() {
+        for client in self.clients.numbers() {
             self.clients.disconnect(client, self.clock);
         }
         lock(self.leader.machine.sessions()).lead(self.clock, self.grace_nanos.unwrap_or(0));
     }
 
-    /// Logs an entry. The reference applies it first, and must keep the user's invariants. Then the twin and
-    /// the leader apply it.
+    /// Logs an entry. The reference replica applies it before the others, and must then satisfy the user's
+    /// invariants.
     fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
         let results = self.apply_to_reference(&written, time)?;
         // For a call that was answered, the invariants also see the decoded input and reply.
         let mut event = D::event();
-        let reply = results.reply.as_deref().map(decode_reply::<D>).transpose()?;
+        let reply = match results.reply.as_deref() {
+            Some(encoded) => Some(decode_reply::<D>(encoded)?),
+            None => None,
+        };
         let call = match (&written, &reply) {
             (Written::Call(.., input), Some(reply)) => Some((decode_input::<D>(&mut event, input)?, reply)),
             _ => None,
         };
         let view = View { machine: &mut self.reference, call, results: &results };
         self.checks.check_invariants(view, "after")?;
-        // Record the session that the entry opens or closes, and the messages that it sends. The clients'
-        // reads are later checked against this record.
-        self.clients.observe(self.reference.identity().event, &results)?;
+        // The clients' reads are later checked against this record.
+        self.clients.record_sessions_and_messages(self.reference.identity().event, &results)?;
         self.store_and_replicate(Logged { time, written, results })
     }
 
     /// Applies the log's next entry to the reference. Fails if the reply to it can't be stored.
     fn apply_to_reference(&mut self, written: &Written, time: u64) -> Result<Results, Found> {
-        let results = self.reference.apply(Stamp::new(self.end(), time), written.entry())?;
+        let results = self.reference.apply(Stamp::new(self.log_end(), time), written.entry())?;
         let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
         self.reference.check_reply().map_err(unstorable)?;
         Ok(results)
@@ -416,22 +428,20 @@ impl<'a, D: Declaration> World<'a, D> {
     /// Adds an entry to the log. The twin and the leader apply it, and must get the reference's results.
     fn store_and_replicate(&mut self, logged: Logged) -> Result<(), Found> {
         self.disk.log.push(logged);
-        let end = self.end();
-        self.twin.follow(&self.disk.log, end)?;
-        self.leader.follow(&self.disk.log, end)
+        let end = self.log_end();
+        self.twin.apply_until(&self.disk.log, end)?;
+        self.leader.apply_until(&self.disk.log, end)
     }
 
     /// Compares the states of the twin and the leader with the state of the reference.
     fn compare_states(&mut self) -> Result<(), Found> {
-        // `observe` returns pairs of a description and a value: the saved states, the timers, and the results
-        // of the user's queries.
-        let expected = self.checks.observe(&mut self.reference)?;
-        let sequence = self.end() - 1;
+        let expected = self.checks.labeled_values(&mut self.reference)?;
+        let sequence = self.log_end() - 1;
         for replica in [&mut self.twin, &mut self.leader] {
-            let observed = self.checks.observe(&mut replica.machine)?;
+            let observed = self.checks.labeled_values(&mut replica.machine)?;
             let difference = expected.iter().zip(&observed).find(|(one, other)| one != other);
-            if let Some(((what, expected), (_, found))) = difference {
-                return Err(replica.differs(what, sequence, expected, found));
+            if let Some(((label, expected), (_, found))) = difference {
+                return Err(replica.describe_difference(label, sequence, expected, found));
             }
         }
         Ok(())
@@ -450,7 +460,7 @@ fn decode_reply<D: Declaration>(bytes: &[u8]) -> Result<D::Reply, Found> {
 
 /// Runs `decode`, and reports its error or panic as a fault. `what` and `bytes` are only for the message.
 fn decode<T>(what: &str, bytes: &[u8], decode: impl FnOnce() -> Result<T, BoxError>) -> Result<T, Found> {
-    let decoded = catch(|| decode().map_err(|error| error.to_string())).flatten();
+    let decoded = catch_panic(|| decode().map_err(|error| error.to_string())).flatten();
     decoded.map_err(|reason| {
         Found(Fault::Encoding, format!("{what} can't be decoded: {reason}\n  {}", show(bytes)))
     })
@@ -481,8 +491,8 @@ pub(super) trait Simulated {
     fn finish(&mut self, report: &mut Report) -> Result<(), Found>;
     /// Returns the leader's channels.
     fn channels(&self) -> &ChannelPorts;
-    /// Logs the messages of a batch from another service, and returns the sender's *inbox*: the position
-    /// after the last message that this service has accepted from that sender.
+    /// Logs the messages of a batch from another service, and returns the position after the last message
+    /// that this service has accepted from that sender.
     fn receive(&mut self, sender: &Caller, batch: &Batch<'_>, report: &mut Report)
     -> Result<Position, Found>;
     /// Logs that the service `target` has got the first `count` messages of its channel, which removes them
@@ -517,10 +527,10 @@ impl<D: Declaration> Simulated for World<'_, D> {
         report: &mut Report,
     ) -> Result<Position, Found> {
         let max_bytes = self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES);
-        // `entries` is empty if the batch doesn't begin at the inbox, for example because it is a repeat.
-        // It ends before the first message that is too large or can't be decoded. If the batch begins with
-        // such a message, the result is an error.
-        let entries = batch.entries::<D>(sender.as_str(), self.channels().inbox(sender.as_str()), max_bytes);
+        let accepted_until = self.channels().accepted_until(sender.as_str());
+        // `entries` is empty if the batch doesn't begin at `accepted_until`, as with a repeated batch. It is
+        // an error if the batch's first message is too large or can't be decoded.
+        let entries = batch.entries::<D>(sender.as_str(), accepted_until, max_bytes);
         let refused =
             |reason| Found(Fault::Encoding, format!("A channel from `{}` is stuck: {reason}", sender.name()));
         for entry in entries.map_err(refused)? {
@@ -531,7 +541,7 @@ impl<D: Declaration> Simulated for World<'_, D> {
             self.append(Written::Call(origin, Some(sender.clone()), input.to_vec()), self.clock)?;
         }
         self.log_follow_ups(report)?;
-        Ok(self.channels().inbox(sender.as_str()))
+        Ok(self.channels().accepted_until(sender.as_str()))
     }
 
     fn log_delivery(&mut self, target: &str, count: u64) -> Result<(), Found> {
@@ -546,8 +556,9 @@ impl<D: Declaration> Simulated for World<'_, D> {
 
     fn handled(&self, sender: &Caller) -> Vec<&[u8]> {
         let mut messages = Vec::new();
-        // A logged message that isn't its channel's next one doesn't reach the stages, and so has no reply.
         for Logged { written, results, .. } in &self.disk.log {
+            // Only a message with a reply was handled. A message that was logged out of its channel's order
+            // doesn't reach the stages, and so has no reply.
             if let Written::Call(Origin::Message(_), Some(caller), input) = written
                 && caller == sender
                 && results.reply.is_some()

@@ -12,11 +12,11 @@ use std::time::Duration;
 const MAX_PAUSE: Duration = Duration::from_millis(10);
 
 /// Cloning a map whose snapshot has this size takes about [`MAX_PAUSE`].
-const MAX_LOADED_BYTES: usize = 4 << 20;
+const MAX_QUICK_CLONE_BYTES: usize = 4 << 20;
 
 /// Below this size, the measured time of a clone is ignored. If such a clone was slow, its thread was only
 /// preempted.
-const MIN_SLOW_BYTES: usize = 64 << 10;
+const MIN_MEASURABLE_BYTES: usize = 64 << 10;
 
 /// Cloning this much memory takes about [`MAX_PAUSE`] if it is in large blocks.
 /// In small ones, it takes up to five times as long.
@@ -48,18 +48,17 @@ fn resident_bytes() -> Option<u64> {
 
 /// How long it took to clone states whose snapshot has this size.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizing {
+pub(crate) struct Measurement {
     pub(crate) bytes: usize,
-    pub(crate) time: Duration,
+    pub(crate) pause: Duration,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct CloneCost {
-    last_clone: Option<Sizing>,
+    last_clone: Option<Measurement>,
     /// The size of the states in the last snapshot.
-    bytes: usize,
-    /// The usage at that snapshot.
-    usage: Usage,
+    last_snapshot_bytes: usize,
+    last_snapshot_usage: Usage,
     is_initial_clone_slow: bool,
     has_replay_failed: bool,
     is_replay_forbidden: bool,
@@ -68,29 +67,29 @@ pub(crate) struct CloneCost {
 impl CloneCost {
     /// For a run that is about to load states of this size.
     pub(crate) fn of_loaded(bytes: usize, usage: Usage) -> Self {
-        Self { bytes, usage, ..Self::default() }
+        Self { last_snapshot_bytes: bytes, last_snapshot_usage: usage, ..Self::default() }
     }
 
-    /// Records how long a worker's initial state took to clone. That serves as a hint while no snapshot's
-    /// clone gives an estimate.
+    /// Records whether a worker's initial state was slow to clone. `is_last_size_too_slow` falls back on that
+    /// when it has no estimate from an earlier snapshot's clone.
     pub(crate) fn note_initial_clone(&mut self, time: Duration) {
         self.is_initial_clone_slow |= time > MAX_PAUSE;
     }
 
-    /// Records a snapshot whose states were cloned. A failed replay forces only one clone, so this allows
-    /// replays again.
-    pub(crate) fn note_clone(&mut self, clone: Sizing, usage: Usage) {
+    /// Records a snapshot whose states were cloned. A failed replay of the log forces only one clone, so the
+    /// next snapshot may try a replay again.
+    pub(crate) fn note_clone(&mut self, clone: Measurement, usage: Usage) {
         self.last_clone = Some(clone);
-        self.bytes = clone.bytes;
-        self.usage = usage;
+        self.last_snapshot_bytes = clone.bytes;
+        self.last_snapshot_usage = usage;
         self.has_replay_failed = false;
     }
 
     /// Records a snapshot whose states were computed by a replay. That measures no clone, so `last_clone`
     /// stays.
     pub(crate) fn note_replay(&mut self, bytes: usize, usage: Usage) {
-        self.bytes = bytes;
-        self.usage = usage;
+        self.last_snapshot_bytes = bytes;
+        self.last_snapshot_usage = usage;
     }
 
     /// Makes the next snapshot a clone, because a pause is better than no snapshot.
@@ -103,8 +102,8 @@ impl CloneCost {
         self.is_replay_forbidden = true;
     }
 
-    /// Returns true if a replay should compute the next snapshot's states, because a clone might pause the
-    /// calls for too long.
+    /// Returns true if the next snapshot's states should be computed by replaying the log, because cloning
+    /// the live states might pause the calls for too long.
     pub(crate) fn needs_replay(&self, now: Usage) -> bool {
         if self.has_replay_failed || self.is_replay_forbidden {
             return false;
@@ -112,8 +111,8 @@ impl CloneCost {
         // The states' current size is unknown. They can only have grown much since the last snapshot if two
         // things hold: the stages were busy for longer than a clone may take, and the process has gained
         // about as much memory as can be cloned in that time.
-        let had_time_to_grow = now.busy > self.usage.busy + MAX_PAUSE;
-        let has_more_memory = now.resident_bytes > self.usage.resident_bytes + MAX_GROWTH_BYTES;
+        let had_time_to_grow = now.busy > self.last_snapshot_usage.busy + MAX_PAUSE;
+        let has_more_memory = now.resident_bytes > self.last_snapshot_usage.resident_bytes + MAX_GROWTH_BYTES;
         let may_have_grown = had_time_to_grow && has_more_memory;
         self.is_last_size_too_slow() || may_have_grown
     }
@@ -123,7 +122,7 @@ impl CloneCost {
         match self.estimated_clone_seconds() {
             Some(seconds) => seconds > MAX_PAUSE.as_secs_f64(),
             // Without an estimate, go by the clone of the initial state, and by the size alone.
-            None => self.is_initial_clone_slow || self.bytes > MAX_LOADED_BYTES,
+            None => self.is_initial_clone_slow || self.last_snapshot_bytes > MAX_QUICK_CLONE_BYTES,
         }
     }
 
@@ -131,11 +130,12 @@ impl CloneCost {
     /// measured, or the states are too small to trust the measurement.
     fn estimated_clone_seconds(&self) -> Option<f64> {
         let measured = self.last_clone?;
-        if self.bytes < MIN_SLOW_BYTES {
+        if self.last_snapshot_bytes < MIN_MEASURABLE_BYTES {
             return None;
         }
-        let growth = self.bytes.max(1) as f64 / measured.bytes.max(1) as f64;
-        Some(measured.time.as_secs_f64() * growth)
+        // `max(1)` avoids a division by zero.
+        let growth = self.last_snapshot_bytes.max(1) as f64 / measured.bytes.max(1) as f64;
+        Some(measured.pause.as_secs_f64() * growth)
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
 
     fn cloned_in(millis: u64, usage: Usage) -> CloneCost {
         let mut cost = CloneCost::default();
-        cost.note_clone(Sizing { bytes: 1 << 20, time: Duration::from_millis(millis) }, usage);
+        cost.note_clone(Measurement { bytes: 1 << 20, pause: Duration::from_millis(millis) }, usage);
         cost
     }
 
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn one_slow_clone_of_a_tiny_state_causes_no_replay() {
         let mut cost = CloneCost::default();
-        cost.note_clone(Sizing { bytes: 8, time: Duration::from_secs(1) }, Usage::default());
+        cost.note_clone(Measurement { bytes: 8, pause: Duration::from_secs(1) }, Usage::default());
         assert!(!cost.needs_replay(Usage::default()));
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct Snapshot {
     /// snapshot.
     pub(crate) clients: Vec<u8>,
     /// The identity of the next entry, if that continues the calls of a client.
-    pub(crate) continued: Identity,
+    pub(crate) inherited: Identity,
     /// The encoded [sessions](crate::sessions::Sessions).
     pub(crate) sessions: Vec<u8>,
     pub(crate) channels: SavedChannels,
@@ -78,7 +78,7 @@ impl Sample {
 
 /// Orders snapshots from old to new. A rebuild or a reshard can write a second one at the same sequence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Age {
+pub(crate) struct Recency {
     pub(crate) next: Sequence,
     /// That of the snapshot's manifest.
     pub(crate) generation: u64,
@@ -97,7 +97,7 @@ enum Part {
     /// The manifest and the samples.
     Manifest,
     Clients,
-    /// The continued identity and the sessions.
+    /// The inherited identity and the sessions.
     Sessions,
     Channels,
 }
@@ -121,16 +121,16 @@ impl Snapshot {
             manifest: Some(manifest.clone()),
             samples: Vec::new(),
             clients: Vec::new(),
-            continued: Identity::default(),
+            inherited: Identity::default(),
             sessions: Vec::new(),
             channels: SavedChannels::default(),
         }
     }
 
     /// Returns the key that sorts snapshots from old to new.
-    pub(crate) fn age(&self) -> Age {
+    pub(crate) fn recency(&self) -> Recency {
         let generation = self.manifest.as_ref().map_or(0, |manifest| manifest.generation);
-        Age { next: self.cursor.next, generation }
+        Recency { next: self.cursor.next, generation }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -148,7 +148,7 @@ impl Snapshot {
         bytes
     }
 
-    /// Encodes the first fields, which `head` decodes.
+    /// Encodes the first fields: the format, the snapshot's place in the log, and the outputs up to there.
     fn encode_head(&self) -> Vec<u8> {
         let Cursor { next, time, version } = self.cursor;
         let Produced { count, last } = self.produced;
@@ -178,10 +178,10 @@ impl Snapshot {
             put_bytes(into, &self.clients);
         }
         if last_part >= Part::Sessions {
-            // The sessions' part begins with `continued`: the caller and the session that the log's next call
+            // The sessions' part begins with `inherited`: the caller and the session that the log's next call
             // inherits if it doesn't name its client. An empty name stands for no caller.
-            put_bytes(into, self.continued.caller.as_ref().map_or("", Caller::as_str).as_bytes());
-            into.extend(self.continued.session.map_or(NO_SESSION, u64::from).to_le_bytes());
+            put_bytes(into, self.inherited.caller.as_ref().map_or("", Caller::as_str).as_bytes());
+            into.extend(self.inherited.session.map_or(NO_SESSION, u64::from).to_le_bytes());
             put_bytes(into, &self.sessions);
         }
         if last_part == Part::Channels {
@@ -192,7 +192,7 @@ impl Snapshot {
     fn last_part_with_content(&self) -> Part {
         if !self.channels.is_empty() {
             Part::Channels
-        } else if self.continued != Identity::default() || !self.sessions.is_empty() {
+        } else if self.inherited != Identity::default() || !self.sessions.is_empty() {
             Part::Sessions
         } else if !self.clients.is_empty() {
             Part::Clients
@@ -203,7 +203,7 @@ impl Snapshot {
 
     /// Decodes only the first fields of a snapshot: its place in the log, and the outputs up to there. `rest`
     /// holds the remaining bytes.
-    pub(crate) fn head(bytes: &[u8]) -> Result<Head<'_>, Failure> {
+    pub(crate) fn decode_head(bytes: &[u8]) -> Result<Head<'_>, Failure> {
         let read = || {
             let mut fields = Fields(bytes);
             if ![FORMAT, FORMAT_WITH_CHANNELS].contains(&fields.u32()?) {
@@ -218,9 +218,11 @@ impl Snapshot {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        Self::decode_rest(Self::head(bytes)?).ok_or_else(unknown_format)
+        Self::decode_rest(Self::decode_head(bytes)?).ok_or_else(unknown_format)
     }
 
+    /// Decodes the bytes after a snapshot's head, and returns the whole snapshot, or `None` if it is
+    /// malformed.
     fn decode_rest(Head { cursor, produced, rest: mut fields }: Head<'_>) -> Option<Self> {
         let replies = Replies::decode(&mut fields)?;
         let mut states = Vec::new();
@@ -235,7 +237,7 @@ impl Snapshot {
             manifest: None,
             samples: Vec::new(),
             clients: Vec::new(),
-            continued: Identity::default(),
+            inherited: Identity::default(),
             sessions: Vec::new(),
             channels: SavedChannels::default(),
         };
@@ -258,8 +260,8 @@ impl Snapshot {
         if !fields.0.is_empty() {
             // The sessions' part begins with the identity that the log's next call inherits if it doesn't
             // name its client. An empty name parses as no caller.
-            self.continued.caller = Caller::parse(&decode_text(&mut fields)?);
-            self.continued.session = match fields.u64()? {
+            self.inherited.caller = Caller::parse(&decode_text(&mut fields)?);
+            self.inherited.session = match fields.u64()? {
                 NO_SESSION => None,
                 id => Some(id.into()),
             };
@@ -286,8 +288,8 @@ fn decode_text(fields: &mut Fields<'_>) -> Option<String> {
     Some(str::from_utf8(fields.bytes()?).ok()?.to_owned())
 }
 
-/// The file's checksum was correct, so a snapshot that can't be decoded has an unknown format rather than
-/// being damaged.
+/// Returns the failure for a snapshot that can't be decoded. Such a snapshot isn't damaged, because its
+/// file's checksum was correct, so its format must be unknown.
 fn unknown_format() -> Failure {
     Failure::new(FailureKind::Version, "the snapshot has an unknown format")
 }

@@ -21,9 +21,9 @@ mod format;
 mod store;
 mod worker;
 
-pub(crate) use clone_cost::{CloneCost, Sizing, Usage};
-pub(crate) use format::{Age, Sample, Saved, Snapshot};
-pub(crate) use store::{NOTES, Store, newest_snapshot};
+pub(crate) use clone_cost::{CloneCost, Measurement, Usage};
+pub(crate) use format::{Recency, Sample, Saved, Snapshot};
+pub(crate) use store::{NOTES, Store, read_newest_snapshot_end};
 pub use store::{first_output, first_output_for};
 pub(crate) use worker::{
     WorkerState, check_state, check_unshared, fingerprint, load_state, save_state, save_unchecked,

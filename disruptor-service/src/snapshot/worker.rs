@@ -9,7 +9,7 @@ use disruptor_engine::fields::Fields;
 use disruptor_journal::BoxError;
 use twox_hash::XxHash64;
 
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 use crate::handler::state::State;
 use crate::stored::codec;
 use crate::stored::timers::Timers;
@@ -17,7 +17,7 @@ use crate::stored::timers::Timers;
 #[derive(Default)]
 pub(crate) struct WorkerState<'a> {
     /// The number of ids that the worker has created.
-    pub(crate) ids: u64,
+    pub(crate) id_counter: u64,
     pub(crate) timers: Timers,
     /// What [`State::save`] has written.
     pub(crate) state: &'a [u8],
@@ -25,7 +25,7 @@ pub(crate) struct WorkerState<'a> {
 
 impl<'a> WorkerState<'a> {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = self.ids.to_le_bytes().to_vec();
+        let mut bytes = self.id_counter.to_le_bytes().to_vec();
         self.timers.encode(&mut bytes);
         bytes.extend_from_slice(self.state);
         bytes
@@ -34,31 +34,31 @@ impl<'a> WorkerState<'a> {
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Self, String> {
         let mut fields = Fields(bytes);
         match (fields.u64(), Timers::decode(&mut fields)) {
-            (Some(ids), Some(timers)) => Ok(Self { ids, timers, state: fields.0 }),
+            (Some(id_counter), Some(timers)) => Ok(Self { id_counter, timers, state: fields.0 }),
             _ => Err("its timers are incomplete".to_owned()),
         }
     }
 }
 
 /// Runs the user's code, and returns its error or its panic as text.
-fn describe(call: impl FnOnce() -> Result<(), BoxError>) -> Result<(), String> {
-    catch(call)?.map_err(|error| error.to_string())
+fn run_user_code(call: impl FnOnce() -> Result<(), BoxError>) -> Result<(), String> {
+    catch_panic(call)?.map_err(|error| error.to_string())
 }
 
 pub(crate) fn load_state(state: &mut impl State, bytes: &[u8]) -> Result<(), String> {
-    describe(|| state.load(bytes))
+    run_user_code(|| state.load(bytes))
 }
 
 /// Saves a state. If this crate's macros have generated its `save`, this also fails for a value that wouldn't
 /// read back the same.
 pub(crate) fn save_state(state: &impl State) -> Result<Vec<u8>, String> {
-    codec::checked(|| save_unchecked(state))
+    codec::with_read_back(|| save_unchecked(state))
 }
 
 /// Like `save_state`, but without the check that the values would read back the same.
 pub(crate) fn save_unchecked(state: &impl State) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    describe(|| state.save(&mut bytes)).map(|()| bytes)
+    run_user_code(|| state.save(&mut bytes)).map(|()| bytes)
 }
 
 pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
@@ -69,10 +69,11 @@ pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
 /// with the live state, such as an `Arc<Mutex<_>>`. A `load` or a replay on a clone of `initial` would then
 /// overwrite the live state.
 ///
-/// `pristine` is the [`fingerprint`] that `initial` had before the worker started. `None` skips the check.
-pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Result<(), String> {
-    let current_fingerprint = || save_unchecked(initial).ok().map(|saved| fingerprint(&saved));
-    if pristine.is_some() && current_fingerprint() != pristine {
+/// `initial_fingerprint` was taken before the worker started. `None` skips the check.
+pub(crate) fn check_unshared(initial: &impl State, initial_fingerprint: Option<u64>) -> Result<(), String> {
+    let Some(expected) = initial_fingerprint else { return Ok(()) };
+    let is_unchanged = save_unchecked(initial).is_ok_and(|saved| fingerprint(&saved) == expected);
+    if !is_unchanged {
         return Err(
             "shares its state with the state's clones, so a snapshot can't freeze it; keep the data \
                     out of `Arc<Mutex<_>>`, or copy it in `clone`"
@@ -82,24 +83,28 @@ pub(crate) fn check_unshared(initial: &impl State, pristine: Option<u64>) -> Res
     Ok(())
 }
 
-/// Checks that `saved` loads as the same state. Otherwise retention could remove the log, and leave only
-/// unusable snapshots. `pristine` is the fingerprint that `initial` had before the worker started.
-pub(crate) fn check_state<S: State>(saved: &[u8], initial: &S, pristine: Option<u64>) -> Result<(), String> {
-    check_unshared(initial, pristine)?;
-    let is_still_initial = pristine == Some(fingerprint(saved));
+/// Checks that `saved` loads as the same state, by loading it into a clone of `initial` and saving that clone
+/// again. Without this check, retention could remove the log, and leave only unusable snapshots.
+pub(crate) fn check_state<S: State>(
+    saved: &[u8],
+    initial: &S,
+    initial_fingerprint: Option<u64>,
+) -> Result<(), String> {
+    check_unshared(initial, initial_fingerprint)?;
+    let is_still_initial = initial_fingerprint == Some(fingerprint(saved));
     if is_still_initial {
-        // `check_unshared` detects shared data only once the live state has changed. The saved state still
-        // equals the initial one, so the data may be shared, and a load could overwrite the live state. Skip
-        // the check.
+        // `check_unshared` can only detect shared data once the live state has changed. So `initial` may
+        // still share data with the live state, which a load would overwrite. Skip the load.
         return Ok(());
     }
     let mut loaded = initial.clone();
-    let saved_again = load_state(&mut loaded, saved)
-        .and_then(|()| save_unchecked(&loaded))
-        .map_err(|reason| format!("can't load the state that it has saved: {reason}"))?;
+    let unloadable = |reason: String| format!("can't load the state that it has saved: {reason}");
+    load_state(&mut loaded, saved).map_err(unloadable)?;
+    let saved_again = save_unchecked(&loaded).map_err(unloadable)?;
     // Loading a `HashMap` can change its order. So the two saves may differ, as long as each byte value
     // occurs equally often in both.
-    if saved_again != saved && byte_counts(&saved_again) != byte_counts(saved) {
+    let saves_the_same = saved_again == saved || byte_counts(&saved_again) == byte_counts(saved);
+    if !saves_the_same {
         return Err("saves another state after it has loaded its own; make `load` restore all that `save` \
                     writes"
             .to_owned());

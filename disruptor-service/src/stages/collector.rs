@@ -30,14 +30,14 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::slot::Header;
 use crate::base::stamp::Stamp;
 use crate::base::status::Warning;
-use crate::base::sync::{catch, lock};
+use crate::base::sync::{catch_panic, lock};
 use crate::calls::callers::{Callers, Connect, Waiting};
 use crate::calls::clients::Clients;
 use crate::calls::gate::Gate;
 use crate::calls::pending::{Answer, Outcome};
 use crate::ring::parts::Part;
 use crate::ring::ports::Ports;
-use crate::stored::codec::encode_reply;
+use crate::stored::codec::{encode_and_check_reply, encode_reply};
 use crate::stored::entry::{Entry, Record};
 use crate::stored::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
 use crate::stored::outputs::{Output, OutputWriter, Recipient};
@@ -104,7 +104,7 @@ struct Recipients<'a, R> {
     ports: &'a Ports,
     hashes: &'a mut Hashes,
     has_touched_sessions: &'a mut bool,
-    has_sent: &'a mut bool,
+    has_sent_to_service: &'a mut bool,
 }
 
 impl<R> Recipients<'_, R> {
@@ -123,7 +123,7 @@ impl<R> Recipients<'_, R> {
                 if is_full {
                     self.ports.signals.supervisor.wake();
                 }
-                *self.has_sent = true;
+                *self.has_sent_to_service = true;
             }
             // This output says that a handler has scheduled or cancelled a call. It is only hashed.
             Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
@@ -144,7 +144,7 @@ impl Encoded {
 
     #[inline(always)]
     fn of(reply: &[u8]) -> Self {
-        Self { hash: hashes::add(0, reply), bytes: reply.len() }
+        Self { hash: hashes::of(reply), bytes: reply.len() }
     }
 }
 
@@ -162,17 +162,17 @@ pub struct Collector<D: Declaration> {
     /// For each worker.
     inboxes: Vec<Inbox>,
     /// The lowest sequence among the outputs in `inboxes`.
-    next_output: Sequence,
+    next_entry_with_outputs: Sequence,
     is_in_batch: bool,
     /// True in a [side run](crate::ring::side_run), which answers no calls and writes no outputs.
     is_side_run: bool,
     /// True if this batch has sent a message or changed a session.
     has_touched_sessions: bool,
     /// True if this batch has sent a message to a service.
-    has_sent: bool,
+    has_sent_to_service: bool,
     /// The number of calls and ticks in this run. A tick is an entry that isn't a call, but can change a
     /// state. The supervisor decides by this number when a snapshot is due.
-    work: i64,
+    calls_and_ticks: i64,
     buffer: EncodeBuffer,
 }
 
@@ -185,12 +185,12 @@ impl<D: Declaration> Collector<D> {
             first_awaited: Sequence::MAX,
             hashes: Hashes::new(setup.first, setup.replays_from),
             inboxes: vec![Inbox::default(); ports.workers.len()],
-            next_output: Sequence::MAX,
+            next_entry_with_outputs: Sequence::MAX,
             is_in_batch: false,
             is_side_run: false,
             has_touched_sessions: false,
-            has_sent: false,
-            work: 0,
+            has_sent_to_service: false,
+            calls_and_ticks: 0,
             buffer: EncodeBuffer::new(),
             setup,
             ports,
@@ -214,43 +214,39 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Takes the waiting callers from the gate, and the new outputs from the workers. Once per batch is
-    /// enough, because the callers and outputs of every slot in the batch were added before the batch began.
+    /// Fetches the callers that wait for replies, and the workers' new outputs. Once per batch is enough,
+    /// because the callers and outputs of every slot in the batch were added before the batch began.
     #[inline(never)]
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
-        // If some stages run in other processes, fetch the outputs that they have sent.
-        self.ports.receive();
-        // Only a run that isn't live yet can become a side run. `side_run.begin_batch` returns whether this
-        // run is one, and keeps that from changing until the batch ends.
-        self.is_side_run = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
+        self.ports.receive_from_stage_processes();
+        self.is_side_run = self.begin_batch_and_check_side_run();
         if self.is_side_run {
-            // Another run writes the outputs, and answers the callers. `retire` makes this run's writer drop
-            // all further outputs.
-            self.setup.writer.retire();
+            // This run only finishes its effects. Another run answers the callers and writes the outputs.
+            self.setup.writer.ignore_further_outputs();
         } else {
-            // The gate also gets the time at which the first scheduled call is due. So if a call schedules
-            // another, the gate knows the due time before the caller gets its reply.
-            let first_scheduled_call_due = self.ports.due().call;
+            // A handler may have scheduled a call. The gate, which admits calls to the log, must know when
+            // the scheduled call is due before the handler's reply is passed on.
+            let first_scheduled_call_due = self.ports.first_scheduled_call_due();
             self.setup.gate.take_callers(&mut self.callers, first_scheduled_call_due);
         }
         // Fail the callers whose calls were lost in a disk failure. The log reuses those sequences, so these
         // callers would otherwise get the replies to other calls.
         self.callers.fail_lost();
-        self.first_awaited = self.callers.next();
+        self.first_awaited = self.callers.first_awaited();
         self.fill_inboxes();
     }
 
-    /// Removes the collected outputs from each inbox, adds its worker's new ones, and updates `next_output`.
+    /// Removes the collected outputs from each inbox, and adds its worker's new ones.
     #[inline]
     fn fill_inboxes(&mut self) {
-        self.next_output = Sequence::MAX;
+        self.next_entry_with_outputs = Sequence::MAX;
         for (inbox, worker) in self.inboxes.iter_mut().zip(&self.ports.workers) {
             inbox.remove_collected();
             let mut new_outputs = lock(&worker.outputs);
             inbox.append(&mut new_outputs);
             if let Some((first, _)) = Output::decode(inbox.uncollected()) {
-                self.next_output = self.next_output.min(first.sequence);
+                self.next_entry_with_outputs = self.next_entry_with_outputs.min(first.sequence);
             }
         }
     }
@@ -260,11 +256,11 @@ impl<D: Declaration> Collector<D> {
     #[inline(always)]
     fn handle_call(&mut self, header: &Header, reply: Option<&D::Reply>) {
         let encoded = match reply {
-            Some(reply) => self.store_reply(header, reply),
+            Some(reply) => self.encode_and_store_reply(header, reply),
             None => Encoded::NONE,
         };
         self.finish_entry(header, encoded.hash);
-        self.work += 1;
+        self.calls_and_ticks += 1;
         if header.has(Header::FROM_CONNECTION) {
             self.store_for_client(header, reply, encoded.bytes);
         }
@@ -289,11 +285,11 @@ impl<D: Declaration> Collector<D> {
     /// reconnects.
     #[inline(always)]
     fn store_for_client(&mut self, header: &Header, reply: Option<&D::Reply>, reply_bytes: usize) {
-        // Of the calls that a client sends together, only the first names the client. The feeder has queued
-        // that name in `client_calls`. For the other calls, `None` means the client of the previous entry.
-        let call =
+        // When a client sends several calls together, only the first names the client. That name waits in the
+        // queue `client_calls`. For the other calls, `None` tells `push` to use the previous entry's client.
+        let client_call =
             if header.has(Header::NAMES_CLIENT) { lock(&self.ports.client_calls).pop_front() } else { None };
-        self.setup.clients.push(call, header.stamp(), reply.cloned(), reply_bytes);
+        self.setup.clients.push(client_call, header.stamp(), reply.cloned(), reply_bytes);
     }
 
     /// Passes the collected replies to their callers.
@@ -301,7 +297,7 @@ impl<D: Declaration> Collector<D> {
     fn answer_callers(&mut self) {
         let mut all_replies = self.unsent_replies.drain(..);
         for Range { start, end } in self.unsent_ranges.drain(..) {
-            // Each range of consecutive calls has that many replies in `all_replies`.
+            // `all_replies` has one reply for each sequence in `start..end`, and then those of later ranges.
             let mut replies = all_replies.by_ref().take((end - start) as usize);
             self.callers.answer(start, &mut replies);
             // Skip the replies that no caller has taken, so that the next range begins with its own.
@@ -312,11 +308,15 @@ impl<D: Declaration> Collector<D> {
     /// Encodes the reply, and returns its hash and size. If the call has an id, the reply is also stored for
     /// retries.
     #[inline(always)]
-    fn store_reply(&mut self, header: &Header, reply: &D::Reply) -> Encoded {
-        // With `must_store`, `encode_reply` also fails if the bytes wouldn't decode to the same reply. Only a
-        // stored reply is decoded again, so the others skip that check.
+    fn encode_and_store_reply(&mut self, header: &Header, reply: &D::Reply) -> Encoded {
         let must_store = header.has(Header::HAS_ID);
-        match encode_reply(&mut self.buffer, reply, must_store) {
+        // Only a stored reply is decoded again, so the others skip the check that they read back.
+        let encoded = if must_store {
+            encode_and_check_reply(&mut self.buffer, reply)
+        } else {
+            encode_reply(&mut self.buffer, reply)
+        };
+        match encoded {
             Ok(bytes) => {
                 if must_store {
                     self.setup.replies.push(header.sequence, bytes);
@@ -334,34 +334,32 @@ impl<D: Declaration> Collector<D> {
         // The call has changed the states already, so this is only a warning.
         let reason = format!("the reply at sequence {sequence} can't be stored: {error}");
         self.ports.warn(Warning { stage: None, reason, count: 1 });
-        // Encode the reply again, without checking that it decodes, because the entry's hash must still cover
-        // it.
-        let is_checked = false;
-        encode_reply(&mut self.buffer, reply, is_checked).map_or(Encoded::NONE, Encoded::of)
+        // The entry's hash must still cover the reply, so encode it without checking that it reads back.
+        encode_reply(&mut self.buffer, reply).map_or(Encoded::NONE, Encoded::of)
     }
 
-    /// Passes an entry's outputs to their recipients, if it has any, and stores the entry's hash. `hash` is
-    /// that of the reply alone.
+    /// Passes an entry's outputs to their recipients, if it has any, and stores the entry's hash, which
+    /// covers the reply and the outputs.
     #[inline(always)]
-    fn finish_entry(&mut self, &Header { sequence, time, .. }: &Header, hash: u64) {
-        let hash =
-            if self.next_output <= sequence { self.collect_outputs(sequence, time, hash) } else { hash };
+    fn finish_entry(&mut self, &Header { sequence, time, .. }: &Header, reply_hash: u64) {
+        let has_outputs = self.next_entry_with_outputs <= sequence;
+        let hash = if has_outputs { self.collect_outputs(sequence, time, reply_hash) } else { reply_hash };
         self.hashes.push(sequence, hash);
     }
 
-    /// Passes an entry's outputs to their recipients, and returns `hash` with these outputs added. Also sets
-    /// `next_output` to the lowest sequence that is left in the inboxes.
+    /// Takes an entry's outputs out of `inboxes`, which has one buffer for each worker, and passes them to
+    /// their recipients. Returns `hash` with these outputs added. Also updates `next_entry_with_outputs`.
     #[inline(never)]
     fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
-        let Self { setup, ports, hashes, has_touched_sessions, has_sent, inboxes, next_output, .. } = self;
-        let mut recipients = Recipients { setup, ports, hashes, has_touched_sessions, has_sent };
-        *next_output = Sequence::MAX;
+        let Self { setup, ports, hashes, has_touched_sessions, has_sent_to_service, .. } = self;
+        let mut recipients = Recipients { setup, ports, hashes, has_touched_sessions, has_sent_to_service };
+        self.next_entry_with_outputs = Sequence::MAX;
         // Take the outputs in the order of the workers, so that every replay writes them in the same order.
-        for inbox in inboxes {
+        for inbox in &mut self.inboxes {
             while let Some((output, length)) = Output::decode(inbox.uncollected()) {
                 if output.sequence > sequence {
                     // The rest of this inbox belongs to later entries.
-                    *next_output = output.sequence.min(*next_output);
+                    self.next_entry_with_outputs = self.next_entry_with_outputs.min(output.sequence);
                     break;
                 }
                 // Changes to the scheduled calls have a hash of their own.
@@ -380,13 +378,13 @@ impl<D: Declaration> Collector<D> {
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> Result<(), Failure> {
         if header.has(Header::CHANGES_SESSIONS) {
-            // The feeder has queued the entry's change in the table of sessions.
+            // The change itself isn't in the slot. It is already queued in `sessions`.
             lock(&self.ports.sessions).apply(header.stamp());
             self.has_touched_sessions = true;
         }
         if header.has(Header::ENTRY) {
             self.finish_entry(header, Encoded::NONE.hash);
-            self.work += i64::from(header.has(Header::TICK));
+            self.calls_and_ticks += i64::from(header.has(Header::TICK));
         }
         if header.has(Header::DELIVERY) {
             // The entry says that another service has received messages. Remove them from the outbox.
@@ -410,15 +408,15 @@ impl<D: Declaration> Collector<D> {
     /// Handles the `Entry::Hashes` at this sequence, which holds the leader's hashes of earlier entries.
     /// Fails if this replica has diverged in those entries, unless the operator has accepted that.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
-        let compared = self.compare_with_leader(sequence);
-        // The comparison has moved `hashes.first()` past the entries of this record.
-        let first_unverified = self.hashes.first();
-        // A mismatch is an entry whose outputs differ from those that an earlier run has stored in the output
-        // stream. The leader's hashes overrule the stored outputs, so forget this record's mismatches.
-        let mismatches = self.setup.writer.forget_mismatches_before(first_unverified);
-        let is_accepted = sequence < self.setup.accepted_below;
-        if !is_accepted {
-            compared?;
+        let comparison = self.compare_with_leader(sequence);
+        // The comparison moves `first_uncovered` past the compared entries, even if it fails.
+        let first_uncompared = self.hashes.first_uncovered();
+        // A mismatch is an entry for which this run has computed other outputs than an earlier run has
+        // stored. Clear the mismatches of the compared entries, because the leader's hashes decide for them.
+        let mismatches = self.setup.writer.take_mismatches_before(first_uncompared);
+        let is_divergence_accepted = sequence < self.setup.accepted_below;
+        if !is_divergence_accepted {
+            comparison?;
         }
         // A mismatch is still an error if a skipped call may have caused it.
         self.check_skipped_calls(&mismatches)
@@ -427,24 +425,24 @@ impl<D: Declaration> Collector<D> {
     /// Takes the leader's hashes that were logged at this sequence, and fails if this replica's differ.
     /// Either way, this replica forgets its own hashes of the entries that the record covers.
     fn compare_with_leader(&mut self, sequence: Sequence) -> Result<(), Failure> {
-        // The record isn't in the slot. The feeder queues the records in the order of the log.
+        // The slot doesn't hold the hashes. They wait in `hash_records`, in the order of the log.
         let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
-        self.hashes.verify(sequence, Record { bytes: &record.bytes, scheduled: record.scheduled })
+        self.hashes.verify(sequence, Record { bytes: &record.bytes, schedule_hash: record.schedule_hash })
     }
 
     /// Fails if this replica may have stored outputs that result from a skipped call. `mismatches` are the
     /// entries whose stored outputs differ from the ones that this run has computed.
     fn check_skipped_calls(&self, mismatches: &BTreeSet<Sequence>) -> Result<(), Failure> {
         let Some(skip) = self.first_relevant_skip() else { return Ok(()) };
-        // An earlier run may have handled that call before it heard of the skip. The outputs that it has
-        // stored from there on may then be wrong.
+        // An earlier run may have handled the call at `skip` before it learned that the call is skipped. So a
+        // mismatch at or after `skip` may be a wrong output that the earlier run has stored.
         let Some(mismatch) = mismatches.range(skip..).next() else { return Ok(()) };
         let reason = "this replica has stored outputs that result from a call that the leader has skipped";
         Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch))
     }
 
-    /// Returns the first skipped call. Ignores the skipped calls before this run's first entry, and those
-    /// before an accepted divergence.
+    /// Returns the first skipped call that is neither before this run's first entry, nor in the part of the
+    /// log where an operator has accepted a divergence.
     fn first_relevant_skip(&self) -> Option<Sequence> {
         let from = self.setup.first.max(self.setup.accepted_below);
         self.setup.skipped.iter().copied().find(|skip| *skip >= from)
@@ -455,21 +453,20 @@ impl<D: Declaration> Collector<D> {
     fn contribute_to_snapshot(&mut self, header: &Header) -> Result<(), Failure> {
         self.flush_outputs()?;
         if header.has(Header::ENTRY) && self.ports.is_live.get() {
-            // The snapshot was requested by an entry of the log, so the standbys take it too. Log all pending
-            // hashes, so that the next record begins after the snapshot. A replica that starts from the
-            // snapshot can't fully check a record that also covers earlier entries.
-            self.ports.wants_hashes.set(true);
-            self.record_hashes();
+            // An entry of the log has requested this snapshot, so the standbys take it too. The leader logs
+            // its hashes in records that each cover many entries. End the current record here, because a
+            // replica that starts from the snapshot can't fully check a record that begins earlier.
+            self.record_all_hashes();
         }
         let outboxes = lock(&self.ports.channels.outboxes).clone();
         // Drop the clients that have expired, so that the snapshot doesn't store them.
-        self.setup.clients.forget(header.time);
+        self.setup.clients.forget_silent_clients(header.time);
         let clients = self.setup.clients.clone();
         let replies = self.setup.replies.clone();
         let sessions = Box::new(lock(&self.ports.sessions).clone());
-        self.ports.contribute(Part::Collector {
+        self.ports.send_snapshot_part(Part::Collector {
             replies,
-            clients: Box::new(move || Ok(clients.encode())),
+            encode_clients: Box::new(move || Ok(clients.encode())),
             sessions,
             outboxes,
             produced: self.setup.writer.produced,
@@ -479,8 +476,8 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Makes the results of the batch visible, in the order that the file's header gives. `last` is the
-    /// batch's last slot.
+    /// Makes the results of the batch visible, in this order: the outputs, the progress, the replies, and
+    /// the messages. `last` is the batch's last slot.
     #[inline(never)]
     fn end_batch(&mut self, last: &Header) -> Result<(), Failure> {
         let next = last.sequence + 1;
@@ -495,10 +492,12 @@ impl<D: Declaration> Collector<D> {
         // The replies follow the outputs and the progress, so that a caller finds the status and the outputs
         // of its call.
         self.answer_callers();
-        if std::mem::take(&mut self.has_touched_sessions) {
+        if self.has_touched_sessions {
+            self.has_touched_sessions = false;
             self.release_messages(next);
         }
-        if std::mem::take(&mut self.has_sent) {
+        if self.has_sent_to_service {
+            self.has_sent_to_service = false;
             // Wake all who wait for new messages in the outboxes, to deliver them to the other services.
             self.ports.channels.changed.notify(usize::MAX);
         }
@@ -508,15 +507,14 @@ impl<D: Declaration> Collector<D> {
     /// Answers the retries and the new connections that have waited for entries below `next`.
     #[inline]
     fn answer_retries_and_connects(&mut self, next: Sequence) {
-        for Waiting { end, request, .. } in self.callers.retries.extract_if(.., |it| it.end <= next) {
-            // A retry waits until just after the call that it repeats.
-            let original_call = end - 1;
+        let retries = self.callers.retries.extract_if(.., |retry| retry.for_sequence < next);
+        for Waiting { for_sequence: original_call, request, .. } in retries {
             request.complete(stored_reply::<D>(&self.setup, original_call));
         }
-        for Waiting { request, .. } in self.callers.connects.extract_if(.., |it| it.end <= next) {
+        let connects = self.callers.connects.extract_if(.., |connect| connect.for_sequence < next);
+        for Waiting { request, .. } in connects {
             let Connect { client, since, promise } = request;
-            // Give the connection the client's stored replies, with which it answers the calls that the
-            // client sends again.
+            // The client may send its unanswered calls again. So give the connection their stored replies.
             let resumed = self.setup.clients.resume(client, since, next);
             let last_processed = next - 1;
             promise.complete(resumed.map(|resumed| Answer::new(last_processed, resumed)));
@@ -527,33 +525,53 @@ impl<D: Declaration> Collector<D> {
     #[inline]
     fn publish_progress(&mut self, next: Sequence, version: u32) {
         let ports = &self.ports;
-        // Report the first entry whose outputs differ from the stored ones, among the entries that no record
-        // of hashes has covered yet. A new leader fails at the end of its replay if there is such an entry.
-        ports.mismatch.set(self.setup.writer.first_mismatch(next).unwrap_or(Sequence::MAX));
-        ports.work.set(self.work);
-        ports.outputs.set(self.setup.writer.produced.count as i64);
+        // A mismatch is an entry whose replayed outputs differ from the stored ones. It is cleared once the
+        // entry is compared with the leader's hashes. A new leader fails if a mismatch is left after its
+        // replay.
+        let first_mismatch = self.setup.writer.first_mismatch(next);
+        ports.first_mismatch.set(first_mismatch.unwrap_or(Sequence::MAX));
+        ports.calls_and_ticks.set(self.calls_and_ticks);
+        ports.output_count.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());
-        if self.is_side_run {
-            // A side run answers no calls, so it must not move the gate's position. It records its progress
-            // in `side_run`, and only wakes the gate's waiters.
-            self.note_end_of_batch(next);
-            self.setup.gate.changed.notify(usize::MAX);
-        } else {
-            // Move the gate's position first. Once the batch has ended, this run may become a side run, which
-            // takes its own position from the gate.
-            self.setup.gate.set_processed(next);
-            self.note_end_of_batch(next);
-        }
-        // The supervisor sets these two thresholds when it waits for an entry, or for the next snapshot to be
-        // due.
-        let is_awaited = next >= ports.wake_at_sequence.get() || self.work >= ports.wake_at_work.get();
-        if is_awaited {
+        self.publish_position(next);
+        let has_reached_awaited_entry = next >= ports.wake_at_sequence.get();
+        // `wake_at_calls_and_ticks` is the count at which the next snapshot is due.
+        if has_reached_awaited_entry || self.calls_and_ticks >= ports.wake_at_calls_and_ticks.get() {
             ports.signals.supervisor.wake();
         }
     }
 
-    /// Tells `side_run` that the batch of the entries below `next` has ended. A run may become a side run
-    /// only between two batches. A live run never becomes one, so it skips this.
+    /// Publishes that every entry below `next` is processed. Normally the gate, which admits the calls,
+    /// stores that position. But a *side run* only finishes its effects, while another run serves the gate.
+    #[inline]
+    fn publish_position(&self, next: Sequence) {
+        if self.is_side_run {
+            // The gate stores the other run's position, so leave it alone, and only wake the gate's waiters.
+            self.note_end_of_batch(next);
+            self.setup.gate.changed.notify(usize::MAX);
+        } else {
+            // Update the gate first. After `note_end_of_batch`, this run may become a side run, and then
+            // copies its initial position from the gate.
+            self.setup.gate.set_processed(next);
+            self.note_end_of_batch(next);
+        }
+    }
+
+    /// Returns true if this run is a *side run*, which only finishes its effects while another run answers
+    /// the calls. If the result is false, the run can't become a side run before the batch ends.
+    #[inline]
+    fn begin_batch_and_check_side_run(&self) -> bool {
+        if self.ports.is_live.get() {
+            // A live run never becomes a side run.
+            return false;
+        }
+        self.ports.side_run.begin_batch()
+    }
+
+    /// Records that a batch has ended, and that every entry below `next` is processed.
+    ///
+    /// A run that isn't live yet may be turned into a *side run*, which only finishes its effects. That must
+    /// happen between two batches, so `ports.side_run` tracks the batches of such a run.
     #[inline]
     fn note_end_of_batch(&self, next: Sequence) {
         if !self.ports.is_live.get() {
@@ -567,36 +585,41 @@ impl<D: Declaration> Collector<D> {
     fn release_messages(&self, next: Sequence) {
         let mut sessions = lock(&self.ports.sessions);
         let woken = sessions.release(next);
-        // The deadline 0 means that a session must close at once, for example because too many of its
-        // messages are unacknowledged. The supervisor writes the entry that closes it.
-        let must_close = sessions.next_deadline() == Some(0);
+        let must_close = sessions.must_close_one_now();
         drop(sessions);
         for waker in woken {
             waker.wake();
         }
         if must_close {
+            // The supervisor writes the entry that closes the session.
             self.ports.signals.supervisor.wake();
         }
     }
 
     /// Publishes the collected outputs to the output stream, without waiting for the disk.
     fn flush_outputs(&mut self) -> Result<(), Failure> {
-        // `flush` returns true if it has published any. The supervisor watches the last receipt, and fails
-        // the run if a disk failure loses those outputs.
-        if self.setup.writer.flush()? {
-            lock(&self.ports.last_output).clone_from(&self.setup.writer.receipt);
+        let has_published_any = self.setup.writer.flush()?;
+        if has_published_any {
+            // The supervisor watches this receipt, and fails the run if a disk failure loses the outputs.
+            lock(&self.ports.last_output_receipt).clone_from(&self.setup.writer.receipt);
         }
         Ok(())
     }
 
-    /// Writes the entries' hashes to the log: all of them if `wants_hashes` asks for that, and otherwise only
-    /// as many as fill whole records. If the log has no room, this is retried after the next batch.
+    /// Writes all pending hashes to the log. If the log has no room, the request stays in force.
+    fn record_all_hashes(&mut self) {
+        self.ports.must_log_all_hashes.set(true);
+        self.record_hashes();
+    }
+
+    /// Writes the entries' hashes to the log: all of them if that was asked for, and otherwise only as many
+    /// as fill whole records. If the log has no room, this is retried after the next batch.
     fn record_hashes(&mut self) {
-        if self.ports.wants_hashes.get() {
+        if self.ports.must_log_all_hashes.get() {
             let min_entries = 1;
             let has_written_all = self.write_hash_records(min_entries);
             if has_written_all {
-                self.ports.wants_hashes.set(false);
+                self.ports.must_log_all_hashes.set(false);
             }
         } else {
             let min_entries = self.max_record_entries();
@@ -609,9 +632,9 @@ impl<D: Declaration> Collector<D> {
     fn write_hash_records(&mut self, min_entries: usize) -> bool {
         let gate = &self.setup.gate;
         let max_entries = self.max_record_entries();
-        while self.hashes.unrecorded() >= min_entries {
+        while self.hashes.unrecorded_count() >= min_entries {
             let append = |record: Record<'_>| gate.append(Entry::Hashes(record), SystemTime::now()).is_ok();
-            let is_written = self.hashes.record(max_entries, append);
+            let is_written = self.hashes.write_next(max_entries, append);
             if !is_written {
                 return false;
             }
@@ -639,7 +662,7 @@ fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> 
             "it couldn't be stored, as the service's warnings say, or the call is older than the `id_window`";
         return Err(unavailable(reason.to_owned()));
     };
-    match catch(|| D::decode_reply(&bytes)) {
+    match catch_panic(|| D::decode_reply(&bytes)) {
         Ok(Ok(reply)) => Ok(Answer::new(sequence, reply)),
         Ok(Err(error)) => Err(unavailable(format!("this build can't decode it: {error}"))),
         Err(panic) => Err(unavailable(format!("its decoder {panic}"))),
@@ -648,11 +671,10 @@ fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> 
 
 impl<D: Declaration> Drop for Collector<D> {
     fn drop(&mut self) {
-        // If a leader's run has failed after some calls or ticks, log their hashes, so that a fixed build can
-        // be checked against them.
-        if self.ports.is_live.get() && self.work > 0 && self.ports.error().is_some() {
-            self.ports.wants_hashes.set(true);
-            self.record_hashes();
+        // If a leader's run has failed after handling any calls or ticks, log their hashes, so that a build
+        // with a bug fix can be checked against those hashes.
+        if self.ports.is_live.get() && self.calls_and_ticks > 0 && self.ports.error().is_some() {
+            self.record_all_hashes();
         }
         // If the run ends in the middle of a batch, pass on the replies that were collected so far.
         self.answer_callers();

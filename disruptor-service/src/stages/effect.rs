@@ -34,7 +34,7 @@ use crate::stored::cause::Cause;
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 thread_local! {
-    static ACTING: Cell<Acting> = const { Cell::new(Acting { service: 0, released: 0 }) };
+    static ACTING: Cell<Acting> = const { Cell::new(Acting { service: 0, first_unreleased: 0 }) };
 }
 
 /// The effect whose handler is running on this thread.
@@ -43,16 +43,16 @@ struct Acting {
     /// Identifies the effect's service, by the address of its `Signals`. It is 0 if no effect's handler is
     /// running.
     service: usize,
-    /// See [`Effect::released`].
-    released: Sequence,
+    /// See [`Effect::first_unreleased`].
+    first_unreleased: Sequence,
 }
 
 /// If this thread is inside the handler of an effect of this service, returns the first sequence whose slot
 /// the effect hasn't released. The ring can't reuse that slot until the handler returns, so a blocking call
 /// from the handler to its own service could wait forever.
-pub(crate) fn acting_effect(signals: &Arc<Signals>) -> Option<Sequence> {
+pub(crate) fn first_slot_held_by_own_effect(signals: &Arc<Signals>) -> Option<Sequence> {
     let acting = ACTING.get();
-    if acting.service == Arc::as_ptr(signals).addr() { Some(acting.released) } else { None }
+    if acting.service == Arc::as_ptr(signals).addr() { Some(acting.first_unreleased) } else { None }
 }
 
 /// Runs a stage with an effect.
@@ -64,17 +64,18 @@ pub struct Effect<D: Declaration> {
     /// The index in [`Ports::effects`].
     pub(crate) port: usize,
     /// The effect has handled every entry below this sequence, here or on an earlier leader.
-    pub(crate) next: Sequence,
+    pub(crate) handled_below: Sequence,
     /// The effect has released the slots of the entries below this sequence.
-    pub(crate) released: Sequence,
+    pub(crate) first_unreleased: Sequence,
     /// True if the handler takes `end_of_batch`. In that case, its work counts as complete only at the end of
     /// a batch.
     pub(crate) works_in_batches: bool,
     /// True while the handler has seen calls of a batch, but not the batch's last call.
-    pub(crate) is_in_batch: bool,
+    pub(crate) has_unfinished_batch: bool,
     /// True once this stage has seen that its replica leads.
     pub(crate) leads: bool,
-    pub(crate) skips: Vec<(Sequence, FailureKind)>,
+    /// The operator's decisions to skip a failure in this stage.
+    pub(crate) skipped_failures: Vec<(Sequence, FailureKind)>,
     pub(crate) follow_up: FollowUp<D::Input>,
     /// True once the handler has made a follow-up call. From then on, the port's outbox moves the position.
     pub(crate) has_followed_up: bool,
@@ -92,9 +93,9 @@ impl<D: Declaration> Effect<D> {
     ) -> HandlerResult {
         let handled =
             if header.is_call() { self.handle_call(header, call) } else { self.handle_other(header) };
-        // A stage releases its slots only at the end of the ring's batch. Record that for `acting_effect`.
+        // The ring gets this stage's slots back for reuse only at the end of a batch.
         if end_of_batch && handled.is_ok() {
-            self.released = header.sequence + 1;
+            self.first_unreleased = header.sequence + 1;
         }
         handled
     }
@@ -118,13 +119,9 @@ impl<D: Declaration> Effect<D> {
         if self.ports.has_ended.get() {
             return Err(Fatal::new("the run has ended while the effect was stuck").into());
         }
-        // `skips` has the operator's decisions to skip a failure in this stage.
-        let is_skipped = self.skips.contains(&(header.sequence, FailureKind::Effect));
-        if is_skipped {
-            // The handler never sees this call, so the call neither begins nor ends a batch, and
-            // `is_in_batch` stays as it is.
-            let stores_position = true;
-            return self.advance(header.sequence + 1, stores_position);
+        if self.skipped_failures.contains(&(header.sequence, FailureKind::Effect)) {
+            // The handler never sees this call, so the call neither begins nor ends a batch.
+            return self.advance_and_store(header.sequence + 1);
         }
         self.run_and_advance(header, handler)
     }
@@ -132,7 +129,7 @@ impl<D: Declaration> Effect<D> {
     /// Whether the effect has handled the entry at this sequence, here or on a leader.
     #[inline(always)]
     fn has_handled(&self, sequence: Sequence) -> bool {
-        sequence < self.next
+        sequence < self.handled_below
     }
 
     /// Runs the handler for a call, sends its follow-up calls, and advances the position. The position is
@@ -143,15 +140,17 @@ impl<D: Declaration> Effect<D> {
         header: &Header,
         handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
-        // A handler that works in batches may buffer its work until the batch's last call. Until then, this
-        // flag keeps `advance` from moving the position, so that a crash repeats the whole batch.
-        self.is_in_batch = self.works_in_batches && !header.ends_batch();
+        // A handler that works in batches may buffer its work until the batch's last call.
+        self.has_unfinished_batch = self.works_in_batches && !header.ends_batch();
         self.run_handler(header, handler)?;
         if !self.follow_up.inputs.is_empty() {
             self.send_follow_ups(header.sequence);
         }
-        let stores_position = header.ends_batch();
-        self.advance(header.sequence + 1, stores_position)
+        if header.ends_batch() {
+            return self.advance_and_store(header.sequence + 1);
+        }
+        self.advance(header.sequence + 1);
+        Ok(())
     }
 
     /// Runs the handler for a call, and records its failure, if any.
@@ -186,8 +185,8 @@ impl<D: Declaration> Effect<D> {
     /// Calls the handler, and returns the handler's own result. Fails with a reason if the handler panics, or
     /// if the crash isolation in `guard` doesn't let it run.
     ///
-    /// Meanwhile, the thread is marked in `ACTING`. A blocking call from the handler to its own service could
-    /// wait forever, and `acting_effect` uses the mark to detect such a call.
+    /// Meanwhile, `ACTING` marks the thread, so that the service can detect a blocking call from this
+    /// handler, which could wait forever.
     #[inline(always)]
     fn run_guarded<R: Returns>(
         &mut self,
@@ -195,7 +194,7 @@ impl<D: Declaration> Effect<D> {
         handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> Result<HandlerResult, String> {
         let service = Arc::as_ptr(&self.ports.signals).addr();
-        let outer = ACTING.replace(Acting { service, released: self.released });
+        let outer = ACTING.replace(Acting { service, first_unreleased: self.first_unreleased });
         let timed_handler = || self.stopwatch.time(header, || handler(&mut self.follow_up)).into_result();
         let outcome = self.guard.run(header.sequence, FailureKind::Effect, timed_handler);
         ACTING.set(outer);
@@ -205,26 +204,24 @@ impl<D: Declaration> Effect<D> {
     /// Records an error that the handler has returned, and discards the follow-up calls of that attempt.
     #[cold]
     fn record_error(&mut self, header: &Header, error: &dyn std::fmt::Display) {
-        // If the handler works in batches, the error leaves its batch unfinished, even at the last call. The
-        // position then stays until the handler completes a batch.
-        self.is_in_batch = self.works_in_batches;
+        // If the handler works in batches, an error leaves the batch unfinished, even at its last call. No
+        // further call then counts as handled until the handler completes a batch.
+        self.has_unfinished_batch = self.works_in_batches;
         self.follow_up.inputs.clear();
-        // The port only keeps the last error. The stage's `on_error` policy decides whether the service
-        // stops.
+        // This replaces any earlier error. The stage's `on_error` policy decides whether the service stops.
         *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, error));
     }
 
-    /// Moves the handler's follow-up calls to the port's outbox, from which the supervisor writes them to the
-    /// log.
+    /// Queues the follow-up calls that the handler has made to its own service while it handled the call at
+    /// `sequence`. The supervisor's thread writes them to the log.
     #[inline(never)]
     fn send_follow_ups(&mut self, sequence: Sequence) {
-        // Each follow-up is identified by its cause: the sequence of the call that the effect ran for, and
-        // its index among that call's follow-ups. If the effect is repeated, the causes show which follow-ups
-        // the log already has.
+        // Each follow-up is identified by a `Cause`. If the effect runs again for the same call, the causes
+        // show which follow-ups the log already has.
         let inputs = (0..).zip(self.follow_up.inputs.drain(..));
         let calls = inputs.map(|(index, input)| FollowUpCall { cause: Cause { sequence, index }, input });
-        // Report only the calls below `sequence` as finished. `advance` reports this call afterwards.
-        self.ports.effects[self.port].update_outbox(sequence, |outbox| outbox.calls.extend(calls));
+        // This marks only the entries below `sequence` as finished. `advance` marks the current entry later.
+        self.ports.effects[self.port].queue_and_advance(calls, sequence);
         self.has_followed_up = true;
         self.ports.signals.supervisor.wake();
     }
@@ -238,8 +235,8 @@ impl<D: Declaration> Effect<D> {
             if !self.leads {
                 self.skip_if_no_leader_runs_effect(sequence);
             }
-            // Replication moves the port's position along with the leader's.
-            self.next = self.next.max(self.ports.effects[self.port].next());
+            // On a standby, `position()` tells how far the leader's effect has got. Replication updates it.
+            self.handled_below = self.handled_below.max(self.ports.effects[self.port].position());
             if self.leads || self.has_handled(sequence) {
                 return Ok(());
             }
@@ -250,17 +247,18 @@ impl<D: Declaration> Effect<D> {
         }
     }
 
-    /// On a standby, moves past a call if no leader will run this effect for it.
+    /// Keeps a standby from waiting forever for a leader to run this effect: moves past the call if there is
+    /// no leader, or if the leader's build lacks the effect.
     fn skip_if_no_leader_runs_effect(&mut self, sequence: Sequence) {
         let port = &self.ports.effects[self.port];
-        // Three kinds of run lack a stored position: the replay tool, a simulation, and a process that runs
-        // only stages, without the log. The first two have no leader to wait for.
-        let is_replay_or_simulation = port.position.is_none() && !self.ports.is_stage_process();
-        if is_replay_or_simulation {
-            self.next = sequence + 1;
+        // Without a `stored_position`, this is the replay tool, a simulation, or a process that runs only
+        // stages. Of these, only the last has a leader.
+        let has_leader = port.stored_position.is_some() || self.ports.is_stage_process();
+        if !has_leader {
+            self.handled_below = sequence + 1;
         }
-        // If the leader's build lacks this effect, the leader won't move the position, so the standby does.
-        // A new effect begins to run only once a replica that has it leads.
+        // If the leader's build lacks this effect, nobody runs the effect until a replica that has it leads.
+        // So the standby advances the effect's position itself.
         if port.is_unknown_to_leader.get() {
             port.advance(sequence + 1);
         }
@@ -269,40 +267,52 @@ impl<D: Declaration> Effect<D> {
     /// Handles a slot without a call. If the slot is a snapshot, this adds the effect's part to it.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
-        // `is_live` means that this replica leads, and has finished its replay. A *side run* is kept only to
-        // run the effects, while a second run answers the calls.
-        let is_live_or_side_run = || self.ports.is_live.get() || self.ports.side_run.is_aside();
-        if !self.has_handled(header.sequence) && is_live_or_side_run() {
-            // Move the position past the slot, so that an idle effect doesn't look stuck.
-            let stores_position = false;
-            self.advance(header.sequence + 1, stores_position)?;
+        if !self.has_handled(header.sequence) && self.is_live_or_side_run() {
+            // Count the slot as handled, so that an idle effect doesn't look stuck.
+            self.advance(header.sequence + 1);
         }
         if header.has(Header::SNAPSHOT) {
-            // The part says that the effect has seen every call before the snapshot. With `is_in_batch`, the
-            // snapshot isn't saved, because a recovery from it wouldn't repeat the calls of the unfinished
-            // batch.
-            self.ports.contribute(Part::Effect { effect: self.port, is_in_batch: self.is_in_batch });
+            // Report that the effect has seen every call before the snapshot. If `has_unfinished_batch` is
+            // set, the snapshot isn't saved, because a recovery from it wouldn't repeat that batch's calls.
+            let part = Part::Effect { effect: self.port, has_unfinished_batch: self.has_unfinished_batch };
+            self.ports.send_snapshot_part(part);
         }
         Ok(())
     }
 
-    /// Advances the position, unless the handler is in the middle of a batch. With `stores_position`, the
-    /// new position survives a crash of this process.
+    /// A run is *live* once its replica leads and has replayed the log. A *side run* only runs the effects,
+    /// while a second run answers the calls.
+    fn is_live_or_side_run(&self) -> bool {
+        self.ports.is_live.get() || self.ports.is_side_run()
+    }
+
+    /// Moves the effect's position (the first entry that it hasn't handled) to `next`, in memory only. During
+    /// an unfinished batch the position stays, so that a crash repeats the whole batch.
     #[inline]
-    fn advance(&mut self, next: Sequence, stores_position: bool) -> HandlerResult {
-        if self.is_in_batch {
-            return Ok(());
+    fn advance(&mut self, next: Sequence) {
+        if self.has_unfinished_batch {
+            return;
         }
-        self.next = next;
+        self.handled_below = next;
         let port = &self.ports.effects[self.port];
         if self.has_followed_up {
-            // The position must not pass a call whose follow-ups aren't committed, or a crash could lose
-            // them. `update_outbox` moves the position only as far as that rule allows.
-            port.update_outbox(next, |_| ());
+            // The position must not pass a call whose follow-up calls aren't committed, or a crash could lose
+            // them. Only `queue_and_advance` respects that, so use it, with nothing to queue.
+            port.queue_and_advance([], next);
         } else {
             port.advance(next);
         }
-        if stores_position && let Some(position) = &port.position {
+    }
+
+    /// Advances the position to `next`, and stores it, so that it survives a crash of this process. Does
+    /// nothing during an unfinished batch.
+    #[inline]
+    fn advance_and_store(&mut self, next: Sequence) -> HandlerResult {
+        if self.has_unfinished_batch {
+            return Ok(());
+        }
+        self.advance(next);
+        if let Some(position) = &self.ports.effects[self.port].stored_position {
             position
                 .write()
                 .map_err(|error| stop(&self.ports, Failure::storage(error).in_stage(self.name)))?;

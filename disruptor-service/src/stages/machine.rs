@@ -18,7 +18,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::Identity;
 use crate::base::slot::{Header, Slot};
 use crate::base::stamp::Stamp;
-use crate::base::sync::{catch, lock};
+use crate::base::sync::{catch_panic, lock};
 use crate::channels::{ChannelPorts, SavedChannels};
 use crate::config::Config;
 use crate::handler::state::State;
@@ -30,7 +30,7 @@ use crate::ring::queries::Query;
 use crate::ring::sequencer::Sequencer;
 use crate::sessions::Sessions;
 use crate::snapshot::{Saved, Snapshot};
-use crate::stored::codec::encode_reply;
+use crate::stored::codec::{encode_and_check_reply, encode_reply};
 use crate::stored::cursor::Cursor;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::origin_of;
@@ -76,7 +76,8 @@ impl Results {
             Recipient::Service(target) => format!(" to `{target}`"),
             Recipient::Stream(_) | Recipient::Schedule => String::new(),
         };
-        let shown: Vec<_> = self.outputs().map(|(it, _)| show(it.payload) + &recipient(&it)).collect();
+        let shown: Vec<_> =
+            self.outputs().map(|(output, _)| show(output.payload) + &recipient(&output)).collect();
         format!("[{}]", shown.join(", "))
     }
 
@@ -87,7 +88,7 @@ impl Results {
 
     /// Returns the hash that the collector computes for the entry.
     pub(crate) fn hash(&self) -> u64 {
-        let reply = self.reply.as_ref().map_or(0, |reply| hashes::add(0, reply));
+        let reply = self.reply.as_ref().map_or(0, |reply| hashes::of(reply));
         self.outputs().fold(reply, |hash, (_, encoded)| hashes::add(hash, encoded))
     }
 }
@@ -99,7 +100,7 @@ struct Loaded {
     cursor: Cursor,
     /// The caller and the session that the next call inherits, if the snapshot was taken between calls that a
     /// client sent together.
-    continued: Identity,
+    inherited: Identity,
     states: Vec<Saved>,
 }
 
@@ -110,7 +111,7 @@ impl Loaded {
             sessions: Sessions::default(),
             channels: SavedChannels::default(),
             cursor: Cursor::START,
-            continued: Identity::default(),
+            inherited: Identity::default(),
             states: Vec::new(),
         }
     }
@@ -120,7 +121,7 @@ impl Loaded {
             sessions: snapshot.sessions()?,
             channels: snapshot.channels,
             cursor: snapshot.cursor,
-            continued: snapshot.continued,
+            inherited: snapshot.inherited,
             states: snapshot.states,
         })
     }
@@ -148,14 +149,10 @@ impl<D: Declaration> Machine<D> {
         limits: Limits,
     ) -> Result<Self, Failure> {
         let snapshot = snapshot.map(Arc::unwrap_or_clone);
-        let first = snapshot.as_ref().map_or(0, |it| it.cursor.next);
-        Self::wire(
-            recipe,
-            config,
-            snapshot,
-            Basis { first, manifest, resharded, decisions, limits },
-            Vec::new(),
-        )
+        let first = snapshot.as_ref().map_or(0, |snapshot| snapshot.cursor.next);
+        let basis = Basis { first, manifest, resharded, decisions, limits };
+        let left_out = Vec::new();
+        Self::wire(recipe, config, snapshot, basis, left_out)
     }
 
     /// Returns a machine that repeats a live run from the entry after `snapshot`, without its effects. The
@@ -174,10 +171,9 @@ impl<D: Declaration> Machine<D> {
         let mut machine = Self::wire(recipe, config, snapshot, basis, left_out)?;
         // The live run has already checked the outputs of the entries below `end`, so skip those checks.
         machine.sequencer.handled_below = end;
-        // The live run has also accepted their inputs, so don't search those for a later build's fields.
-        machine.sequencer.has_later_input = false;
-        // This makes `freeze` move the states out.
-        machine.ports.gives_up_states.set(true);
+        // The live run has also accepted those entries' inputs, so skip the check for unknown fields.
+        machine.sequencer.checks_for_unknown_fields = false;
+        machine.ports.moves_states_into_snapshot.set(true);
         Ok(machine)
     }
 
@@ -188,13 +184,13 @@ impl<D: Declaration> Machine<D> {
         if stages.is_empty() {
             return None;
         }
-        // Under this manifest, no stateful stage has started yet. A worker that gets a call therefore doesn't
-        // run its handler, and only sets the flag that `route` reads.
+        // Pretend that no stateful stage has started yet. A worker that gets a call then doesn't run its
+        // handler, and only sets the flag that `route` reads.
         let manifest = Manifest::unstarted(D::STAGES);
         let decisions = Decisions::default();
         let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
         let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
-        match catch(|| Self::wire(recipe, &Config::default(), None, basis, others)) {
+        match catch_panic(|| Self::wire(recipe, &Config::default(), None, basis, others)) {
             Ok(Ok(machine)) => Some(machine),
             Ok(Err(_)) | Err(_) => None,
         }
@@ -223,17 +219,16 @@ impl<D: Declaration> Machine<D> {
 
         let skipped = basis.decisions.skipped_inputs();
         let manifest = basis.manifest.clone();
-        let mut sequencer = Sequencer::new(loaded.cursor, loaded.continued, config.version, skipped, &ports);
+        let mut sequencer = Sequencer::new(loaded.cursor, loaded.inherited, config.version, skipped, &ports);
         // After a rollback to an older build, the log may hold inputs with fields that this build would drop.
-        // This flag makes the sequencer look for those.
-        sequencer.has_later_input = manifest.schemas.has_later_input(&config.contract);
+        sequencer.checks_for_unknown_fields = manifest.schemas.newest_input_differs_from(&config.contract);
         // From this sequence on, overdue timers fire in order, and outputs must decode to the same value.
         // Earlier entries were answered without these rules, and so are replayed without them.
         sequencer.strict_from = manifest.strict_from;
 
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, loaded.states, config);
         // Leave these stages out by treating them as stages that another process runs.
-        wiring.elsewhere = left_out;
+        wiring.stages_elsewhere = left_out;
         let inline = recipe.inline(&mut wiring)?;
         let slot = Slot::new(D::event());
         let buffer = EncodeBuffer::new();
@@ -243,20 +238,13 @@ impl<D: Declaration> Machine<D> {
     /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
     /// result is empty if the input can't be decoded, or if a stage fails.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        // This machine must come from `router`. Its stateful workers don't handle a call. A worker that gets
-        // one only sets its flag `has_ignored_call`.
-        if self.run_call(input).is_err() {
-            // Clear the flags for the next call.
-            for port in &self.ports.workers {
-                port.has_ignored_call.set(false);
-            }
-            return Vec::new();
-        }
+        // This machine must come from `router`, whose stateful workers ignore every call that they get.
+        let has_failed = self.run_call(input).is_err();
         let mut reached = Vec::new();
         for port in &self.ports.workers {
             // `set` clears the flag for the next call, and returns its old value.
             let got_call = port.has_ignored_call.set(false);
-            if got_call {
+            if got_call && !has_failed {
                 reached.push((D::STAGES[port.stage].name, port.worker as u32));
             }
         }
@@ -271,7 +259,7 @@ impl<D: Declaration> Machine<D> {
     }
 
     /// Returns the sequence of the next entry.
-    pub(crate) fn next(&self) -> Sequence {
+    pub(crate) fn next_sequence(&self) -> Sequence {
         self.sequencer.cursor.next
     }
 
@@ -295,12 +283,8 @@ impl<D: Declaration> Machine<D> {
 
     /// Returns the caller, the session and the session's event of the last entry, as far as it has them.
     pub(crate) fn identity(&self) -> Identity {
-        let header = &self.slot.header;
-        if !header.has(Header::IDENTIFIED) {
-            return Identity::default();
-        }
-        // In a slot with this flag, `timer` holds the index of the identity.
-        self.ports.identities.read(header.timer, Identity::clone)
+        let Some(index) = self.slot.header.identity_index() else { return Identity::default() };
+        self.ports.identities.read(index, Identity::clone)
     }
 
     /// Returns when the first timers are due.
@@ -315,7 +299,7 @@ impl<D: Declaration> Machine<D> {
         // their answers in the ports.
         self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
         self.run_slot()?;
-        Ok(self.ports.take_due_calls(now, self.next(), max_calls).unwrap_or_default())
+        Ok(self.ports.take_due_calls(now, self.next_sequence(), max_calls).unwrap_or_default())
     }
 
     /// Takes the follow-up calls, which the effects have made to their own service. Returns the origin and
@@ -324,9 +308,10 @@ impl<D: Declaration> Machine<D> {
         let mut calls = Vec::new();
         for (port, effect) in self.ports.effects.iter().zip(self.manifest.effects()) {
             let taken = port.change_outbox(|outbox| std::mem::take(&mut outbox.calls));
-            calls.extend(
-                taken.into_iter().map(|it| (Origin::Effect(origin_of(&effect.id), it.cause), it.input)),
-            );
+            for call in taken {
+                let origin = Origin::Effect(origin_of(&effect.id), call.cause);
+                calls.push((origin, call.input));
+            }
         }
         calls
     }
@@ -336,17 +321,17 @@ impl<D: Declaration> Machine<D> {
         if let Some(reply) = D::written_reply(&mut self.slot.event)
             && self.slot.header.is_call()
         {
-            let must_read_back = true;
-            encode_reply(&mut self.buffer, reply, must_read_back)?;
+            encode_and_check_reply(&mut self.buffer, reply)?;
         }
         Ok(())
     }
 
     /// Runs an entry through all stages. After an error, the machine is unusable.
     pub(crate) fn apply(&mut self, stamp: Stamp, entry: Entry<'_>) -> Result<Results, Failure> {
-        // A scheduled call is void if an earlier call that was logged together with it has cancelled it, or
-        // has set an earlier timer. `confirm` replaces a void call with a tick, which only advances the time.
-        self.sequencer.fill(&mut self.slot, stamp, self.ports.confirm(entry))?;
+        // The leader may log several scheduled calls at once. One of them is *void* if an earlier one has
+        // cancelled it, or has set a timer that is due before it. A void call is replaced by a tick, which
+        // only advances the time.
+        self.sequencer.fill(&mut self.slot, stamp, self.ports.replace_void_call(entry))?;
         // Each entry is a batch of its own, so an effect that works in batches completes its work at once.
         self.slot.header.flags |= Header::ENDS_BATCH;
         self.run_slot()?;
@@ -354,15 +339,14 @@ impl<D: Declaration> Machine<D> {
         if let Some(reply) = D::written_reply(&mut self.slot.event)
             && self.slot.header.is_call()
         {
-            let must_read_back = false;
-            results.reply = encode_reply(&mut self.buffer, reply, must_read_back).ok().map(<[u8]>::to_vec);
+            results.reply = encode_reply(&mut self.buffer, reply).ok().map(<[u8]>::to_vec);
         }
         self.collect_outputs(&mut results);
         Ok(results)
     }
 
-    /// Finishes the entry as the collector does in a running service. Its outputs and messages go to
-    /// `results`, and its changes of the scheduled calls to `schedule_changes`.
+    /// Collects what the stages have produced for the current entry. The outputs and messages go to
+    /// `results`, and the changes to the scheduled calls go to `schedule_changes`.
     fn collect_outputs(&mut self, results: &mut Results) {
         let produced = self.take_outputs();
         let mut sessions = lock(&self.ports.sessions);
@@ -389,8 +373,8 @@ impl<D: Declaration> Machine<D> {
         produced
     }
 
-    /// Applies an entry that itself changes the sessions, such as the opening of one, or that confirms a
-    /// channel's delivery. The sequencer has queued the change, and has set a flag in the header.
+    /// Applies the current entry if it changes a session (for example, opens one), or confirms a delivery to
+    /// another service. The header only has a flag for each case. The details are already queued.
     fn update_sessions_and_channels(&self, sessions: &mut Sessions) {
         let header = &self.slot.header;
         if header.has(Header::CHANGES_SESSIONS) {
@@ -415,15 +399,16 @@ impl<D: Declaration> Machine<D> {
         }
     }
 
-    /// Runs the slot through all stages. If one fails, this prefers the failure that the stage's wrapper has
-    /// recorded in the ports to the returned error, because the recorded one names the stage and the
-    /// sequence.
+    /// Runs the slot through all stages.
     fn run_slot(&mut self) -> Result<(), Failure> {
-        (self.inline.handle)(&mut self.slot).map_err(|error| {
-            let effect_error = || self.ports.effects.iter().find_map(|effect| lock(&effect.error).take());
-            let recorded = self.ports.failure().or_else(effect_error);
-            recorded.unwrap_or_else(|| Failure::new(FailureKind::Input, error))
-        })
+        let Err(error) = (self.inline.handle)(&mut self.slot) else { return Ok(()) };
+        // Prefer a failure that a stage has recorded in the ports. Unlike `error`, it names the stage and the
+        // sequence.
+        if let Some(failure) = self.ports.failure() {
+            return Err(failure);
+        }
+        let effect_failure = self.ports.effects.iter().find_map(|effect| lock(&effect.error).take());
+        Err(effect_failure.unwrap_or_else(|| Failure::new(FailureKind::Input, error)))
     }
 
     /// Returns a copy of each worker's state, in the order of the workers. A machine from `repeating` gives
@@ -445,17 +430,16 @@ impl<D: Declaration> Machine<D> {
     /// Saves the states. The snapshot has neither stored replies nor a count of outputs.
     pub(crate) fn snapshot(&mut self) -> Result<Snapshot, Failure> {
         let mut states = Vec::new();
-        for FrozenState { worker, frozen, .. } in self.freeze()? {
+        for FrozenState { worker, encode, .. } in self.freeze()? {
             let name = D::STAGES[self.ports.workers[worker].stage].name;
             let stage = self.manifest.stage(name).id.clone();
-            // `frozen` is a closure that serializes the copied state.
-            let bytes = frozen().map_err(|reason| Failure::new(FailureKind::Snapshot, reason))?;
+            let bytes = encode().map_err(|reason| Failure::new(FailureKind::Snapshot, reason))?;
             states.push(Saved { stage, bytes });
         }
         let snapshot =
             Snapshot::new(self.sequencer.cursor, Produced::NONE, Replies::default(), states, &self.manifest);
         Ok(Snapshot {
-            continued: self.sequencer.continued(),
+            inherited: self.sequencer.inherited_identity(),
             sessions: lock(self.sessions()).encode(),
             channels: self.ports.channels.save(),
             ..snapshot
@@ -490,12 +474,12 @@ impl<D: Declaration> Machine<D> {
     }
 }
 
-/// Runs a query on a worker's state, on this thread. The `desk` queues a worker's queries, and holds its
-/// state between two batches. In a machine, each entry ends a batch, so the state is there, and `serve` runs
-/// the query at once.
+/// Runs a query on a worker's state, at once and on this thread.
 fn run_query(port: &Port, query: Query) {
-    port.desk.push(query);
-    port.desk.serve();
+    port.query_desk.push(query);
+    // Between two batches, a state is *parked*, which means that queries may read it. In a machine, each
+    // entry ends a batch, so the state is always parked here.
+    port.query_desk.run_if_parked();
 }
 
 /// Shows bytes as text if they are plain text, and otherwise in hexadecimal with the prefix `0x`.
@@ -513,10 +497,15 @@ fn is_plain_text(text: &str) -> bool {
     !looks_hexadecimal && !has_outer_whitespace && !text.contains(char::is_control)
 }
 
-/// Reads what [`show`] has written.
+/// Reverses [`show`]: decodes hexadecimal digits after `0x`, and takes any other text as it is.
 pub(crate) fn parse_shown(text: &str) -> Option<Vec<u8>> {
     let Some(digits) = text.strip_prefix("0x") else { return Some(text.into()) };
-    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
+    let mut bytes = Vec::new();
+    for start in (0..digits.len()).step_by(2) {
+        let two_digits = digits.get(start..start + 2)?;
+        bytes.push(u8::from_str_radix(two_digits, 16).ok()?);
+    }
+    Some(bytes)
 }
 
 pub(crate) fn show_all(values: &[Vec<u8>]) -> String {

@@ -22,7 +22,7 @@ use disruptor_journal::BoxError;
 use disruptor_pipeline::{Fatal, HandlerResult};
 
 pub use effect::Effect;
-pub(crate) use effect::acting_effect;
+pub(crate) use effect::first_slot_held_by_own_effect;
 pub(crate) use stateful::MAX_DUE_CALLS;
 pub use stateful::Stateful;
 
@@ -59,8 +59,8 @@ impl<E: Into<BoxError>> Returns for Result<(), E> {
     }
 }
 
-/// Reports a failure to the service's supervisor through `ports`, which ends the current run. Returns an
-/// error for the stage to return, which stops the ring regardless of the stage's `on_error` policy.
+/// Reports a failure to the service's supervisor, which then ends the current run. The stage must return the
+/// resulting error. That error stops the ring, regardless of the stage's `on_error` policy.
 #[cold]
 pub(crate) fn stop(ports: &Ports, failure: Failure) -> BoxError {
     ports.fail(failure.clone());
@@ -69,7 +69,7 @@ pub(crate) fn stop(ports: &Ports, failure: Failure) -> BoxError {
 
 /// Turns a handler's panic (the outer error) or the error that it has returned (the inner one) into a text.
 #[inline(always)]
-fn describe(outcome: Result<HandlerResult, String>) -> Result<(), String> {
+fn flatten_to_reason(outcome: Result<HandlerResult, String>) -> Result<(), String> {
     outcome?.map_err(|error| error.to_string())
 }
 
@@ -83,12 +83,12 @@ pub struct Plain {
 }
 
 impl Plain {
-    /// Calls the handler if the slot holds a call. The `bool` is `end_of_batch`, which a plain stage ignores.
+    /// Calls the handler if the slot holds a call. An error or a panic stops the run.
     #[inline(always)]
     pub fn handle<R: Returns>(
         &mut self,
         header: &Header,
-        _: bool,
+        _end_of_batch: bool,
         call: impl FnOnce() -> R,
     ) -> HandlerResult {
         if !header.is_call() {
@@ -96,9 +96,9 @@ impl Plain {
         }
         // The stopwatch times only a sample of the calls.
         let timed_call = || self.stopwatch.time(header, call).into_result();
-        // The guard catches a panic, and lets a crash of the process be traced to this call. Any error or
-        // panic stops the ring, and `FailureKind::Input` says that it happened while an input was handled.
-        describe(self.guard.run(header.sequence, FailureKind::Input, timed_call)).map_err(|reason| {
+        // The guard catches a panic, and lets a crash of the process be traced to this call.
+        let outcome = self.guard.run(header.sequence, FailureKind::Input, timed_call);
+        flatten_to_reason(outcome).map_err(|reason| {
             let failure = Failure::new(FailureKind::Input, reason).at(header.sequence).in_stage(self.name);
             stop(&self.ports, failure)
         })

@@ -21,8 +21,11 @@ struct Place {
 }
 
 impl Places {
-    /// `stages` says for each stage whether this process has its handler, and which stage is the first on its
-    /// thread. `is_shareable` is `None` in a build without the feature `processes`.
+    /// `stages` has a pair `(has_handler, thread)` for each stage. `has_handler` is true if this process has
+    /// the stage's handler. `thread` is the index of the first stage on the same thread.
+    ///
+    /// `is_shareable` says whether processes can share the events. It is `None` in a build without the
+    /// feature `processes`.
     #[must_use]
     pub fn new(stages: Vec<(bool, usize)>, is_shareable: Option<bool>) -> Self {
         let stages = stages.into_iter().map(|(has_handler, thread)| Place { has_handler, thread }).collect();
@@ -58,8 +61,9 @@ impl Places {
     /// handler or doesn't select the stage. That may be `stage` itself.
     fn find_obstacle(&self, stage: usize, stages: &[StageInfo], config: &Config) -> Option<usize> {
         let thread = self.stages[stage].thread;
-        let mut on_thread = (0..stages.len()).filter(|other| self.stages[*other].thread == thread);
-        on_thread.find(|other| !self.stages[*other].has_handler || !is_selected(&stages[*other], config))
+        let shares_thread = |other: usize| self.stages[other].thread == thread;
+        let may_run = |other: usize| self.stages[other].has_handler && is_selected(&stages[other], config);
+        (0..stages.len()).find(|&other| shares_thread(other) && !may_run(other))
     }
 
     /// Fails unless the ring's events can be put in memory that several processes share.
@@ -78,9 +82,9 @@ impl Places {
 
     /// Checks that other processes can run the stages that this process doesn't run.
     pub(crate) fn check(&self, stages: &[StageInfo], config: &Config) -> Result<(), String> {
-        let Some(stage) = self.elsewhere(stages, config)?.first().map(|stage| stages[*stage].name) else {
-            return Ok(());
-        };
+        let elsewhere = self.elsewhere(stages, config)?;
+        let Some(&first_elsewhere) = elsewhere.first() else { return Ok(()) };
+        let stage = stages[first_elsewhere].name;
         let obstacle = |reason: &str| format!("the stage `{stage}` is `Elsewhere`, but {reason}");
         self.require_shareable().map_err(|reason| obstacle(&reason))?;
         if config.directory.is_none() {

@@ -18,7 +18,7 @@ use std::time::Instant;
 use disruptor_journal::{BoxError, Sequence};
 use disruptor_pipeline::HandlerResult;
 
-use super::{Returns, describe, stop};
+use super::{Returns, flatten_to_reason, stop};
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::slot::Header;
 use crate::base::status::Warning;
@@ -43,21 +43,20 @@ const WATCHED_BATCHES: u64 = 16;
 /// Runs one worker of a stage with state.
 pub struct Stateful<S> {
     pub(crate) name: &'static str,
-    /// Runs the user's code: it turns a panic into an error, and lets a crash be traced to this stage. `run`
-    /// is for handlers, and `save` for code that clones, saves or checks the state.
+    /// Runs the user's code: it turns a panic into an error, and lets a crash be traced to this stage.
     pub(crate) guard: Guard,
     pub(crate) stopwatch: Stopwatch,
     /// When the worker last took its state.
     pub(crate) unparked_at: Instant,
     /// The first sequence that the stage handles. It is 0 unless the stage was added to an existing service.
-    pub(crate) first: Sequence,
+    pub(crate) stage_starts_at: Sequence,
     /// `None` between two batches, while queries may read the state.
     pub(crate) state: Option<Box<S>>,
     /// The initial state. Each new snapshot is loaded into a clone of this state, to check that the snapshot
     /// can be loaded.
     pub(crate) initial: Arc<Mutex<S>>,
-    /// The fingerprint that the initial state had before this worker started.
-    pub(crate) pristine: Option<u64>,
+    /// The fingerprint that `initial` had before this worker started.
+    pub(crate) initial_fingerprint: Option<u64>,
     /// The number of batches with calls so far, or `None` if the initial state is too large to be watched.
     pub(crate) watched_batches: Option<u64>,
     pub(crate) context: Context,
@@ -65,7 +64,7 @@ pub struct Stateful<S> {
     /// The index in [`Ports::workers`].
     pub(crate) port: usize,
     /// The entries and timers that this stage skips, because it has failed on them.
-    pub(crate) skips: Vec<(Sequence, FailureKind)>,
+    pub(crate) skipped_failures: Vec<(Sequence, FailureKind)>,
     pub(crate) session_handlers: Vec<SessionHandler>,
 }
 
@@ -79,15 +78,15 @@ impl<S: State> Stateful<S> {
         end_of_batch: bool,
         call: impl FnOnce(&mut S, &mut Context) -> R,
     ) -> HandlerResult {
-        // At the first slot of a batch, the state is still parked.
+        // Between two batches, the state is *parked*: lent to the queries. A batch's first slot takes it
+        // back.
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
-        // A scheduled call needs `fire_timers` even if no timer is due, because that function also removes
-        // the call's own timer.
-        if self.reaches_timer(header) || header.has(Header::SCHEDULED) {
-            self.fire_timers(&mut state)?;
+        // Even if no timer is due, a scheduled call's own timer must be removed.
+        if self.is_timer_due(header) || header.has(Header::SCHEDULED) {
+            self.advance_time_and_timers(&mut state)?;
         }
-        if header.is_call() && header.sequence >= self.first {
+        if header.is_call() && header.sequence >= self.stage_starts_at {
             self.handle_call(header, &mut state, call)?;
         } else {
             self.handle_other(&mut state)?;
@@ -102,12 +101,12 @@ impl<S: State> Stateful<S> {
     /// Whether one of this worker's timers is due at the slot's time. A slot that isn't an entry of the log
     /// fires no timer, because a replay wouldn't see that slot.
     #[inline(always)]
-    fn reaches_timer(&self, header: &Header) -> bool {
-        let due_times = self.context.timers.first();
-        header.time >= due_times.first() && header.has(Header::ENTRY)
+    fn is_timer_due(&self, header: &Header) -> bool {
+        let first_due = self.context.timers.first_due().of_any_kind();
+        header.time >= first_due && header.has(Header::ENTRY)
     }
 
-    /// Runs the stage's handler for a call, and passes on the outputs and timers that it has produced. An
+    /// Runs the stage's handler for a call, and publishes the outputs and timers that it has produced. An
     /// error or a panic stops the run.
     #[inline(always)]
     fn handle_call<R: Returns>(
@@ -117,11 +116,12 @@ impl<S: State> Stateful<S> {
         handler: impl FnOnce(&mut S, &mut Context) -> R,
     ) -> HandlerResult {
         let timed = || self.stopwatch.time(header, || handler(state, &mut self.context)).into_result();
-        if let Err(reason) = describe(self.guard.run(header.sequence, FailureKind::Input, timed)) {
+        let outcome = self.guard.run(header.sequence, FailureKind::Input, timed);
+        if let Err(reason) = flatten_to_reason(outcome) {
             return Err(stop(&self.ports, self.failure(FailureKind::Input, reason)));
         }
         if self.context.has_changes {
-            self.pass_on_changes(FailureKind::Input)?;
+            self.publish_changes(FailureKind::Input)?;
         }
         Ok(())
     }
@@ -131,10 +131,10 @@ impl<S: State> Stateful<S> {
     pub fn pass(&mut self, header: &Header, end_of_batch: bool) -> HandlerResult {
         if header.has(Header::SCHEDULED) {
             self.context.header = *header;
-            // The worker that handles a scheduled call needn't be the one that has scheduled it. If this
-            // worker has, remove the call's timer, and show the other threads which timer is due next.
-            self.arrive();
-            self.pass_on_changes(FailureKind::Input)?;
+            // This worker may have scheduled the call, although another worker handles it. If so, remove the
+            // call's timer, and show the other threads which timer is due next.
+            self.remove_timer_of_own_call();
+            self.publish_changes(FailureKind::Input)?;
         }
         if end_of_batch {
             self.park(header.sequence);
@@ -153,19 +153,19 @@ impl<S: State> Stateful<S> {
         let batch_nanos = i64::try_from(self.unparked_at.elapsed().as_nanos()).unwrap_or(i64::MAX);
         port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
         // This also runs the queries that were queued during the batch.
-        port.desk.park(state, sequence);
-        // If clones of the state share data, a call that changes the live state may change the initial state
-        // too. So look for that change after calls.
+        port.query_desk.park(state, sequence);
         let was_last_slot_a_call = self.context.header.is_call();
         if was_last_slot_a_call {
-            self.watch_initial_state();
+            self.watch_for_shared_data();
         }
     }
 
-    /// Counts a batch with calls, and checks now and then that clones of the state share no data: after each
-    /// of the first batches, and then ever more rarely. The check at a snapshot isn't enough, because later
-    /// calls may undo the change that reveals the sharing.
-    fn watch_initial_state(&mut self) {
+    /// Checks now and then that clones of the state share no data: after each of the first `WATCHED_BATCHES`
+    /// batches with calls, and then ever more rarely.
+    ///
+    /// If they do share data, a call that changes the live state changes the initial state too. Later calls
+    /// may undo that change, so checking only at snapshots isn't enough.
+    fn watch_for_shared_data(&mut self) {
         let Some(batches) = &mut self.watched_batches else { return };
         *batches += 1;
         if *batches <= WATCHED_BATCHES || batches.is_power_of_two() {
@@ -173,13 +173,17 @@ impl<S: State> Stateful<S> {
         }
     }
 
-    /// Forbids snapshots by replay if the initial state has changed. A change means that clones of the state
-    /// share data, so a replay would change the live state.
+    /// A snapshot may compute the state by replaying the log on a clone of the initial state. If clones share
+    /// data, that replay would change the live state, so this function forbids such replays.
     fn forbid_replays_if_shared(&self) {
-        // A snapshot holds the lock while it loads a state, and makes this check itself.
+        // If the snapshots' thread holds the lock, that thread makes the same check itself.
         let Ok(initial) = self.initial.try_lock() else { return };
-        let checked = self.guard.save(|| check_unshared(&*initial, self.pristine)).flatten();
-        if checked.is_err() {
+        let check = || check_unshared(&*initial, self.initial_fingerprint);
+        let may_share_data = match self.guard.run_snapshot_code(check) {
+            Ok(checked) => checked.is_err(),
+            Err(_could_not_check) => true,
+        };
+        if may_share_data {
             lock(&self.ports.clone_cost).forbid_replays();
         }
     }
@@ -187,42 +191,45 @@ impl<S: State> Stateful<S> {
     /// Begins a batch: takes the state back from the queries.
     #[inline(never)]
     fn unpark(&mut self) -> Box<S> {
-        // The desk holds the parked state as a `Box<dyn Any>`. `unpark` waits for any running query.
-        let state = self.ports.workers[self.port].desk.unpark().and_then(|state| state.downcast().ok());
+        // Between two batches, `query_desk` holds the state as a `Box<dyn Any>`, so that queries can read it.
+        // `query_desk.unpark()` waits for any running query.
+        let state = self.ports.workers[self.port].query_desk.unpark().and_then(|state| state.downcast().ok());
         self.unparked_at = Instant::now();
         state.expect("a worker gets no slot after its run has ended or it has failed")
     }
 
-    /// If the current entry is a call that this worker has scheduled, removes that call's timer, and returns
-    /// its due time, but at most the entry's time. The timer is removed even if it isn't due yet: in a
-    /// replay, a changed build may have set it for later, and the call must not arrive twice.
-    fn arrive(&mut self) -> Option<u64> {
+    /// Removes the timer of the scheduled call that the current entry holds, and returns when the call was
+    /// due. Returns `None` if the entry isn't a call that this worker has scheduled.
+    fn remove_timer_of_own_call(&mut self) -> Option<u64> {
         let Context { header, timers, seed, .. } = &mut self.context;
         if !header.has(Header::SCHEDULED) {
             return None;
         }
         // Workers may use the same ids, so the log names a timer by `id ^ seed`. Another XOR gives the id
         // back. For another worker's call, it gives an id that this worker doesn't have.
-        let due = timers.arrive(header.timer ^ *seed)?;
+        let id = header.timer ^ *seed;
+        let due = timers.remove_arrived_call(id)?;
+        // In a replay, a changed build may have scheduled the call for later than the entry's time. Its timer
+        // is removed all the same, or the call would arrive twice. `min` makes the call count as due at the
+        // entry's time.
         Some(due.min(header.time))
     }
 
-    /// Advances the worker's time, and calls `on_timer` for each timer that must fire before the current
-    /// entry is handled.
+    /// Prepares for the current entry: removes its timer if it is a call that this worker has scheduled,
+    /// advances the worker's time, and calls `on_timer` for each timer that must fire before the entry.
     #[inline(never)]
-    fn fire_timers(&mut self, state: &mut S) -> HandlerResult {
-        // This is `Some` if the entry is a call that this worker has scheduled.
-        let own_call_due = self.arrive();
+    fn advance_time_and_timers(&mut self, state: &mut S) -> HandlerResult {
+        let own_call_due = self.remove_timer_of_own_call();
         let entry_time = self.context.header.time;
         self.advance_time(entry_time, own_call_due);
         while let Some(timer) = self.pop_due_timer(entry_time, own_call_due) {
-            self.fire(state, timer)?;
+            self.fire_timer(state, timer)?;
         }
-        // No timer is firing any more. `depths` limits the chains of timers that set each other for the same
-        // instant, and such a chain ends with this entry.
+        // `chain_depths` tracks timers that set each other for the same instant. Such a chain doesn't carry
+        // over to the next entry.
         self.context.firing = None;
-        self.context.depths.clear();
-        self.pass_on_changes(FailureKind::Input)
+        self.context.chain_depths.clear();
+        self.publish_changes(FailureKind::Input)
     }
 
     /// Sets the time that this worker's handlers see for the current entry. That time never goes back.
@@ -230,14 +237,13 @@ impl<S: State> Stateful<S> {
     /// due time.
     #[inline]
     fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
-        // The time stops just before this worker's next scheduled call is due, so that it sees that call
-        // before any later time. `clock` is the latest time that was recorded for this worker.
-        let mut time = self.reachable_time(entry_time).max(self.context.timers.clock);
+        let previous_time = self.context.timers.time_floor;
+        let mut time = self.reachable_time(entry_time).max(previous_time);
         if let Some(due) = own_call_due {
             time = time.max(due);
         }
         self.context.header.time = time;
-        self.context.timers.clock = time;
+        self.context.timers.time_floor = time;
     }
 
     /// Removes and returns the next timer for which `on_timer` must be called before the current entry.
@@ -249,42 +255,44 @@ impl<S: State> Stateful<S> {
             // This is computed anew for each timer, because `on_timer` may schedule or cancel calls.
             None => self.reachable_time(entry_time),
         };
-        self.context.timers.pop(until)
+        self.context.timers.pop_due_plain(until)
     }
 
-    /// Returns `entry_time`, but at most the time just before this worker's first scheduled call is due.
+    /// Returns `entry_time`, but at most the instant before this worker's first scheduled call is due.
     ///
-    /// The leader may log later entries before it knows of a scheduled call. With this limit, the worker
-    /// still sees the call before any later time or timer.
+    /// The leader may log entries with later times before it learns of that call. The limit holds the
+    /// worker's time back until the call arrives, so the worker still sees the call before any later time or
+    /// timer.
     #[inline]
     fn reachable_time(&self, entry_time: u64) -> u64 {
-        let first_call_due = self.context.timers.first().call;
-        entry_time.min(first_call_due - 1)
+        let first_call_due = self.context.timers.first_due().call;
+        let just_before_call = first_call_due - 1;
+        entry_time.min(just_before_call)
     }
 
-    /// Calls `on_timer` for a plain timer, unless that timer is in `skips`. Then passes on the outputs and
-    /// timers that the handler has produced.
+    /// Calls `on_timer` for this timer, unless the timer is skipped because it has failed before. Then
+    /// publishes the outputs and timers that `on_timer` has produced.
     #[inline]
-    fn fire(&mut self, state: &mut S, Timer { due, id }: Timer) -> HandlerResult {
+    fn fire_timer(&mut self, state: &mut S, Timer { due, id }: Timer) -> HandlerResult {
         let sequence = self.context.header.sequence;
         let kind = FailureKind::Timer(id);
-        // The depth counts the timers that have led to this one, each by setting the next for the same
-        // instant. `Context` uses it to break an endless chain.
-        let depth = self.context.depths.remove(&id).unwrap_or(0);
+        // A timer may set another timer for the same instant, and so on. `depth` is the number of timers
+        // before this one in such a chain. `Context` uses it to break an endless chain.
+        let depth = self.context.chain_depths.remove(&id).unwrap_or(0);
         self.context.firing = Some(Firing { id, due, depth });
-        if !self.skips.contains(&(sequence, kind)) {
+        if !self.skipped_failures.contains(&(sequence, kind)) {
             let fired = self.guard.run(sequence, kind, || state.on_timer(id, &mut self.context));
             fired.map_err(|reason| stop(&self.ports, self.failure(kind, reason)))?;
         }
-        self.pass_on_changes(kind)
+        self.publish_changes(kind)
     }
 
-    /// Passes the new outputs to the collector, and the first due times to the supervisor. If the handler
-    /// that has just run has misused its context, that is reported first, as a failure of this `kind`.
+    /// Shows the other threads what the last handler has produced: its outputs, and when the next timers are
+    /// due. If the handler has misused its `Context`, that is reported first, as a failure of this `kind`.
     #[inline(never)]
-    fn pass_on_changes(&mut self, kind: FailureKind) -> HandlerResult {
+    fn publish_changes(&mut self, kind: FailureKind) -> HandlerResult {
         if let Some(fault) = self.context.fault.take() {
-            self.report(kind, fault)?;
+            self.report_fault(kind, fault)?;
         }
         let Context { outputs, has_changes, .. } = &mut self.context;
         if !outputs.is_empty() {
@@ -302,20 +310,22 @@ impl<S: State> Stateful<S> {
         if let Some((Timer { id, .. }, _)) = timers.calls().next() {
             // Workers may use the same ids, so other threads know a timer by its id mixed with the seed.
             let mixed_id = id ^ seed;
-            self.ports.workers[self.port].first_timer.set(mixed_id.cast_signed());
+            self.ports.workers[self.port].first_call_timer.set(mixed_id.cast_signed());
         }
-        self.ports.set_timers(self.port, timers.first(), timers.len());
+        self.ports.set_timers(self.port, timers.first_due(), timers.len());
     }
 
-    /// Lists the scheduled calls that are due by `until` for the supervisor, which writes them to the log.
+    /// Hands the supervisor this worker's scheduled calls that are due by `until`, as many as fit into one
+    /// offer. The supervisor writes them to the log.
     fn offer_calls(&self, until: u64) {
         let Context { timers, seed, header, .. } = &self.context;
         let mut offer = Offer { until, next: header.sequence + 1, calls: Vec::new(), later: NEVER };
         let mut bytes = 0;
         for (Timer { due, id }, input) in timers.calls() {
-            if due > until || offer.calls.len() == MAX_DUE_CALLS || bytes >= MAX_DUE_BYTES {
-                // Timers fire in order, so the supervisor must not log another worker's call that is due
-                // after this first unlisted one.
+            let is_offer_full = offer.calls.len() == MAX_DUE_CALLS || bytes >= MAX_DUE_BYTES;
+            if due > until || is_offer_full {
+                // This is the first call that the offer leaves out. Timers must fire in order, so the
+                // supervisor must not yet log another worker's call that is due after `offer.later`.
                 offer.later = due;
                 break;
             }
@@ -329,7 +339,7 @@ impl<S: State> Stateful<S> {
 
     /// Reports that a handler has used its context wrongly. Returns an error if that stops the run.
     #[cold]
-    fn report(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
+    fn report_fault(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
         match fault {
             Fault::Unstorable(reason) => Err(self.stop_at_unstorable(kind, reason)),
             // The handler has called `method`, whose result depends on the worker, while replaying an entry
@@ -350,15 +360,14 @@ impl<S: State> Stateful<S> {
     fn stop_at_unstorable(&self, kind: FailureKind, reason: String) -> BoxError {
         let header = &self.context.header;
         let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
-        // With `is_refusal`, the leader may skip the client's call without an operator. A call that lacks
-        // `STRICT` must not be skipped like that: an earlier release has already answered it, without
-        // checking that its outputs can be decoded.
+        // `is_refusal` lets the leader skip the call without asking an operator. A call without `STRICT` must
+        // not be skipped like that: an earlier release has answered it, without checking its outputs.
         let is_refusal = is_clients_call && header.has(Header::STRICT);
         stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })
     }
 
-    /// Reports that a timer has fired in a stage without `on_timer`. That stops the run, unless the log was
-    /// begun by an earlier release, which allowed such timers.
+    /// Reports that a timer has fired in a stage without `on_timer`. Under the *strict* rules, that stops the
+    /// run. But if an earlier release began the log, the run continues, because that release allowed it.
     #[cold]
     fn report_unhandled_timer(&self, kind: FailureKind) -> Result<(), BoxError> {
         let header = &self.context.header;
@@ -369,15 +378,13 @@ impl<S: State> Stateful<S> {
              `context.schedule`",
             type_name::<S>()
         );
-        // An entry is *strict* unless it was written by an earlier release, which allowed such timers.
         let is_whole_log_strict = header.has(Header::ALL_STRICT);
         if is_whole_log_strict {
             return Err(stop(&self.ports, self.failure(kind, reason)));
         }
-        // The service has been running with such timers, so it continues. Warn only for the entries that were
-        // written since the upgrade.
-        let is_entry_strict = header.has(Header::STRICT);
-        if is_entry_strict {
+        // The service may have had unhandled timers before its upgrade. Warn only about the newer entries.
+        let is_written_since_upgrade = header.has(Header::STRICT);
+        if is_written_since_upgrade {
             self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
         }
         Ok(())
@@ -393,15 +400,14 @@ impl<S: State> Stateful<S> {
         let header = &self.context.header;
         let port = &self.ports.workers[self.port];
         if header.is_call() {
-            // A call gets here only if it is from before the stage's first sequence. `Machine::route` reads
-            // this flag, to learn which workers get an input without running their handlers.
+            // The call is from before the stage's first sequence.
             port.has_ignored_call.set(true);
         }
         if header.has(Header::ASKS_FOR_CALLS) {
             // The supervisor asks for the scheduled calls that are due. In such a slot, the field `timer`
             // holds the time by which they must be due.
             let until = header.timer;
-            let first_call_due = self.context.timers.first().call;
+            let first_call_due = self.context.timers.first_due().call;
             if first_call_due <= until {
                 self.offer_calls(until);
             }
@@ -416,7 +422,7 @@ impl<S: State> Stateful<S> {
     /// is from before the stage's first sequence.
     fn handle_session_event(&mut self, state: &mut S) -> HandlerResult {
         let sequence = self.context.header.sequence;
-        if sequence < self.first || self.session_handlers.is_empty() {
+        if sequence < self.stage_starts_at || self.session_handlers.is_empty() {
             return Ok(());
         }
         let handle = || {
@@ -427,22 +433,22 @@ impl<S: State> Stateful<S> {
         };
         let handled = self.guard.run(sequence, FailureKind::Input, handle);
         handled.map_err(|reason| stop(&self.ports, self.failure(FailureKind::Input, reason)))?;
-        self.pass_on_changes(FailureKind::Input)
+        self.publish_changes(FailureKind::Input)
     }
 
     /// Sends the snapshots' thread this worker's part, and how long the worker has paused for it.
     fn contribute_to_snapshot(&self, state: &mut S) {
         let started = Instant::now();
-        let is_replayed = self.ports.is_snapshot_replayed.get();
-        let frozen = if is_replayed { self.check_for_replay() } else { self.freeze(state) };
+        let is_by_replay = self.ports.is_snapshot_by_replay.get();
+        let encode = if is_by_replay { self.part_without_state() } else { self.freeze(state) };
         let pause = started.elapsed();
-        self.ports.contribute(Part::State(FrozenState { worker: self.port, frozen, pause }));
+        self.ports.send_snapshot_part(Part::State(FrozenState { worker: self.port, encode, pause }));
     }
 
-    /// Returns this worker's part of a snapshot that gets its states from a replay of the log. The part holds
-    /// no state. It is a function that the snapshots' thread runs, and that fails if clones of the state
-    /// share data.
-    fn check_for_replay(&self) -> Frozen {
+    /// Returns this worker's part of a snapshot when the states are computed by replaying the log. The part
+    /// is a function for the snapshots' thread to run. It checks that clones of the state share no data, and
+    /// returns no bytes.
+    fn part_without_state(&self) -> Frozen {
         let saver = self.saver();
         Box::new(move || {
             // The replay starts from a clone of the initial state, and must not change the live state.
@@ -451,24 +457,23 @@ impl<S: State> Stateful<S> {
         })
     }
 
-    /// Copies the state. Returns the function with which the snapshots' thread encodes that copy, and checks
-    /// that it loads. The bytes are empty if the stage hasn't started yet.
+    /// Copies the state, and returns a function for the snapshots' thread to run. That function encodes the
+    /// copy, checks that it loads again, and returns the bytes. The bytes are empty if the stage hasn't
+    /// started yet.
     fn freeze(&self, state: &mut S) -> Frozen {
-        // `ids` counts the ids that this worker has generated.
-        let ids = self.context.ids;
+        let id_counter = self.context.ids;
         let timers = self.context.timers.clone();
-        let copy = self.guard.save(|| self.copy_or_take(state));
+        let copy = self.guard.run_snapshot_code(|| self.copy_or_take(state));
         let saver = self.saver();
-        // A stage that was added to an existing service handles only the entries from `self.first` on.
         let next_sequence = self.context.header.sequence + 1;
-        let has_started = next_sequence >= self.first;
+        let has_started = next_sequence >= self.stage_starts_at;
         Box::new(move || {
             if !has_started {
                 return Ok(Vec::new());
             }
             let saved = saver.save(copy)?;
             saver.check_loads(&saved)?;
-            Ok(WorkerState { ids, timers, state: &saved }.encode())
+            Ok(WorkerState { id_counter, timers, state: &saved }.encode())
         })
     }
 
@@ -476,7 +481,7 @@ impl<S: State> Stateful<S> {
     /// only to compute that snapshot, the state is moved out instead, which saves a copy. The worker is then
     /// left with the initial state.
     fn copy_or_take(&self, state: &mut S) -> S {
-        if self.ports.gives_up_states.get() {
+        if self.ports.moves_states_into_snapshot.get() {
             std::mem::replace(state, lock(&self.initial).clone())
         } else {
             state.clone()
@@ -488,14 +493,14 @@ impl<S: State> Stateful<S> {
             stage: self.name,
             guard: self.guard.clone(),
             initial: Arc::clone(&self.initial),
-            pristine: self.pristine,
+            initial_fingerprint: self.initial_fingerprint,
         }
     }
 
     /// Restores what [`freeze`](Self::freeze) has saved.
     pub(crate) fn restore(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let WorkerState { ids, timers, state } = WorkerState::decode(bytes)?;
-        self.context.ids = ids;
+        let WorkerState { id_counter, timers, state } = WorkerState::decode(bytes)?;
+        self.context.ids = id_counter;
         self.context.timers = timers;
         self.publish_timers();
         load_state(&mut **self.state.as_mut().expect("a new worker has its state"), state)
@@ -513,25 +518,31 @@ struct Saver<S> {
     guard: Guard,
     initial: Arc<Mutex<S>>,
     /// The fingerprint that the initial state had before the worker started.
-    pristine: Option<u64>,
+    initial_fingerprint: Option<u64>,
 }
 
 impl<S: State> Saver<S> {
     /// Encodes a copy of the state. A failure to make that copy is reported as a failure to save it.
     fn save(&self, copy: Result<S, String>) -> Result<Vec<u8>, String> {
-        let saved = copy.and_then(|state| self.guard.save(|| save_state(&state)).flatten());
-        saved.map_err(|reason| format!("stage `{}` can't save its state: {reason}", self.stage))
+        let unsavable = |reason: String| format!("stage `{}` can't save its state: {reason}", self.stage);
+        let state = copy.map_err(unsavable)?;
+        self.run_guarded(|| save_state(&state)).map_err(unsavable)
+    }
+
+    /// Runs the user's code for saving or loading the state. A panic in that code becomes an error too.
+    fn run_guarded<T>(&self, call: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+        self.guard.run_snapshot_code(call).flatten()
     }
 
     /// Checks that `saved` loads as the same state.
     fn check_loads(&self, saved: &[u8]) -> Result<(), String> {
-        let checked = self.guard.save(|| check_state(saved, &*lock(&self.initial), self.pristine)).flatten();
-        checked.map_err(|reason| format!("stage `{}` {reason}", self.stage))
+        let check = || check_state(saved, &*lock(&self.initial), self.initial_fingerprint);
+        self.run_guarded(check).map_err(|reason| format!("stage `{}` {reason}", self.stage))
     }
 
     /// Checks that the initial state shares no data with the live state.
     fn check_unshared(&self) -> Result<(), String> {
-        let checked = self.guard.save(|| check_unshared(&*lock(&self.initial), self.pristine)).flatten();
-        checked.map_err(|reason| format!("stage `{}` {reason}", self.stage))
+        let check = || check_unshared(&*lock(&self.initial), self.initial_fingerprint);
+        self.run_guarded(check).map_err(|reason| format!("stage `{}` {reason}", self.stage))
     }
 }

@@ -88,46 +88,46 @@ where
 {
     // Count the threads that have no `core` option. Each worker of a stage has its own thread.
     let unpinned_threads = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
-    // If the feeder runs any stage, the ring spawns the feeder's thread too, as `host`. That thread waits
-    // until the feeder's loop is sent to it through `host_sender`.
-    let Placed { host, host_sender, cores } =
+    // The feeder reads the log into the ring. If it also runs stages, its thread starts with the ring's
+    // threads, and waits until the feeder is sent to it.
+    let Placed { feeder_thread, feeder_sender, cores } =
         assign_threads(&wiring.placement, layout, unpinned_threads, D::NAME);
     let pipeline = if cores.is_empty() { pipeline } else { pipeline.cores(cores) };
-    let launched = Launched::new(pipeline.spawn_hosted(host))?;
-    Ok(Launched { host: host_sender, replicate: layout.replicate, ..launched })
+    let launched = Launched::new(pipeline.spawn_hosted(feeder_thread))?;
+    Ok(Launched { feeder_sender, replicate: layout.replicate, ..launched })
 }
 
 struct Placed {
     /// The feeder's thread if it runs any stage, and the way to give it its work.
-    host: Option<Host>,
-    host_sender: Option<Sender<HostWork>>,
+    feeder_thread: Option<Host>,
+    feeder_sender: Option<Sender<HostWork>>,
     /// The cores of the other threads.
     cores: Vec<usize>,
 }
 
-/// Decides which stages the feeder runs itself, and which cores the other threads get. `unpinned` is the
-/// number of threads without a `core` option.
-fn assign_threads(placement: &Placement, layout: Layout, unpinned: usize, name: &str) -> Placed {
-    let taken_over = threads_taken_over(placement, layout, unpinned);
-    let cores = cores_of_other_threads(placement, layout, unpinned - taken_over.len());
-    // The feeder advances the progress words of the threads that it takes over. It also advances that of
-    // `replicate`, if the layout has one. That stage only marks which entries are committed.
+/// Decides which stages the feeder (the thread that reads the log into the ring) runs itself, and which cores
+/// the other threads get. The result has a `feeder_thread` only if the feeder runs any stage.
+fn assign_threads(placement: &Placement, layout: Layout, unpinned_threads: usize, name: &str) -> Placed {
+    let taken_over = threads_taken_over(placement, layout, unpinned_threads);
+    let cores = cores_of_other_threads(placement, layout, unpinned_threads - taken_over.len());
+    // `taken_over` and `layout.replicate` identify stages by their progress words: the counters that show how
+    // far each stage has got. `replicate` is a stage that only marks entries as committed.
     let feeder_words: Vec<_> = layout.replicate.iter().chain(taken_over).copied().collect();
     if feeder_words.is_empty() {
-        return Placed { host: None, host_sender: None, cores };
+        return Placed { feeder_thread: None, feeder_sender: None, cores };
     }
     // The first listed core is the feeder's.
     let feeder_core = placement.cores.first().copied();
     let (host, sender) = feeder_host(name, feeder_core, feeder_words);
-    Placed { host: Some(host), host_sender: Some(sender), cores }
+    Placed { feeder_thread: Some(host), feeder_sender: Some(sender), cores }
 }
 
-/// Returns the threads whose work the feeder takes over, each named by its progress word. `unpinned` is the
-/// number of threads without a `core` option. If each of them can have its own core, the feeder takes over
-/// none. Otherwise it takes over all that it is able to run, which `layout.fusable` lists.
-fn threads_taken_over(placement: &Placement, layout: Layout, unpinned: usize) -> &'static [usize] {
+/// Returns the threads whose stages the feeder (the thread that reads the log into the ring) runs itself.
+/// With enough cores, there are none. Otherwise the feeder takes all that it can run, `layout.fusable`. Each
+/// thread is identified by the index of its progress counter in the ring.
+fn threads_taken_over(placement: &Placement, layout: Layout, unpinned_threads: usize) -> &'static [usize] {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
-    if placement.has_cores_for(unpinned, machine_cores) { &[] } else { layout.fusable }
+    if placement.has_cores_for(unpinned_threads, machine_cores) { &[] } else { layout.fusable }
 }
 
 /// Returns a core for each of `threads` threads, from the cores that `placement` lists after the feeder's.
@@ -140,8 +140,9 @@ fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize)
     other_cores[..threads].to_vec()
 }
 
-/// Describes the feeder's thread, which runs the stages with these progress words. The thread waits until the
-/// returned sender gives it its work.
+/// Describes the thread that reads the log into the ring, and also runs some stages. `words` identifies those
+/// stages, by the indexes of their progress counters. The thread waits until it gets its loop through the
+/// returned sender.
 fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {
     let (sender, receiver) = channel::<HostWork>();
     let work = Box::new(move |guests: &mut Guests<'_>| {

@@ -83,7 +83,7 @@ pub struct Wiring<D: Declaration> {
     pub(crate) placement: Placement,
     pub(crate) collector: Option<Setup<D::Reply>>,
     /// The stages that other processes run.
-    pub(crate) elsewhere: Vec<usize>,
+    pub(crate) stages_elsewhere: Vec<usize>,
     /// This process's part, if the run has several processes.
     #[cfg(all(feature = "processes", target_os = "linux"))]
     pub(crate) role: Option<crate::ring::link::Role>,
@@ -100,7 +100,7 @@ impl<D: Declaration> Wiring<D> {
             placement: config.placement.clone(),
             config: config.clone(),
             collector: None,
-            elsewhere: Vec::new(),
+            stages_elsewhere: Vec::new(),
             #[cfg(all(feature = "processes", target_os = "linux"))]
             role: None,
         }
@@ -127,7 +127,7 @@ impl<D: Declaration> Wiring<D> {
     /// Creates a worker of a stage with state, and loads the worker's part of the snapshot.
     pub fn state<S: State>(&mut self, stage: usize, worker: usize, state: S) -> Result<Stateful<S>, Failure> {
         let name = D::STAGES[stage].name;
-        let recorded = self.basis.manifest.stage(name).clone();
+        let manifest_entry = self.basis.manifest.stage(name).clone();
         let first_of_run = self.basis.first;
         let unloadable = |reason: String| {
             let reason = format!("the snapshot can't be loaded: {reason}");
@@ -138,22 +138,23 @@ impl<D: Declaration> Wiring<D> {
         // If the stage's shard key or number of workers has changed, the saved states belong to the old
         // workers. Worker 0 is created first, and converts them for all new workers.
         if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
-            self.reshard(name, &recorded.id, &state).map_err(unloadable)?;
+            self.reshard(name, &manifest_entry.id, &state).map_err(unloadable)?;
         }
-        let mut stateful = self.new_worker(stage, worker, &recorded, guard, sharing, state);
-        self.load_worker(&mut stateful, &recorded.id, worker).map_err(unloadable)?;
-        // `park` lets queries read the state until the first batch.
-        let last_in_state = first_of_run - 1;
-        stateful.park(last_in_state);
+        let mut stateful = self.new_worker(stage, worker, &manifest_entry, guard, sharing, state);
+        self.load_worker(&mut stateful, &manifest_entry.id, worker).map_err(unloadable)?;
+        // `park` lends the state to queries, so that they can read it until the first batch begins.
+        let last_entry_in_state = first_of_run - 1;
+        stateful.park(last_entry_in_state);
         Ok(stateful)
     }
 
-    /// Creates a worker with its initial state. `recorded` is the stage's entry in the manifest.
+    /// Creates a worker with its initial `state`. `sharing` tells the worker how to detect that the clones of
+    /// `state` share data.
     fn new_worker<S: State>(
         &self,
         stage: usize,
         worker: usize,
-        recorded: &Stage,
+        manifest_entry: &Stage,
         guard: Guard,
         sharing: SharingCheck,
         state: S,
@@ -164,13 +165,13 @@ impl<D: Declaration> Wiring<D> {
             guard,
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             unparked_at: Instant::now(),
-            first: recorded.first,
+            stage_starts_at: manifest_entry.first,
             initial,
-            pristine: sharing.fingerprint,
+            initial_fingerprint: sharing.fingerprint,
             watched_batches: if sharing.is_watched { Some(0) } else { None },
             state: Some(Box::new(state)),
             context: Context::new(
-                recorded,
+                manifest_entry,
                 worker,
                 D::STAGES[stage].workers,
                 self.basis.limits,
@@ -178,11 +179,11 @@ impl<D: Declaration> Wiring<D> {
                 Arc::clone(&self.ports.identities),
             ),
             ports: Arc::clone(&self.ports),
-            port: self.ports.worker(stage, worker),
-            skips: self.basis.decisions.of_stage(&recorded.id),
+            port: self.ports.worker_index(stage, worker),
+            skipped_failures: self.basis.decisions.of_stage(&manifest_entry.id),
             session_handlers: self.config.session_handlers_of(stage),
         };
-        // Only the simulator sets this shift of the time that seeds random numbers. Otherwise it is 0.
+        // Random numbers are seeded with an entry's time minus this shift. Only the simulator sets a shift.
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;
         stateful
     }
@@ -204,24 +205,30 @@ impl<D: Declaration> Wiring<D> {
         worker: usize,
     ) -> Result<(), String> {
         // A stage's saved states are in the order of its workers.
-        if let Some(saved) = self.states.iter_mut().filter(|saved| saved.stage == stage_id).nth(worker) {
-            stateful.restore(&std::mem::take(&mut saved.bytes))?;
+        let mut states_of_stage = self.states.iter_mut().filter(|saved| saved.stage == stage_id);
+        if let Some(saved) = states_of_stage.nth(worker) {
+            // Take the bytes, so that they are freed once they are loaded.
+            let bytes = std::mem::take(&mut saved.bytes);
+            stateful.restore(&bytes)?;
         }
         check_scheduled_calls::<D>(&stateful.context.timers)
     }
 
-    /// Takes the fingerprint of an initial state. The worker keeps a clone of that state that no call
-    /// touches, so a change of its fingerprint shows that the clones share data. A snapshot then must not be
-    /// made by replaying the log on a clone, because the replay would change the live state.
+    /// Takes the fingerprint of an initial `state`, so that the worker can later detect whether the state's
+    /// clones share data. The worker keeps one clone that no call touches. If the fingerprint of that clone
+    /// changes anyway, data is shared.
+    ///
+    /// This matters because a snapshot can be made by replaying the log on a clone. With shared data, that
+    /// replay would change the live state.
     fn prepare_sharing_check<S: State>(&self, guard: &Guard, state: &S) -> SharingCheck {
-        // `guard.save` stores nothing. It runs the closure under the guard, so a panic becomes an error.
-        let Ok(saved) = guard.save(|| save_unchecked(state)).flatten() else {
+        let Ok(Ok(saved)) = guard.run_snapshot_code(|| save_unchecked(state)) else {
             // Without a fingerprint, shared data can't be ruled out, so snapshots must not use a replay.
             lock(&self.ports.clone_cost).forbid_replays();
             return SharingCheck { fingerprint: None, is_watched: false };
         };
-        // Only a run with a collector writes snapshots, so only its workers need to look for shared data.
-        let is_watched = self.collector.is_some() && saved.len() <= MAX_WATCHED_BYTES;
+        // Shared data matters only if this run of the service writes snapshots.
+        let writes_snapshots = self.collector.is_some();
+        let is_watched = writes_snapshots && saved.len() <= MAX_WATCHED_BYTES;
         SharingCheck { fingerprint: Some(fingerprint(&saved)), is_watched }
     }
 
@@ -230,16 +237,18 @@ impl<D: Declaration> Wiring<D> {
     fn reshard<S: State>(&mut self, name: &str, id: &str, initial: &S) -> Result<(), String> {
         // If the user has called `reshard` several times for this stage, the last call counts.
         let found = self.config.reshards.iter().rfind(|(stage, _)| *stage == name);
-        let (_, Reshard(convert)) =
+        let (_, Reshard(unwind_safe_convert)) =
             found.ok_or("the process that runs this stage must call `reshard` too")?;
-        let old: Vec<_> = self.states.extract_if(.., |saved| saved.stage == id).map(|it| it.bytes).collect();
-        let new = (convert.0)(initial, &old)?;
-        self.states.extend(new.into_iter().map(|bytes| Saved { stage: id.to_owned(), bytes }));
+        let convert = &unwind_safe_convert.0;
+        let removed = self.states.extract_if(.., |saved| saved.stage == id);
+        let old_states: Vec<_> = removed.map(|saved| saved.bytes).collect();
+        let new_states = convert(initial, &old_states)?;
+        self.states.extend(new_states.into_iter().map(|bytes| Saved { stage: id.to_owned(), bytes }));
         Ok(())
     }
 
-    /// Creates the wrapper of a stage with an effect. `takes_end_of_batch` says whether the handler has that
-    /// parameter, in which case its work counts as complete only at the end of a batch.
+    /// Creates the wrapper of a stage with an effect. `takes_end_of_batch` is true if the handler has a
+    /// parameter for the end of a batch. The handler's work then counts as complete only when a batch ends.
     pub fn effect(&mut self, stage: usize, takes_end_of_batch: bool) -> Effect<D> {
         let name = D::STAGES[stage].name;
         let Basis { first, manifest, decisions, limits, .. } = &self.basis;
@@ -250,30 +259,30 @@ impl<D: Declaration> Wiring<D> {
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
-            // The effect skips the calls below `next`. It must skip all calls if there is a side run: an
-            // earlier run that was set aside because an effect is stuck, and that still runs the effects.
-            next: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
-            released: *first,
+            // If a stuck effect blocks recovery, the stages are started a second time. The first copy (the
+            // "side run") keeps executing the effects, so the second copy treats every call as handled.
+            handled_below: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
+            first_unreleased: *first,
             works_in_batches: takes_end_of_batch,
-            is_in_batch: false,
+            has_unfinished_batch: false,
             leads: false,
-            skips: decisions.of_stage(&manifest.stage(name).id),
+            skipped_failures: decisions.of_stage(&manifest.stage(name).id),
             follow_up: FollowUp::new(codec::encode_input::<D>, limits.max_input_bytes),
             has_followed_up: false,
         }
     }
 
-    /// Creates the last stage.
+    /// Creates the collector, which is the last stage.
     ///
     /// # Panics
-    /// Panics if the run already has a collector.
+    /// Panics if the collector has already been created.
     pub fn collector(&mut self) -> Collector<D> {
         Collector::new(self.collector.take().expect("a ring has one collector"), Arc::clone(&self.ports))
     }
 }
 
-/// Fails if this build can't decode a scheduled call. Otherwise, that call would stop the service only when
-/// it is due.
+/// Fails if this build can't decode a scheduled call. Without this check, such a call would stop the service
+/// later, when the call is due.
 fn check_scheduled_calls<D: Declaration>(timers: &Timers) -> Result<(), String> {
     let mut checker = codec::InputChecker::<D>::new();
     for (timer, input) in timers.calls() {
@@ -304,7 +313,7 @@ pub struct Launched<D: Declaration> {
     /// Waits for the stages to finish, and drops them. After the timeout, it halts the stages instead.
     pub(crate) join: Box<dyn FnOnce(Duration)>,
     /// Gives the feeder to the ring's thread that waits for it, if the feeder runs any stage.
-    pub(crate) host: Option<Sender<HostWork>>,
+    pub(crate) feeder_sender: Option<Sender<HostWork>>,
     /// The progress word of the stage `replicate`.
     pub(crate) replicate: Option<usize>,
 }
@@ -327,7 +336,7 @@ impl<D: Declaration> Launched<D> {
                 drop(overdue.running.halt_within(timeout));
             }
         });
-        Ok(Self { feed: Box::new(producer), monitor, join, host: None, replicate: None })
+        Ok(Self { feed: Box::new(producer), monitor, join, feeder_sender: None, replicate: None })
     }
 }
 

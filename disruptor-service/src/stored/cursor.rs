@@ -18,12 +18,12 @@ impl Cursor {
     pub(crate) const START: Self = Self { next: 0, time: 0, version: 1 };
 }
 
-/// Fails if the log has switched to a `version` of the service that this program doesn't implement. `build`
-/// is the latest version that it implements.
-pub(crate) fn check_version(version: u32, build: u32) -> Result<(), Failure> {
-    if version <= build {
+/// Fails if the log has switched to a version of the service that this build doesn't implement.
+pub(crate) fn check_version(log_version: u32, build_version: u32) -> Result<(), Failure> {
+    if log_version <= build_version {
         return Ok(());
     }
-    let reason = format!("the log was upgraded to version {version}, and this build has version {build}");
+    let reason =
+        format!("the log was upgraded to version {log_version}, and this build has version {build_version}");
     Err(Failure::new(FailureKind::Version, reason))
 }

@@ -37,10 +37,10 @@ pub(crate) struct Decisions {
     pub(crate) new_stages: BTreeMap<String, Sequence>,
 }
 
-/// Returns where the log ended when a divergence was last accepted.
+/// Returns where the log ended when a divergence (a mismatch with the leader's hashes) was last accepted.
 ///
-/// Only an acceptance that makes all replicas copy the outputs of one replica counts. Those that earlier
-/// releases have recorded don't do that, so they give `None`.
+/// Only an acceptance that unifies the outputs counts: one that makes all replicas copy the outputs of one
+/// replica. Earlier releases didn't do that. Returns `None` if there is no such acceptance.
 #[doc(hidden)]
 pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
     let decisions = Decisions::load(log)?;
@@ -48,15 +48,18 @@ pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
 }
 
 impl Decisions {
+    /// Reads the decisions from their note, a named value that is stored with the log. If the note doesn't
+    /// exist, there are no decisions yet.
     pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
         let Some(note) = log.note(NOTE).map_err(Failure::storage)? else {
-            // Set `format` as `save` does. `has_new_decision` compares two results of `load`, and would
-            // otherwise mistake the first save of an empty note for a new decision.
+            // Callers compare two results to detect a new decision. So this must equal a saved note without
+            // decisions, which has `format` set.
             return Ok(Self { format: FORMAT, ..Self::default() });
         };
-        let decisions = serde_json::from_slice::<Self>(&note).ok().filter(|it| it.format == FORMAT);
-        decisions
-            .ok_or_else(|| Failure::new(FailureKind::Version, "the recorded skips have an unknown format"))
+        match serde_json::from_slice::<Self>(&note) {
+            Ok(decisions) if decisions.format == FORMAT => Ok(decisions),
+            _ => Err(Failure::new(FailureKind::Version, "the recorded skips have an unknown format")),
+        }
     }
 
     pub(crate) fn save(&mut self, log: &Stream) -> Result<(), Failure> {
@@ -74,10 +77,16 @@ impl Decisions {
 
     /// Records that the operator, or the service itself, has decided to continue after a failure. `end` is
     /// the end of the log.
-    pub(crate) fn allow(&mut self, failure: &Failure, manifest: Option<&Manifest>, end: Sequence) {
+    pub(crate) fn skip_or_accept_divergence(
+        &mut self,
+        failure: &Failure,
+        manifest: Option<&Manifest>,
+        end: Sequence,
+    ) {
         match failure.sequence {
             Some(sequence) if failure.kind != FailureKind::Diverged => self.skip(sequence, failure, manifest),
-            // A divergence, or a failure without a sequence, has nothing to skip.
+            // A divergence has no entry to skip, and neither has a failure without a sequence. Continue by
+            // no longer comparing the hashes that the leader has logged so far.
             _ => self.accept_divergence_below(end),
         }
     }
@@ -87,14 +96,14 @@ impl Decisions {
         // A skip names its stage by the id, which a rename doesn't change.
         let stage = failure.stage.as_deref().map(|name| stage_id(manifest, name));
         self.skips.push(Skip { sequence, kind: failure.kind, stage, reason: failure.reason.clone() });
-        // Until the skip is replicated, a new leader may undo it.
+        // The skip is tentative until it is replicated, because a new leader may still undo it.
         self.is_tentative = true;
     }
 
-    /// Stops comparing the hashes that were logged before `end`, and makes all replicas copy the outputs of
-    /// one of them.
+    /// Records that replicas no longer compare their results with the hashes that were logged before `end`.
     fn accept_divergence_below(&mut self, end: Sequence) {
         self.accepted_below = end;
+        // The replicas' outputs may differ, so make all replicas copy the outputs of one replica.
         self.unifies_outputs = true;
     }
 

@@ -13,12 +13,12 @@ pub(crate) fn origin_of(id: &str) -> u64 {
     XxHash64::oneshot(0, id.as_bytes())
 }
 
-/// Returns the name of the position that stores an effect's progress in the log. `stage` is the effect's id.
+/// Returns the name of the stored position that says how far an effect has got in the log.
 /// Names of positions must be ASCII, so other characters are escaped: `café` becomes `effect-caf-e9`.
-pub(crate) fn position_name(stage: &str) -> String {
+pub(crate) fn position_name(effect_id: &str) -> String {
     let escape = |letter: char| match letter {
         'a'..='z' | 'A'..='Z' | '0'..='9' | '_' => letter.to_string(),
         _ => format!("-{:x}", u32::from(letter)),
     };
-    EFFECT_PREFIX.to_owned() + &stage.chars().map(escape).collect::<String>()
+    EFFECT_PREFIX.to_owned() + &effect_id.chars().map(escape).collect::<String>()
 }

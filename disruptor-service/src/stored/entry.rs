@@ -81,7 +81,7 @@ pub(crate) struct Record<'a> {
     /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for
     /// its scheduled calls, so a build that expected other calls would give the logged ones other times.
     /// Earlier releases neither write nor read it.
-    pub(crate) scheduled: Option<u32>,
+    pub(crate) schedule_hash: Option<u32>,
 }
 
 /// An entry of a channel that isn't a message.
@@ -158,9 +158,12 @@ impl ClientCall {
 }
 
 impl Origin {
-    /// Parses the origin of a call from its event's `causation`, which is `timer:ID`, `timer:ID?`,
-    /// `client:CLIENT/NUMBER/ACKNOWLEDGED` or `effect:HASH/SEQUENCE/INDEX`. Returns `None` for any other
-    /// text. That includes the text of a channel's message, which `Position::from_causation` parses.
+    /// Parses the origin of a call from its event's `causation`, which is one of:
+    /// - `timer:ID`, followed by `?` if the call is tentative
+    /// - `client:CLIENT/NUMBER/ACKNOWLEDGED`
+    /// - `effect:HASH/SEQUENCE/INDEX`
+    ///
+    /// Returns `None` for any other text. For a channel's message, use `Position::from_causation`.
     pub(crate) fn decode(causation: &str) -> Option<Self> {
         let parse_hex = |digits| u64::from_str_radix(digits, 16).ok();
         if let Some(timer) = causation.strip_prefix("timer:") {
@@ -219,7 +222,7 @@ impl<'a> Entry<'a> {
         let origin = if !event.has_fields() {
             Origin::Client
         } else if event.only_version() == Some(SAME_CLIENT) {
-            // This special version marks a call from the same client as the previous entry.
+            // `SAME_CLIENT` is a marker, not a real version: the call has the previous entry's client.
             Origin::Connection(None)
         } else {
             return None;
@@ -227,7 +230,7 @@ impl<'a> Entry<'a> {
         Some(Self::Call { input: event.payload(), has_id: false, origin, caller: None })
     }
 
-    /// Decodes an entry that [`decode_plain`](Self::decode_plain) doesn't, from the fields of its envelope.
+    /// Decodes an entry by its event's metadata. This is the slow path after [`Self::decode_plain`].
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
         let payload = event.payload();
@@ -235,15 +238,13 @@ impl<'a> Entry<'a> {
         // may have only a client (a token or a user) as its caller.
         let key = event.key();
         let client = key.filter(|key| Caller::is_of_client(key));
-        let Some(kind) = event.kind().filter(|kind| kind.starts_with(PREFIX)) else {
-            // An event without one of the service's own kinds is a call.
-            return Some(Self::decode_call(event, client));
-        };
-        match kind {
-            MESSAGE => Self::decode_message(payload, event.causation()?, key?),
-            // This entry uses the event's `version` to store the hash of the scheduled calls.
-            HASHES => Some(Self::Hashes(Record { bytes: payload, scheduled: event.version() })),
-            _ => Self::decode_internal(kind, payload, client),
+        match event.kind() {
+            Some(MESSAGE) => Self::decode_message(payload, event.causation()?, key?),
+            // This kind reuses the event's `version` field to store `schedule_hash`.
+            Some(HASHES) => Some(Self::Hashes(Record { bytes: payload, schedule_hash: event.version() })),
+            Some(kind) if kind.starts_with(PREFIX) => Self::decode_internal(kind, payload, client),
+            // An event with any other kind, or with none, is a call.
+            _ => Some(Self::decode_call(event, client)),
         }
     }
 
@@ -251,8 +252,8 @@ impl<'a> Entry<'a> {
     #[inline]
     fn decode_call(event: &Event<'a>, caller: Option<&'a str>) -> Self {
         let has_id = event.id().is_some();
-        // Only a client's call has an id, so its `causation` isn't parsed. A call without an id is a client's
-        // too, unless its `causation` names another origin.
+        // A call with an id always comes from a client. A call without an id may name its origin in
+        // `causation`, and otherwise comes from a client too.
         let named_origin = if has_id { None } else { event.causation().and_then(Origin::decode) };
         Self::Call { input: event.payload(), has_id, origin: named_origin.unwrap_or(Origin::Client), caller }
     }
@@ -299,8 +300,10 @@ impl<'a> Entry<'a> {
         matches!(self, Self::Call { origin: Origin::Client | Origin::Connection(_), .. })
     }
 
-    /// Returns the timer of a tentative scheduled call, and `None` for any other entry. Such a call was
-    /// logged together with earlier ones, and counts only if its timer is still the first once they have run.
+    /// Returns the timer of a tentative scheduled call, and `None` for any other entry.
+    ///
+    /// A call is tentative if it was logged together with earlier calls, whose handlers may cancel it or set
+    /// an earlier timer. The call runs only if its timer is still the earliest after those handlers.
     #[inline]
     pub(crate) fn tentative_timer(&self) -> Option<u64> {
         match *self {
@@ -312,7 +315,6 @@ impl<'a> Entry<'a> {
     /// Decodes an entry that is neither a call nor `Hashes`. Returns `None` for an unknown kind or an invalid
     /// payload.
     pub(crate) fn decode_internal(kind: &str, payload: &'a [u8], caller: Option<&'a str>) -> Option<Self> {
-        // This reads numbers from the front of the payload, and `fields.0` is the unread rest.
         let mut fields = Fields(payload);
         Some(match kind {
             TICK => Self::Tick,
@@ -336,16 +338,14 @@ impl<'a> Entry<'a> {
             DELIVERED => {
                 let count = fields.u64()?;
                 let handled = fields.i64()?;
-                Self::Channel(ChannelEntry::Delivered {
-                    target: str::from_utf8(fields.0).ok()?,
-                    count,
-                    handled,
-                })
+                let Fields(rest) = fields;
+                Self::Channel(ChannelEntry::Delivered { target: str::from_utf8(rest).ok()?, count, handled })
             }
             RESUME => {
                 let from = Position::decode(&mut fields)?;
                 let to = Position::decode(&mut fields)?;
-                Self::Channel(ChannelEntry::Resume { sender: str::from_utf8(fields.0).ok()?, from, to })
+                let Fields(rest) = fields;
+                Self::Channel(ChannelEntry::Resume { sender: str::from_utf8(rest).ok()?, from, to })
             }
             _ => return None,
         })
@@ -365,7 +365,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the kind and the payload of the entry's event. The writer must set the event's other fields,
-    /// which hold the caller, the origin and `Record::scheduled`.
+    /// which hold the caller, the origin and `Record::schedule_hash`.
     pub(crate) fn encode(&self) -> (Option<&'static str>, Vec<u8>) {
         match *self {
             Self::Call { input, origin: Origin::Message(_), .. } => (Some(MESSAGE), input.to_vec()),

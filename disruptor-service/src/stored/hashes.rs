@@ -23,6 +23,12 @@ pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(hash, bytes)
 }
 
+/// Hashes these bytes alone.
+#[inline]
+pub(crate) fn of(bytes: &[u8]) -> u64 {
+    add(0, bytes)
+}
+
 /// A sum over the results of entries. It is never stored. When a snapshot is made by replaying the log, equal
 /// digests show that the replay has had the same results as the live run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +43,7 @@ impl Digest {
 
     /// Adds a call that the entry has scheduled or cancelled, which `change` describes.
     pub(crate) fn add_schedule(&mut self, sequence: Sequence, change: &[u8]) {
-        self.add_entry(sequence, add(0, change));
+        self.add_entry(sequence, of(change));
     }
 }
 
@@ -47,13 +53,13 @@ impl Digest {
 /// contains 16 bits of each entry's hash, which are used to find the entry that differs.
 #[derive(Debug)]
 pub(crate) struct Hashes {
-    /// The sequence of the first value.
+    /// The sequence of the first of `entry_hashes`.
     first: Sequence,
-    values: VecDeque<u64>,
+    entry_hashes: VecDeque<u64>,
     /// This replica has written records for the entries below this sequence.
-    recorded: Sequence,
+    written_below: Sequence,
     /// The sequence and the hash of each change of the scheduled calls.
-    schedule: VecDeque<(Sequence, u64)>,
+    schedule_changes: VecDeque<(Sequence, u64)>,
     /// The schedule is compared only from this sequence on. Earlier entries ran before a stage was removed or
     /// resharded.
     compares_schedule_from: Sequence,
@@ -65,9 +71,9 @@ impl Hashes {
     pub(crate) fn new(first: Sequence, compares_schedule_from: Sequence) -> Self {
         Self {
             first,
-            values: VecDeque::new(),
-            recorded: first,
-            schedule: VecDeque::new(),
+            entry_hashes: VecDeque::new(),
+            written_below: first,
+            schedule_changes: VecDeque::new(),
             compares_schedule_from,
             digest: Digest::default(),
         }
@@ -77,57 +83,61 @@ impl Hashes {
     pub(crate) fn push_schedule(&mut self, sequence: Sequence, change: &[u8]) {
         let seed = sequence.cast_unsigned();
         let hash = add(seed, change);
-        self.schedule.push_back((sequence, hash));
+        self.schedule_changes.push_back((sequence, hash));
         self.digest.add_schedule(sequence, change);
     }
 
-    /// Returns the hash of these entries' changes to the scheduled calls. It is a sum, because a reshard
-    /// changes the order in which the workers report them.
+    /// Returns one hash for all calls that these entries have scheduled or cancelled. The hash is a sum, so
+    /// it doesn't depend on the order in which the workers report the calls. A reshard changes that order.
     fn schedule_hash(&self, entries: Range<Sequence>) -> u32 {
-        let first = self.schedule.partition_point(|(sequence, _)| *sequence < entries.start);
-        let changes = self.schedule.range(first..).take_while(|(sequence, _)| *sequence < entries.end);
-        changes.fold(0, |sum: u32, (_, hash)| sum.wrapping_add(*hash as u32))
+        let first = self.schedule_changes.partition_point(|(sequence, _)| *sequence < entries.start);
+        let changes_from_first = self.schedule_changes.range(first..);
+        let changes = changes_from_first.take_while(|(sequence, _)| *sequence < entries.end);
+        let low_halves = changes.map(|(_, hash)| *hash as u32);
+        low_halves.fold(0, u32::wrapping_add)
     }
 
     /// Returns the first sequence that no record has covered.
-    pub(crate) fn first(&self) -> Sequence {
+    pub(crate) fn first_uncovered(&self) -> Sequence {
         self.first
     }
 
     fn end(&self) -> Sequence {
-        self.first + self.values.len() as Sequence
+        self.first + self.entry_hashes.len() as Sequence
     }
 
     /// Adds the hash of an entry's reply and outputs. Entries must be added in order.
     #[inline]
     pub(crate) fn push(&mut self, sequence: Sequence, hash: u64) {
-        // `values` needs one hash for each sequence, so fill a gap with 0. A gap arises if someone publishes
-        // a delayed event to the log: consumers never receive the event that sets the timer, so its sequence
-        // is skipped.
+        // Each sequence needs a hash, so fill a gap with 0. A gap arises if someone publishes with a delay:
+        // that logs a timer event, which uses up a sequence but never reaches a consumer.
         while self.end() < sequence {
-            self.values.push_back(0);
+            self.entry_hashes.push_back(0);
         }
-        self.values.push_back(hash);
+        self.entry_hashes.push_back(hash);
         self.digest.add_entry(sequence, hash);
     }
 
-    /// Returns the number of entries that need a record.
-    pub(crate) fn unrecorded(&self) -> usize {
-        // Two kinds of entries need none: those below `recorded`, for which this replica has written a
-        // record, and those below `first`, which a record that was read from the log has covered.
-        (self.end() - self.recorded.max(self.first)) as usize
+    /// Returns the first entry that is in no record that this replica has written, or has read from the log.
+    fn first_unrecorded(&self) -> Sequence {
+        self.written_below.max(self.first)
     }
 
-    /// Creates a record for the next entries that need one, at most `max_entries`, and passes it to `write`.
-    /// Returns whether `write` has written it. If not, the entries still need a record.
-    pub(crate) fn record(&mut self, max_entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
-        let from = self.recorded.max(self.first);
-        let to = from + self.unrecorded().min(max_entries) as Sequence;
+    /// Returns the number of entries whose hashes still have to be written to the log in a record.
+    pub(crate) fn unrecorded_count(&self) -> usize {
+        (self.end() - self.first_unrecorded()) as usize
+    }
+
+    /// Packs the hashes of up to `max_entries` unrecorded entries into a record, and passes that to `write`.
+    /// Returns whether `write` succeeded. If it didn't, the entries stay unrecorded.
+    pub(crate) fn write_next(&mut self, max_entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
+        let from = self.first_unrecorded();
+        let to = from + self.unrecorded_count().min(max_entries) as Sequence;
         let bytes = self.encode_record(from..to);
-        let scheduled = Some(self.schedule_hash(from..to));
-        let is_written = write(Record { bytes: &bytes, scheduled });
+        let schedule_hash = Some(self.schedule_hash(from..to));
+        let is_written = write(Record { bytes: &bytes, schedule_hash });
         if is_written {
-            self.recorded = to;
+            self.written_below = to;
         }
         is_written
     }
@@ -145,7 +155,7 @@ impl Hashes {
     /// Returns this replica's hash of an entry, which must be in `first..end()`.
     #[inline]
     fn hash_of(&self, sequence: Sequence) -> u64 {
-        self.values[(sequence - self.first) as usize]
+        self.entry_hashes[(sequence - self.first) as usize]
     }
 
     /// Compares the leader's `record`, which is in the log at `sequence`, with this replica's hashes, and
@@ -153,16 +163,18 @@ impl Hashes {
     pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
         // A record that is too short to decode has no hashes to compare.
         let Some(leader) = LeaderHashes::decode(record) else { return Ok(()) };
-        let compared = self.compare(sequence, &leader);
-        self.forget_before(leader.to.min(self.end()));
-        compared
+        let comparison = self.compare(sequence, &leader);
+        // The record may reach beyond this replica's last hash.
+        let covered_end = leader.to.min(self.end());
+        self.forget_before(covered_end);
+        comparison
     }
 
     /// Fails if this replica's hashes differ from the leader's, which are in the log at `logged_at`.
     fn compare(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         self.compare_each_entry(leader)?;
-        // The combined hash and the schedule's hash cover the whole record, so they need all of its entries.
-        // This replica may lack the first ones if it started from a snapshot.
+        // The two other checks each compare one hash over all the entries `leader.from..leader.to`. This
+        // replica may lack the first of these entries if it started from a snapshot.
         let has_all_entries = self.first <= leader.from && leader.to <= self.end();
         if has_all_entries {
             self.compare_combined(leader)?;
@@ -187,8 +199,8 @@ impl Hashes {
         Ok(())
     }
 
-    /// Fails if the combined hash of the record's entries differs from the leader's. This finds a difference
-    /// that the 16 bits of each entry miss, but can't tell which entry differs.
+    /// Fails if the combined hash of the entries `from..to` differs from the leader's. This can't tell which
+    /// entry differs, but finds what `compare_each_entry` misses by comparing only 16 bits of each hash.
     fn compare_combined(&self, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         let LeaderHashes { from, to, .. } = *leader;
         let own = combine((from..to).map(|sequence| self.hash_of(sequence)));
@@ -198,16 +210,16 @@ impl Hashes {
         Ok(())
     }
 
-    /// Fails if the record's entries have changed the scheduled calls in another way than on the leader.
+    /// Fails if the entries `from..to` have scheduled or cancelled different calls here than on the leader.
     fn compare_schedule(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         let LeaderHashes { from, to, .. } = *leader;
-        // Skip a record with entries from before a stage was removed or resharded. This build can't reproduce
-        // what those entries scheduled.
+        // Entries below `compares_schedule_from` ran before a stage was removed or resharded, so this build
+        // can't reproduce what they scheduled.
         if from < self.compares_schedule_from {
             return Ok(());
         }
-        // The records of earlier releases lack this hash.
-        let Some(leader_hash) = leader.scheduled else { return Ok(()) };
+        // A leader of an earlier release didn't log this hash.
+        let Some(leader_hash) = leader.schedule_hash else { return Ok(()) };
         if self.schedule_hash(from..to) == leader_hash {
             return Ok(());
         }
@@ -222,11 +234,11 @@ impl Hashes {
 
     /// Drops the hashes and the changes to the schedule of the entries below `end`.
     fn forget_before(&mut self, end: Sequence) {
-        let covered = (end - self.first).max(0);
-        self.values.drain(..covered as usize);
-        self.first += covered;
-        let old_changes = self.schedule.partition_point(|(sequence, _)| *sequence < self.first);
-        self.schedule.drain(..old_changes);
+        let entry_count = (end - self.first).max(0);
+        self.entry_hashes.drain(..entry_count as usize);
+        self.first += entry_count;
+        let change_count = self.schedule_changes.partition_point(|(sequence, _)| *sequence < self.first);
+        self.schedule_changes.drain(..change_count);
     }
 }
 
@@ -237,7 +249,7 @@ struct LeaderHashes<'a> {
     combined: u64,
     /// The low 16 bits of each entry's hash.
     low_bits: &'a [[u8; 2]],
-    scheduled: Option<u32>,
+    schedule_hash: Option<u32>,
 }
 
 impl<'a> LeaderHashes<'a> {
@@ -247,17 +259,19 @@ impl<'a> LeaderHashes<'a> {
         let combined = fields.u64()?;
         let (low_bits, _) = fields.0.as_chunks::<2>();
         let to = from.saturating_add(low_bits.len() as Sequence);
-        Some(Self { from, to, combined, low_bits, scheduled: record.scheduled })
+        Some(Self { from, to, combined, low_bits, schedule_hash: record.schedule_hash })
     }
 }
 
-/// Returns the sequence after the last entry that a record covers.
+/// Returns the sequence after the last entry that an encoded record of hashes covers. A record holds its
+/// first sequence, a combined hash, and then two bytes for each entry.
 pub(crate) fn end_of(record: &[u8]) -> Sequence {
     let mut fields = Fields(record);
     let from = fields.i64().unwrap_or(0);
-    let _combined = fields.u64();
-    // The rest has two bytes for each entry.
-    from.saturating_add(fields.0.len() as Sequence / 2)
+    let _combined_hash = fields.u64();
+    let Fields(rest) = fields;
+    let entry_count = rest.len() as Sequence / 2;
+    from.saturating_add(entry_count)
 }
 
 fn combine(values: impl Iterator<Item = u64>) -> u64 {
@@ -280,9 +294,12 @@ impl SnapshotHashes {
     /// Remembers this replica's or the leader's hash of a snapshot. Fails if it differs from a remembered
     /// hash of the same snapshot. Builds with different versions may save different bytes, so their hashes
     /// aren't compared.
-    pub(crate) fn verify(&mut self, new: SnapshotHash) -> Result<(), Failure> {
-        if self.0.iter().any(|old| old.next == new.next && old.build == new.build && old.hash != new.hash) {
-            return Err(diverged(new.next - 1, "the saved state differs"));
+    pub(crate) fn compare_and_remember(&mut self, new: SnapshotHash) -> Result<(), Failure> {
+        // A snapshot is identified by `next`, the first sequence that it doesn't include.
+        let is_comparable = |old: &SnapshotHash| old.next == new.next && old.build == new.build;
+        if self.0.iter().any(|old| is_comparable(old) && old.hash != new.hash) {
+            let last_in_snapshot = new.next - 1;
+            return Err(diverged(last_in_snapshot, "the saved state differs"));
         }
         if self.0.len() == Self::KEPT_HASHES {
             self.0.pop_front();
@@ -304,7 +321,7 @@ mod tests {
 
     fn record(first: Sequence, values: &[u64]) -> Vec<u8> {
         let mut written = Vec::new();
-        hashes(first, values).record(usize::MAX, |record| {
+        hashes(first, values).write_next(usize::MAX, |record| {
             written.extend(record.bytes);
             true
         });
@@ -312,7 +329,7 @@ mod tests {
     }
 
     fn verify(hashes: &mut Hashes, bytes: &[u8]) -> Result<(), Failure> {
-        hashes.verify(99, Record { bytes, scheduled: None })
+        hashes.verify(99, Record { bytes, schedule_hash: None })
     }
 
     #[test]
@@ -332,6 +349,6 @@ mod tests {
     fn verified_hashes_are_forgotten() {
         let mut own = hashes(10, &[1, 2, 3]);
         verify(&mut own, &record(10, &[1, 2])).expect("equal");
-        assert_eq!((own.first, own.unrecorded()), (12, 1));
+        assert_eq!((own.first, own.unrecorded_count()), (12, 1));
     }
 }

@@ -3,7 +3,7 @@
 //! The manifest is stored in a note of the log, and in every snapshot.
 //!
 //! A *run* of a service begins with a recovery, from a snapshot or from the start of the log. A change, such
-//! as a new stage, is planned with the sequence `UNRECORDED`, and gets its real sequence from `recorded_at`.
+//! as a new stage, is planned with the sequence `UNRECORDED`, and gets its real sequence from `effective_by`.
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
@@ -106,16 +106,16 @@ impl Stage {
         }
     }
 
-    /// Returns true if this stored stage matches a declared stage: it has the name `name`, and either both
-    /// are effects or neither is.
-    pub(crate) fn is(&self, name: &str, info: &StageInfo) -> bool {
-        self.name == name && self.is_effect == (info.kind == StageKind::Effect)
+    /// Returns true if this stored stage agrees with the declared stage `info` on whether it is an effect.
+    pub(crate) fn has_kind_of(&self, info: &StageInfo) -> bool {
+        self.is_effect == (info.kind == StageKind::Effect)
     }
 }
 
 impl Manifest {
-    /// Returns the manifest of data that was stored without one.
-    pub(crate) fn unrecorded(stages: Vec<Stage>, retired: Vec<String>) -> Self {
+    /// Returns a manifest with these stages. The other fields get the values that apply to old data, which
+    /// was stored without a manifest.
+    pub(crate) fn with_stages(stages: Vec<Stage>, retired: Vec<String>) -> Self {
         Self {
             format: FORMAT,
             generation: 0,
@@ -133,13 +133,13 @@ impl Manifest {
         }
     }
 
-    /// Returns a manifest under which no stateful stage handles any call. It is for a copy of the stages that
-    /// only finds out which workers a call reaches.
+    /// Returns a manifest under which the stateful stages never start, and so handle no call. This allows a
+    /// dry run: a call passes through a copy of the stages, just to find out which workers it reaches.
     pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
         let is_effect = false;
-        // Each stage's first sequence is `UNRECORDED`, which lies after every entry.
+        // Each stage starts at the sequence `UNRECORDED`, which lies after every entry.
         let stages = stages.iter().map(|info| Stage::new(info.name, is_effect, UNRECORDED)).collect();
-        Self::unrecorded(stages, Vec::new())
+        Self::with_stages(stages, Vec::new())
     }
 
     pub(crate) fn load(log: &impl Source) -> Result<Option<Self>, Failure> {
@@ -147,8 +147,10 @@ impl Manifest {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let manifest = serde_json::from_slice::<Self>(bytes).ok().filter(|it| it.format == FORMAT);
-        manifest.ok_or_else(|| Failure::new(FailureKind::Version, "the manifest has an unknown format"))
+        match serde_json::from_slice::<Self>(bytes) {
+            Ok(manifest) if manifest.format == FORMAT => Ok(manifest),
+            _ => Err(Failure::new(FailureKind::Version, "the manifest has an unknown format")),
+        }
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -163,15 +165,15 @@ impl Manifest {
 
     /// Panics if a sequence is still `UNRECORDED`.
     fn assert_recorded(&self) {
-        // `UNRECORDED` is the highest sequence, so a cap just below it changes no other.
-        let capped = self.clone().recorded_at(UNRECORDED - 1);
+        // `UNRECORDED` is the highest sequence, so it is the only one that this cap lowers.
+        let capped = self.clone().effective_by(UNRECORDED - 1);
         assert_eq!(*self, capped, "a change has no sequence");
     }
 
     /// Returns the stateful stage or the effect with this name.
     ///
     /// # Panics
-    /// Panics unless this manifest was planned for a build that has the stage.
+    /// Panics if the manifest doesn't list it. A manifest that was planned for this build always does.
     pub(crate) fn stage(&self, name: &str) -> &Stage {
         self.stages.iter().find(|stage| stage.name == name).expect("the plan lists the declared stages")
     }
@@ -180,40 +182,42 @@ impl Manifest {
         self.stages.iter().filter(|stage| stage.is_effect)
     }
 
-    /// Returns the sequence at which `reshard` last moved states to other workers, or 0 if it never has. A
-    /// replay from an earlier snapshot doesn't lead to the current states.
-    pub(crate) fn moved_at(&self) -> Sequence {
+    /// Returns an upper bound for the sequence at which `reshard` last moved states to other workers, so 0
+    /// means that it never has. A replay from a snapshot before that move doesn't lead to the current states.
+    pub(crate) fn states_moved_at(&self) -> Sequence {
         let workers_changed_at = self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0);
-        // The manifest has no field for a move. But a move sets both `resharded_at` and `replays_from` to its
-        // sequence. Other changes may raise either of them, but no move is later than the lower one.
+        // A move raises both `resharded_at` and `replays_from` to its sequence. Either may have risen further
+        // since: `resharded_at` if the workers changed without a move, and `replays_from` if a stage was
+        // removed. So the lower of the two is closest to the move.
         workers_changed_at.min(self.replays_from)
     }
 
-    /// Returns true if a run whose first entry was `first` must have the same states as the leader.
+    /// Returns true if a replica whose current run began at `first_entry` must have the leader's states.
     ///
-    /// A new build may keep more in its states than the old one, and each replica began to keep that at the
-    /// moment of its own upgrade. The states may therefore differ up to `build_from`, and only a run that
-    /// began after it is sure to share them. A `build_from` of 0 means that there was no such upgrade.
-    pub(crate) fn shares_states(&self, first: Sequence) -> bool {
-        self.build_from == 0 || first > self.build_from
+    /// Replicas are upgraded at different times. If the new build keeps extra data in its states, they can
+    /// therefore end up with different states. A leader whose states may differ like this sets `build_from`
+    /// when it goes live. Only a run that began after that sequence is sure to match the leader.
+    pub(crate) fn run_shares_leaders_states(&self, first_entry: Sequence) -> bool {
+        let was_never_set = self.build_from == 0;
+        was_never_set || first_entry > self.build_from
     }
 
-    /// Returns the sequence after which a run's snapshots must have the same hashes as the leader's. `first`
-    /// is the run's first entry.
+    /// Returns the sequence after which a run's snapshots must have the same hashes as the leader's.
     ///
-    /// If the run's states may differ from the leader's, no snapshot is compared. The result is then
-    /// [`UNRECORDED`], the highest sequence.
-    pub(crate) fn first_compared_snapshot(&self, first: Sequence) -> Sequence {
-        if self.shares_states(first) { self.hashes_from } else { UNRECORDED }
+    /// If the run's states may differ from the leader's, this returns [`UNRECORDED`]. That is the highest
+    /// sequence, so no snapshot is compared.
+    pub(crate) fn snapshots_compared_after(&self, first_entry: Sequence) -> Sequence {
+        if self.run_shares_leaders_states(first_entry) { self.hashes_from } else { UNRECORDED }
     }
 
-    /// Makes each change that is still `UNRECORDED` take effect at `end`, the end of the log.
+    /// Lowers every sequence in the manifest to at most `end`, the end of the log.
     ///
-    /// `UNRECORDED` is the highest sequence, so this lowers every sequence to at most `end`. That also moves
-    /// a recorded change back if the log has become shorter since.
-    pub(crate) fn recorded_at(mut self, end: Sequence) -> Self {
+    /// Each sequence says where a change, such as a new stage, takes effect. A change that is only planned
+    /// has the highest sequence, `UNRECORDED`, and so now takes effect at `end`. A change that was recorded
+    /// earlier keeps its sequence, unless the log has become shorter since.
+    pub(crate) fn effective_by(mut self, end: Sequence) -> Self {
         let of_stages = self.stages.iter_mut().flat_map(|stage| [&mut stage.first, &mut stage.resharded_at]);
-        let own = [
+        let of_manifest = [
             &mut self.strict_from,
             &mut self.rebuilt_at,
             &mut self.replays_from,
@@ -221,17 +225,18 @@ impl Manifest {
             &mut self.messages_from,
             &mut self.build_from,
         ];
-        for sequence in of_stages.chain(own) {
+        for sequence in of_stages.chain(of_manifest) {
             *sequence = end.min(*sequence);
         }
         self
     }
 
-    /// Whether stages that were started under this manifest can switch to `other` without a restart, because
-    /// they would run the same. This ignores `strict_from`, which the caller checks with
-    /// `has_same_rules_below`.
+    /// Whether the stages would run the same under `other` as under this manifest. If so, running stages can
+    /// switch to `other` without a restart.
+    ///
+    /// The field `strict_from` isn't compared here. The caller checks it with `has_same_rules_below`.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
-        // Of an effect, only the id and the name matter. A stateful stage must match in every field.
+        // For an effect, only the id and the name matter. A stateful stage must match in every field.
         let runs_the_same = |(ours, theirs): (&Stage, &Stage)| {
             if ours.is_effect {
                 theirs.is_effect && ours.id == theirs.id && ours.name == theirs.name

@@ -4,10 +4,8 @@
 //! outputs. The output's `causation` stores both numbers. A replay can therefore find the last output in the
 //! stream, and skip writing all outputs up to and including it.
 //!
-//! The two numbers together are the output's `Cause`, and `causation` is a field of the event's envelope. A
-//! new output is *staged*: it is buffered until the next `flush`. That word has nothing to do with a
-//! pipeline's stages. The *tail* is the newest stored outputs, which a replay compares with the outputs that
-//! it produces.
+//! The two numbers together are the output's `Cause`, and `causation` is a field of the event's envelope. The
+//! *tail* is the newest stored outputs, which a replay compares with the outputs that it produces.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -53,7 +51,7 @@ pub(crate) enum Recipient<'a> {
     Session(Session),
     Service(&'a str),
     /// The payload describes a call that was scheduled or cancelled. It is only
-    /// [hashed](crate::stored::entry::Record::scheduled).
+    /// [hashed](crate::stored::entry::Record::schedule_hash).
     Schedule,
 }
 
@@ -66,12 +64,12 @@ pub(crate) struct Output<'a> {
 }
 
 impl<'a> Output<'a> {
-    /// Appends the sequence, the key's length, the payload's length, the key or other recipient, and the
-    /// payload.
+    /// Appends the sequence, the key's length or a tag, the payload's length, the recipient, and the payload.
     #[inline]
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
         into.extend(self.sequence.to_le_bytes());
-        // Without a key, this field holds a tag for the kind of recipient. The tags are the largest numbers.
+        // A recipient without a key is marked by a tag in place of the key's length. The tags are the highest
+        // values of a `u32`, so they can't be mistaken for a length.
         let key_length_or_tag = match self.recipient {
             Recipient::Stream(Some(key)) => key.len() as u32,
             Recipient::Stream(None) => NO_KEY,
@@ -141,15 +139,15 @@ pub(crate) enum Written {
 
 impl Written {
     /// Finds out which outputs the stream already has, once all its events are on the disk.
-    pub(crate) fn find(stream: &Stream) -> Result<Self, Failure> {
+    pub(crate) fn of_stream(stream: &Stream) -> Result<Self, Failure> {
         // The previous run in this process may have published outputs that aren't on the disk yet.
         wait_until_committed(stream)?;
-        let first = stream.first_sequence().map_err(unavailable)?;
-        match last_output_since(stream, first)? {
+        let first_sequence = stream.first_sequence().map_err(unavailable)?;
+        match last_output_since(stream, first_sequence)? {
             Some(last) => Ok(Self::UpTo(last)),
-            // The stream holds no output from which to read a cause, so go by the number of outputs.
-            // Sequences start at 0, so `first` is how many came before the stream's first event.
-            None => Ok(Self::Count(first.unsigned_abs())),
+            // The stream holds no output now. Sequences start at 0, so `first_sequence` is the number of
+            // outputs that it no longer holds.
+            None => Ok(Self::Count(first_sequence.unsigned_abs())),
         }
     }
 
@@ -201,7 +199,9 @@ fn last_output_in(stream: &Stream, sequences: Range<Sequence>) -> Result<Option<
     while let Some(event) = events.try_next().map_err(unavailable)?
         && event.sequence < sequences.end
     {
-        last = parse_causation(&event).or(last);
+        if let Some(cause) = parse_causation(&event) {
+            last = Some(cause);
+        }
     }
     Ok(last)
 }
@@ -232,14 +232,15 @@ pub(crate) struct StoredOutput {
 /// Reads the causes and the hashes of the newest stored outputs, which a recovery compares with the outputs
 /// that it replays. `from` is a sequence of the log: the outputs of earlier entries are left out.
 pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
-    let first = stream.first_sequence().map_err(unavailable)?.max(stream.committed() - COMPARED_OUTPUTS);
-    let mut events = stream.consumer(Start::At(first));
+    let oldest_stored = stream.first_sequence().map_err(unavailable)?;
+    let oldest_wanted = stream.committed() - COMPARED_OUTPUTS;
+    let mut events = stream.consumer(Start::At(oldest_stored.max(oldest_wanted)));
     let mut tail = Tail::new();
     while let Some(event) = events.try_next().map_err(unavailable)? {
         if let Some(cause) = parse_causation(&event)
             && cause.sequence >= from
         {
-            tail.push_back(StoredOutput { cause, payload_hash: hashes::add(0, event.payload()) });
+            tail.push_back(StoredOutput { cause, payload_hash: hashes::of(event.payload()) });
         }
     }
     Ok(tail)
@@ -252,22 +253,22 @@ pub(crate) struct OutputWriter {
     written: Written,
     /// The stored outputs that the replay hasn't reached yet. The hashes of the last entries before a crash
     /// weren't logged, so only these outputs can reveal a divergence in those entries.
-    tail: Tail,
-    /// True once the replay has reached the first output of `tail`.
+    remaining_tail: Tail,
+    /// True once the replay has reached the first output of the tail.
     has_reached_tail: bool,
     /// The entries whose outputs differ from the stored outputs.
     mismatches: BTreeSet<Sequence>,
     pub(crate) produced: Produced,
     /// The receipt of the last output that this writer has published.
     pub(crate) receipt: Option<Receipt>,
-    /// The keys and causations of the staged outputs.
+    /// The keys and causations of the buffered outputs.
     texts: String,
     payloads: Vec<u8>,
-    staged: Vec<Staged>,
+    buffered: Vec<Buffered>,
 }
 
 #[derive(Debug)]
-struct Staged {
+struct Buffered {
     time: u64,
     key: Option<Range<usize>>,
     causation: Range<usize>,
@@ -279,20 +280,21 @@ impl OutputWriter {
         Self {
             publisher,
             written,
-            tail,
+            remaining_tail: tail,
             has_reached_tail: false,
             mismatches: BTreeSet::new(),
             produced,
             receipt: None,
             texts: String::new(),
             payloads: Vec::new(),
-            staged: Vec::new(),
+            buffered: Vec::new(),
         }
     }
 
-    /// Counts an output, and keeps it for the next `flush`. In a replay, the stream may already have the
-    /// output, and it is compared with the stored one instead. `time` is the time of the output's entry, so
-    /// that the output is the same on every replica.
+    /// Counts an output. If the stream already has the output, as it may in a replay, this compares it with
+    /// the stored output. Otherwise it buffers the output for the next `flush`.
+    ///
+    /// `time` comes from the log entry that has produced the output, so it is the same on every replica.
     #[inline]
     pub(crate) fn add(&mut self, output: Output<'_>, key: Option<&str>, time: u64) {
         let Produced { count, last } = self.produced;
@@ -302,13 +304,13 @@ impl OutputWriter {
         if self.written.includes(self.produced) {
             self.compare(output.payload);
         } else {
-            self.stage(output.payload, key, time);
+            self.buffer(output.payload, key, time);
         }
     }
 
     /// Keeps the output that was just counted for the next `flush`.
     #[inline]
-    fn stage(&mut self, payload: &[u8], key: Option<&str>, time: u64) {
+    fn buffer(&mut self, payload: &[u8], key: Option<&str>, time: u64) {
         let Cause { sequence, index } = self.produced.last;
         let texts = &mut self.texts;
         let key = key.map(|key| {
@@ -328,23 +330,22 @@ impl OutputWriter {
 
         let payload_start = self.payloads.len();
         self.payloads.extend_from_slice(payload);
-        self.staged.push(Staged { time, key, causation, payload: payload_start..self.payloads.len() });
+        self.buffered.push(Buffered { time, key, causation, payload: payload_start..self.payloads.len() });
     }
 
-    /// Compares the output that was just counted with the stored output that has the same cause. If that one
-    /// differs or is missing, the output's entry is noted as a mismatch.
+    /// Compares the output that a replay has just produced with its stored copy. If the copy differs or is
+    /// missing, this adds the log entry that has caused the output to `mismatches`.
     #[inline]
     fn compare(&mut self, payload: &[u8]) {
         let cause = self.produced.last;
-        // Any earlier output that is still in `tail` wasn't produced by the replay, and is a mismatch too.
-        self.note_missing_before(cause);
+        self.note_unproduced_as_mismatches(cause);
         let is_mismatch = match self.take_stored(cause) {
             Some(stored) => {
                 self.has_reached_tail = true;
-                stored.payload_hash != hashes::add(0, payload)
+                stored.payload_hash != hashes::of(payload)
             }
-            // `tail` has only the newest stored outputs, so an older output can't be found there. A missing
-            // output is therefore a mismatch only once the replay has reached `tail`.
+            // Only the newest stored outputs, the tail, were loaded for comparison. So a missing copy is
+            // normal until the replay reaches the tail, and is a mismatch from then on.
             None => self.has_reached_tail,
         };
         if is_mismatch {
@@ -352,56 +353,56 @@ impl OutputWriter {
         }
     }
 
-    /// Removes and returns the first output of `tail`, if it has this cause.
+    /// Removes and returns the first output of `remaining_tail`, if it has this cause.
     #[inline]
     fn take_stored(&mut self, cause: Cause) -> Option<StoredOutput> {
-        if self.tail.front()?.cause == cause { self.tail.pop_front() } else { None }
+        if self.remaining_tail.front()?.cause == cause { self.remaining_tail.pop_front() } else { None }
     }
 
-    /// Counts the stored outputs before this cause as mismatches, because the replay has passed them without
-    /// producing them.
-    fn note_missing_before(&mut self, cause: Cause) {
-        while let Some(stored) = self.tail.front()
-            && stored.cause < cause
+    /// Removes the stored outputs that the replay has passed without producing them, and counts them as
+    /// mismatches.
+    fn note_unproduced_as_mismatches(&mut self, replay_reached: Cause) {
+        while let Some(stored) = self.remaining_tail.front()
+            && stored.cause < replay_reached
         {
             self.mismatches.insert(stored.cause.sequence);
-            self.tail.pop_front();
+            self.remaining_tail.pop_front();
         }
     }
 
-    /// Returns the first entry whose replayed outputs differ from the stored outputs. The replay must have
-    /// handled all entries below `next`, because their stored outputs that it hasn't produced count as
-    /// mismatches.
+    /// Returns the first entry whose replayed outputs differ from the stored outputs.
+    ///
+    /// The replay must have handled all entries below `next`. If one of these entries has a stored output
+    /// that the replay hasn't produced, the entry counts as a mismatch too.
     pub(crate) fn first_mismatch(&mut self, next: Sequence) -> Option<Sequence> {
-        self.note_missing_before(Cause::first_of(next));
+        self.note_unproduced_as_mismatches(Cause::first_of(next));
         self.mismatches.first().copied()
     }
 
     /// Removes the entries below this sequence from the mismatches, and returns them.
-    pub(crate) fn forget_mismatches_before(&mut self, sequence: Sequence) -> BTreeSet<Sequence> {
-        // Stored outputs of these entries that the replay hasn't produced are mismatches too.
-        self.note_missing_before(Cause::first_of(sequence));
-        let later = self.mismatches.split_off(&sequence);
-        std::mem::replace(&mut self.mismatches, later)
+    pub(crate) fn take_mismatches_before(&mut self, sequence: Sequence) -> BTreeSet<Sequence> {
+        self.note_unproduced_as_mismatches(Cause::first_of(sequence));
+        let later_mismatches = self.mismatches.split_off(&sequence);
+        std::mem::replace(&mut self.mismatches, later_mismatches)
     }
 
     /// Ignores all further outputs. This is for a run of the service that is kept only to finish its effects,
     /// while another run writes the outputs.
-    pub(crate) fn retire(&mut self) {
-        // Every output now counts as written, so none is staged.
+    pub(crate) fn ignore_further_outputs(&mut self) {
+        // Pretend that the stream has every possible output, so that `add` keeps none for publishing.
         self.written = Written::UpTo(Cause { sequence: Sequence::MAX, index: u32::MAX });
-        // With nothing to compare them with, no output is a mismatch either.
-        self.tail.clear();
+        // `add` then compares each output with the stored outputs. Forget those, so that nothing mismatches.
+        self.remaining_tail.clear();
         self.mismatches.clear();
         self.has_reached_tail = false;
     }
 
-    /// Publishes the staged outputs. Returns true if there were any.
+    /// Publishes the buffered outputs. Returns true if there were any.
     pub(crate) fn flush(&mut self) -> Result<bool, Failure> {
-        if self.staged.is_empty() {
+        if self.buffered.is_empty() {
             return Ok(false);
         }
-        let messages = self.staged.iter().map(|Staged { time, key, causation, payload }| {
+        let messages = self.buffered.iter().map(|Buffered { time, key, causation, payload }| {
             let message = Message::new(&self.payloads[payload.clone()])
                 .causation(&self.texts[causation.clone()])
                 .time_nanos(*time);
@@ -410,13 +411,14 @@ impl OutputWriter {
                 None => message,
             }
         });
-        // Publishing fails if a failure of the journal has lost the previous batch. The stream must have no
-        // gap, because a replay assumes that every output before the last stored one has been written.
+        // The stream must have no gap, because a replay assumes that every output before the last stored one
+        // has been written. So pass the previous batch's `receipt`: if the stream has lost that batch, this
+        // call fails and publishes nothing.
         let published = self.publisher.publish_batch_after(self.receipt.as_ref(), messages);
         self.receipt = Some(published.map_err(unavailable)?);
         self.texts.clear();
         self.payloads.clear();
-        self.staged.clear();
+        self.buffered.clear();
         Ok(true)
     }
 }

@@ -9,7 +9,8 @@ use twox_hash::XxHash64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// The number of earlier messages.
-    pub(crate) next: u64,
+    #[serde(rename = "next")]
+    pub(crate) message_count: u64,
     /// When the sender logged the call that sent the last message, in nanoseconds since 1970.
     pub(crate) time: u64,
     /// Covers the times and the bytes of all earlier messages.
@@ -21,31 +22,31 @@ impl Position {
     /// sender logged the call that sent it.
     pub(crate) fn after(self, time: u64, input: &[u8]) -> Self {
         // The previous hash and the time form the seed, so the new hash covers all messages so far.
-        Self { next: self.next + 1, time, hash: XxHash64::oneshot(self.hash ^ time, input) }
+        Self { message_count: self.message_count + 1, time, hash: XxHash64::oneshot(self.hash ^ time, input) }
     }
 
     pub(crate) fn encode(self, into: &mut Vec<u8>) {
-        for field in [self.next, self.time, self.hash] {
+        for field in [self.message_count, self.time, self.hash] {
             into.extend(field.to_le_bytes());
         }
     }
 
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
-        Some(Self { next: fields.u64()?, time: fields.u64()?, hash: fields.u64()? })
+        Some(Self { message_count: fields.u64()?, time: fields.u64()?, hash: fields.u64()? })
     }
 
-    /// Returns the text for the `causation` field of the message just before this position. It has that
-    /// message's number, and then the position's time and hash.
+    /// Encodes this position as text, for the `causation` field of the last message before the position.
     pub(crate) fn to_causation(self) -> String {
-        format!("message:{}/{:x}/{:x}", self.next - 1, self.time, self.hash)
+        let last_message_number = self.message_count - 1;
+        format!("message:{last_message_number}/{:x}/{:x}", self.time, self.hash)
     }
 
-    /// Reverses `to_causation`. The position lies after the message, so `next` is its number plus 1.
+    /// Reverses `to_causation`. The position lies after the message, so its count is the number plus 1.
     pub(crate) fn from_causation(causation: &str) -> Option<Self> {
         let (number, rest) = causation.strip_prefix("message:")?.split_once('/')?;
         let (time, hash) = rest.split_once('/')?;
         Some(Self {
-            next: number.parse::<u64>().ok()?.checked_add(1)?,
+            message_count: number.parse::<u64>().ok()?.checked_add(1)?,
             time: u64::from_str_radix(time, 16).ok()?,
             hash: u64::from_str_radix(hash, 16).ok()?,
         })

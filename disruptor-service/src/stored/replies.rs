@@ -11,7 +11,7 @@ pub(crate) struct Replies {
     index: VecDeque<Span>,
     bytes: VecDeque<u8>,
     /// The number of bytes that were removed from the front of `bytes`.
-    removed: usize,
+    removed_bytes: usize,
 }
 
 /// Where the bytes of one reply are.
@@ -25,7 +25,9 @@ struct Span {
 
 impl Replies {
     pub(crate) fn push(&mut self, sequence: Sequence, reply: &[u8]) {
-        self.index.push_back(Span { sequence, offset: self.removed + self.bytes.len(), length: reply.len() });
+        // Count from the first byte ever pushed, so that the offset stays valid when old replies are removed.
+        let offset = self.removed_bytes + self.bytes.len();
+        self.index.push_back(Span { sequence, offset, length: reply.len() });
         self.bytes.extend(reply);
     }
 
@@ -35,14 +37,15 @@ impl Replies {
     }
 
     fn bytes_of(&self, span: Span) -> impl Iterator<Item = u8> {
-        self.bytes.range(span.offset - self.removed..).take(span.length).copied()
+        self.bytes.range(span.offset - self.removed_bytes..).take(span.length).copied()
     }
 
     pub(crate) fn forget_before(&mut self, sequence: Sequence) {
-        let old = self.index.partition_point(|span| span.sequence < sequence);
-        let bytes: usize = self.index.drain(..old).map(|span| span.length).sum();
-        self.bytes.drain(..bytes);
-        self.removed += bytes;
+        let old_replies = self.index.partition_point(|span| span.sequence < sequence);
+        let old_spans = self.index.drain(..old_replies);
+        let old_bytes: usize = old_spans.map(|span| span.length).sum();
+        self.bytes.drain(..old_bytes);
+        self.removed_bytes += old_bytes;
     }
 
     /// Appends the number of replies, and then each reply's sequence, length and bytes.

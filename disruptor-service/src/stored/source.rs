@@ -26,15 +26,15 @@ pub(crate) trait Source {
         meets: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure>;
 
-    /// Returns the ids of the effects that the leader has listed in a note, or `None` if there is no such
-    /// note.
+    /// Returns the ids of the leader's effects. The leader lists them, one on each line, in a note: a named
+    /// value that is stored with the log. Returns `None` if that note doesn't exist.
     fn listed_effects(&self) -> Result<Option<Vec<String>>, Error> {
         let note = self.note(effect_names::NOTE)?;
         Ok(note.map(|note| String::from_utf8_lossy(&note).lines().map(str::to_owned).collect()))
     }
 
-    /// Lists the effects that have calls left to handle. Each item has the name of the effect's position, and
-    /// the sequence of the first such call.
+    /// Lists the effects that have calls left to handle. Each item has the name under which the effect stores
+    /// its position in the log, and the sequence of the effect's first unhandled call.
     fn pending_effects(&self) -> Result<Vec<(String, Sequence)>, Failure> {
         let end = self.sequences()?.end;
         let mut pending = Vec::new();
@@ -61,8 +61,9 @@ impl Source for Stream {
     }
 
     fn effect_positions(&self) -> Result<Vec<(String, Sequence)>, Failure> {
-        let effects = self.consumers().into_iter().filter(|it| it.name.starts_with(EFFECT_PREFIX));
-        Ok(effects.map(|it| (it.name, it.position)).collect())
+        let consumers = self.consumers().into_iter();
+        let effects = consumers.filter(|consumer| consumer.name.starts_with(EFFECT_PREFIX));
+        Ok(effects.map(|effect| (effect.name, effect.position)).collect())
     }
 
     fn find(

@@ -39,7 +39,7 @@ impl Due {
 
     /// Returns when the first timer of either kind is due, or `NEVER`.
     #[inline]
-    pub(crate) fn first(self) -> u64 {
+    pub(crate) fn of_any_kind(self) -> u64 {
         self.plain.min(self.call)
     }
 
@@ -50,12 +50,14 @@ impl Due {
     /// Returns what the leader must log to fire the first timer: a tick for a plain timer, or else the
     /// scheduled calls. Returns `None` if no timer is due at `now`.
     pub(crate) fn firing(self, now: u64) -> Option<Firing> {
-        if self.first() > now || self.first() == NEVER {
+        let Self { plain: first_plain_due, call: first_call_due } = self;
+        let first_due = self.of_any_kind();
+        if first_due > now || first_due == NEVER {
             None
-        } else if self.plain < self.call {
-            // A tick fires every plain timer that is due by its time. Keep that time below the first
-            // scheduled call's, so that no later timer fires ahead of the call.
-            let just_before_call = self.call - 1;
+        } else if first_plain_due < first_call_due {
+            // A tick is an entry that only advances the time, and so fires the plain timers that are due by
+            // then. Stop just before the first call, so that no later timer fires ahead of that call.
+            let just_before_call = first_call_due - 1;
             Some(Firing::Tick(now.min(just_before_call)))
         } else {
             Some(Firing::Calls)
@@ -88,13 +90,14 @@ pub(crate) struct Timers {
     plain: BTreeSet<Timer>,
     /// The input of each scheduled call.
     calls: BTreeMap<Timer, Vec<u8>>,
-    /// The latest due time among the calls that have arrived, or 0.
-    pub(crate) arrived: u64,
+    /// The latest due time among the calls that have arrived, or 0. `Context::due_of_scheduled` needs it to
+    /// break an endless chain of overdue calls, in which each call schedules the next.
+    pub(crate) latest_arrived_due: u64,
     /// The first due times, which are checked for every entry of the log.
     due: Due,
     /// The lower bound of the time that the worker's handlers see, which must never go back. While a
     /// scheduled call is overdue and hasn't arrived, the worker's time stays at this value.
-    pub(crate) clock: u64,
+    pub(crate) time_floor: u64,
 }
 
 impl Default for Timers {
@@ -103,9 +106,9 @@ impl Default for Timers {
             due_by_id: BTreeMap::new(),
             plain: BTreeSet::new(),
             calls: BTreeMap::new(),
-            arrived: 0,
+            latest_arrived_due: 0,
             due: Due::NEVER,
-            clock: 0,
+            time_floor: 0,
         }
     }
 }
@@ -113,7 +116,7 @@ impl Default for Timers {
 impl Timers {
     /// Returns when the first plain timer and the first scheduled call are due.
     #[inline(always)]
-    pub(crate) fn first(&self) -> Due {
+    pub(crate) fn first_due(&self) -> Due {
         self.due
     }
 
@@ -140,17 +143,21 @@ impl Timers {
         !self.calls.is_empty() && self.due(id).is_some_and(|due| self.calls.contains_key(&Timer { due, id }))
     }
 
-    /// Sets a plain timer or, with an input, a scheduled call. It replaces any timer with this id.
-    pub(crate) fn set(&mut self, id: u64, mut due: u64, input: Option<Vec<u8>>) {
+    /// Sets a plain timer, which replaces any timer with this id.
+    pub(crate) fn set_plain(&mut self, id: u64, due: u64) {
         self.cancel(id);
-        if let Some(input) = input {
-            // Until the call arrives, time may advance only to `due - 1`. That subtraction must not
-            // underflow, so `due` is at least 1.
-            due = due.max(1);
-            self.calls.insert(Timer { due, id }, input);
-        } else {
-            self.plain.insert(Timer { due, id });
-        }
+        self.plain.insert(Timer { due, id });
+        self.due_by_id.insert(id, due);
+        self.update_due();
+    }
+
+    /// Sets a scheduled call, which replaces any timer with this id.
+    pub(crate) fn set_call(&mut self, id: u64, due: u64, input: Vec<u8>) {
+        self.cancel(id);
+        // `due` must be at least 1, because the worker computes `due - 1`: the latest time that its clock may
+        // reach while the call is pending.
+        let due = due.max(1);
+        self.calls.insert(Timer { due, id }, input);
         self.due_by_id.insert(id, due);
         self.update_due();
     }
@@ -158,7 +165,8 @@ impl Timers {
     /// Removes the plain timer or the scheduled call with this id. Returns false if there is none.
     pub(crate) fn cancel(&mut self, id: u64) -> bool {
         let Some(due) = self.due_by_id.remove(&id) else { return false };
-        if !self.plain.remove(&Timer { due, id }) {
+        let was_plain = self.plain.remove(&Timer { due, id });
+        if !was_plain {
             self.calls.remove(&Timer { due, id });
         }
         self.update_due();
@@ -166,7 +174,7 @@ impl Timers {
     }
 
     /// Removes the first plain timer, if it is due at `now`.
-    pub(crate) fn pop(&mut self, now: u64) -> Option<Timer> {
+    pub(crate) fn pop_due_plain(&mut self, now: u64) -> Option<Timer> {
         let timer = *self.plain.first()?;
         if timer.due > now || timer.due == NEVER {
             return None;
@@ -182,30 +190,30 @@ impl Timers {
 
     /// Removes the scheduled call with this id, because its entry has reached the worker. Returns the call's
     /// due time, or `None` if no scheduled call has this id.
-    pub(crate) fn arrive(&mut self, id: u64) -> Option<u64> {
+    pub(crate) fn remove_arrived_call(&mut self, id: u64) -> Option<u64> {
         let due = self.due(id)?;
         if !self.calls.contains_key(&Timer { due, id }) {
             return None;
         }
         self.cancel(id);
-        // `Context::due_of_scheduled` reads `arrived`. It postpones a call that another scheduled call's
-        // handler schedules for `arrived` or earlier. Otherwise a chain of overdue calls could keep the
-        // clients waiting forever.
-        self.arrived = self.arrived.max(due);
+        self.latest_arrived_due = self.latest_arrived_due.max(due);
         Some(due)
     }
 
-    /// Copies the timer with this id to another worker, during a reshard. If both have such a timer, `other`
-    /// ends up with the earlier one.
+    /// Copies the timer with this id to the timers of another worker, during a reshard. If `other` already
+    /// has a timer with this id, the timer that is due earlier wins.
     pub(crate) fn copy_to(&self, id: u64, other: &mut Self) {
         let Some(due) = self.due(id) else { return };
-        if other.due(id).is_none_or(|other_due| due < other_due) {
-            // A plain timer has no input.
-            let input = self.calls.get(&Timer { due, id }).cloned();
-            other.set(id, due, input);
-            // Carry the clock over too, so that the other worker's time isn't behind this one's.
-            other.clock = other.clock.max(self.clock);
+        let other_timer_wins = other.due(id).is_some_and(|other_due| other_due <= due);
+        if other_timer_wins {
+            return;
         }
+        match self.calls.get(&Timer { due, id }) {
+            Some(input) => other.set_call(id, due, input.clone()),
+            None => other.set_plain(id, due),
+        }
+        // A worker's clock never goes below its `time_floor`. Make this worker's bound apply to `other` too.
+        other.time_floor = other.time_floor.max(self.time_floor);
     }
 
     fn update_due(&mut self) {
@@ -214,10 +222,13 @@ impl Timers {
         self.due = Due { plain, call };
     }
 
-    /// Writes the number of plain timers, and these timers. If a scheduled call is pending or has ever
-    /// arrived, that number has the bit `HAS_CALLS`, and `clock`, `arrived` and the calls follow.
+    /// Writes the number of plain timers, and then each plain timer.
+    ///
+    /// A second section follows if a scheduled call is pending or has ever arrived. It holds `time_floor`,
+    /// `latest_arrived_due` and the pending calls. The bit `HAS_CALLS` in the number of plain timers
+    /// announces it.
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
-        let has_call_arrived = self.arrived != 0;
+        let has_call_arrived = self.latest_arrived_due != 0;
         let has_call_state = !self.calls.is_empty() || has_call_arrived;
         let flag = if has_call_state { HAS_CALLS } else { 0 };
         into.extend((self.plain.len() as u64 | flag).to_le_bytes());
@@ -227,7 +238,7 @@ impl Timers {
         if !has_call_state {
             return;
         }
-        let head = [self.clock, self.arrived, self.calls.len() as u64];
+        let head = [self.time_floor, self.latest_arrived_due, self.calls.len() as u64];
         into.extend(head.into_iter().flat_map(u64::to_le_bytes));
         for (timer, input) in &self.calls {
             timer.encode(into);
@@ -242,14 +253,14 @@ impl Timers {
         let plain_count = count_and_flag & !HAS_CALLS;
         for _ in 0..plain_count {
             let Timer { due, id } = Timer::decode(fields)?;
-            timers.set(id, due, None);
+            timers.set_plain(id, due);
         }
         if count_and_flag & HAS_CALLS != 0 {
-            timers.clock = fields.u64()?;
-            timers.arrived = fields.u64()?;
+            timers.time_floor = fields.u64()?;
+            timers.latest_arrived_due = fields.u64()?;
             for _ in 0..fields.u64()? {
                 let Timer { due, id } = Timer::decode(fields)?;
-                timers.set(id, due, Some(fields.bytes()?.to_vec()));
+                timers.set_call(id, due, fields.bytes()?.to_vec());
             }
         }
         Some(timers)
@@ -279,32 +290,42 @@ pub(crate) struct Offer {
 
 /// Turns the earliest of these due calls into entries for the log, at most `max_calls`.
 ///
-/// `other_due` is the earliest due time among all other timers, which aren't in `calls`. Timers fire in
-/// order, so a call that is due after `other_due` gets no entry yet.
-pub(crate) fn entries(mut calls: Vec<DueCall>, other_due: u64, now: u64, max_calls: usize) -> Vec<OwnCall> {
+/// `first_other_timer_due` is the due time of the earliest timer that isn't in `calls`. Timers fire in order,
+/// so a call that is due after that time gets no entry yet.
+pub(crate) fn to_entries(
+    mut calls: Vec<DueCall>,
+    first_other_timer_due: u64,
+    now: u64,
+    max_calls: usize,
+) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
-    calls.retain(|call| call.due <= other_due);
+    calls.retain(|call| call.due <= first_other_timer_due);
     let mut calls = calls.into_iter().peekable();
     let mut entries = Vec::new();
     while entries.len() < max_calls
         && let Some(call) = calls.next()
     {
-        let next_timer_due = calls.peek().map_or(other_due, |next| next.due);
+        let next_timer_due = match calls.peek() {
+            Some(next_call) => next_call.due,
+            None => first_other_timer_due,
+        };
         let time = entry_time(call.due, next_timer_due, now);
         // The handler of an earlier call in `entries` might cancel this call, or set a timer that is due
-        // before it. So every call but the first is tentative: it runs only if its timer is still the first
-        // when its entry is reached.
-        let origin = Origin::Timer { timer: call.timer, is_tentative: !entries.is_empty() };
+        // sooner. So every call but the first is tentative: when the worker reaches the entry, it runs the
+        // call only if the call is still its earliest timer.
+        let is_first = entries.is_empty();
+        let origin = Origin::Timer { timer: call.timer, is_tentative: !is_first };
         entries.push(OwnCall { origin, time, input: call.input });
     }
     entries
 }
 
-/// Returns the time for the entry of a call: `now`, or just before the next timer if that is earlier, but
-/// never before the call is `due`.
+/// Returns the time for the log entry of a scheduled call. This is usually `now`, and is never before the
+/// call is `due`.
 fn entry_time(due: u64, next_timer_due: u64, now: u64) -> u64 {
-    // An entry's time fires the timers that are due by then, and the next timer shouldn't fire ahead of this
-    // call.
+    // An entry fires all timers that are due by the entry's time. The next timer shouldn't fire ahead of this
+    // call, so stay below `next_timer_due` if possible.
     let just_before_next = next_timer_due.saturating_sub(1);
-    now.min(just_before_next).max(due)
+    let preferred = now.min(just_before_next);
+    preferred.max(due)
 }

@@ -2,12 +2,12 @@
 //!
 //! Each node numbers the changes to its list, and gossips the latest *change number*. A node whose copy is
 //! behind requests the missing changes, and gets them in *parts* of one packet each. A *session* is the
-//! random id of a node's process, and a *round* is one gossip interval. In names, *services* means a node's
-//! list of pipelines. *The library* is `foca`, which implements the gossip protocol SWIM.
+//! random id of a node's process, and a *round* is one gossip interval. *The library* is `foca`, which
+//! implements the gossip protocol SWIM.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Buf;
@@ -17,15 +17,15 @@ use foca::{BroadcastHandler, Invalidates};
 use super::Node;
 use crate::membership::identity::Identity;
 use crate::membership::packet::{Head, Kind, OVERHEAD_BYTES};
-use crate::membership::services::{Ask, Copied};
+use crate::membership::services::{Applied, Ask, FIRST_CHANGE, ListCopy};
 use crate::membership::traffic::Refused;
 
 /// How many parts a node requests per gossip interval. This bounds the traffic when many nodes change.
-const MAX_PARTS_PER_ROUND: usize = 64;
+const MAX_REQUESTS_PER_ROUND: usize = 64;
 
 /// How many unanswered requests a node sends to a peer before it gives up. The peer's next update or gossip
 /// packet makes it begin again.
-const MAX_ATTEMPTS: u8 = 10;
+const MAX_UNANSWERED_TRIES: u8 = 10;
 
 /// The broadcast type that announces the latest change number of a node's pipeline list.
 const CHANGED: u8 = 1;
@@ -33,87 +33,91 @@ const CHANGED: u8 = 1;
 /// The latest change number of each node's pipeline list, according to gossip.
 #[derive(Default)]
 struct Latest {
-    changes: HashMap<u64, u64>,
+    by_session: HashMap<u64, u64>,
     /// The nodes whose change number has increased since the last round.
-    grown: Vec<u64>,
+    changed_sessions: Vec<u64>,
 }
 
 /// Spreads change numbers by gossip. Clones share their state, because the SWIM library takes ownership of
 /// its handler.
 #[derive(Clone)]
-pub(super) struct News(Arc<Mutex<Latest>>);
+pub(super) struct ChangeNumbers(Arc<Mutex<Latest>>);
 
-impl News {
-    pub(super) fn new(own: u64) -> Self {
-        let changes = HashMap::from([(own, 0)]);
-        Self(Arc::new(Mutex::new(Latest { changes, grown: Vec::new() })))
+impl ChangeNumbers {
+    pub(super) fn new(own_session: u64) -> Self {
+        let by_session = HashMap::from([(own_session, 0)]);
+        Self(Arc::new(Mutex::new(Latest { by_session, changed_sessions: Vec::new() })))
     }
 
-    fn with<T>(&self, use_latest: impl FnOnce(&mut Latest) -> T) -> T {
-        use_latest(&mut lock(&self.0))
+    fn lock(&self) -> MutexGuard<'_, Latest> {
+        lock(&self.0)
     }
 }
 
 /// A change that is being spread.
 pub(super) struct Change {
     session: u64,
-    last: u64,
+    last_change: u64,
 }
 
 impl Invalidates for Change {
     /// Whether this broadcast makes `other` obsolete, so that the library stops spreading `other`.
     fn invalidates(&self, other: &Self) -> bool {
-        self.session == other.session && self.last >= other.last
+        self.session == other.session && self.last_change >= other.last_change
     }
 }
 
-impl BroadcastHandler<Identity> for News {
+impl BroadcastHandler<Identity> for ChangeNumbers {
     type Key = Change;
     type Error = Refused;
 
-    /// Records the change number in a broadcast. Returns the change if the library should pass it on, and
-    /// `None` for a number that isn't new, an unknown node or an unknown type of broadcast.
+    /// Handles a broadcast that says that a node's pipeline list has changed. Returns the change if it should
+    /// be gossiped further. Returns `None` for an old change, an unknown node or another type of broadcast.
     fn receive_item(&mut self, mut item: &[u8], _: Option<&Identity>) -> Result<Option<Change>, Refused> {
         if item.try_get_u8()? != CHANGED {
             return Ok(None);
         }
         let session = item.try_get_u64()?;
-        let last = item.try_get_u64()?;
-        Ok(self.with(|latest| latest.grow(session, last)).then_some(Change { session, last }))
+        let last_change = item.try_get_u64()?;
+        let is_new = self.lock().record(session, last_change);
+        if is_new { Ok(Some(Change { session, last_change })) } else { Ok(None) }
     }
 }
 
 impl Latest {
     /// Makes a node known, with no change yet, unless it is known already.
     fn add_node(&mut self, session: u64) {
-        self.changes.entry(session).or_insert(0);
+        self.by_session.entry(session).or_insert(0);
     }
 
     /// Records a node's latest change number. If the node is known and the number is new, this returns true,
-    /// and adds the node to `grown`, so that the next round requests its changes.
-    fn grow(&mut self, session: u64, last: u64) -> bool {
-        let Some(known) = self.changes.get_mut(&session).filter(|known| **known < last) else { return false };
-        *known = last;
-        self.grown.push(session);
+    /// and adds the node to `changed_sessions`, so that the next round requests its changes.
+    fn record(&mut self, session: u64, last_change: u64) -> bool {
+        let Some(recorded) = self.by_session.get_mut(&session) else { return false };
+        if last_change <= *recorded {
+            return false;
+        }
+        *recorded = last_change;
+        self.changed_sessions.push(session);
         true
     }
 }
 
-/// A pending request to a node.
+/// A request to a node. It is pending until the copy is up to date, or this node gives up.
 struct Request {
     /// When to send it, or to send it again.
-    due: Duration,
+    send_at: Duration,
     /// How often it was sent since the node last replied or announced a change.
-    tries: u8,
+    unanswered_tries: u8,
 }
 
 /// This node's copies of the other nodes' pipeline lists, keyed by the other node's session id.
 pub(in crate::membership) struct Copies {
-    news: News,
-    copies: HashMap<u64, Copied>,
+    change_numbers: ChangeNumbers,
+    lists: HashMap<u64, ListCopy>,
     requests: BTreeMap<u64, Request>,
     /// How many more parts the node may request in this gossip interval.
-    parts_left: usize,
+    requests_left_in_round: usize,
     /// The latest change number that this node has announced.
     last_announced: u64,
     /// How often a copy has changed.
@@ -121,75 +125,80 @@ pub(in crate::membership) struct Copies {
 }
 
 impl Copies {
-    pub(super) fn new(news: News) -> Self {
-        let copies = HashMap::new();
-        let requests = BTreeMap::new();
-        // `last_announced` begins at 1, because change 1 needs no announcement. Every list has that change,
-        // and other nodes request it as soon as they learn of this node.
-        Self { news, copies, requests, parts_left: MAX_PARTS_PER_ROUND, last_announced: 1, revision: 0 }
+    pub(super) fn new(change_numbers: ChangeNumbers) -> Self {
+        Self {
+            change_numbers,
+            lists: HashMap::new(),
+            requests: BTreeMap::new(),
+            requests_left_in_round: MAX_REQUESTS_PER_ROUND,
+            // This node's pipeline list starts at `FIRST_CHANGE`. That needs no announcement, because other
+            // nodes request the list as soon as they know this node.
+            last_announced: FIRST_CHANGE,
+            revision: 0,
+        }
     }
 
-    pub(in crate::membership) fn get(&self, session: u64) -> Option<&Copied> {
-        self.copies.get(&session)
+    pub(in crate::membership) fn get(&self, session: u64) -> Option<&ListCopy> {
+        self.lists.get(&session)
     }
 
     pub(in crate::membership) fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Starts copying the pipeline list of a node that has joined or rejoined.
-    pub(super) fn begin(&mut self, session: u64) {
-        self.copies.entry(session).or_default();
-        self.news.with(|latest| latest.add_node(session));
-        // Every list has a change with the number 1, which holds the node's details. For a new session, that
-        // is news, so the next round requests the list.
-        self.record_change(session, 1);
+    /// Starts copying the pipeline list of a node that has joined or rejoined. `session` identifies the node.
+    pub(super) fn start_copying_pipelines(&mut self, session: u64) {
+        self.lists.entry(session).or_default();
+        self.change_numbers.lock().add_node(session);
+        // Act as if the node had announced the first change to its list. If that is news to this node, the
+        // next round of gossip requests the list.
+        self.record_change_number(session, FIRST_CHANGE);
     }
 
     /// Records the latest change number that a node reports.
-    pub(super) fn record_change(&mut self, session: u64, last: u64) {
-        self.news.with(|latest| latest.grow(session, last));
+    pub(super) fn record_change_number(&mut self, session: u64, last_change: u64) {
+        self.change_numbers.lock().record(session, last_change);
     }
 
-    /// Schedules a request if the copy of a node's pipeline list lacks the change with the number `last`.
-    /// Unlike `record_change`, this also acts on a number that is already known, because this node may have
-    /// given up an earlier request for that change.
-    pub(super) fn request_if_behind(&mut self, session: u64, last: u64, now: Duration) {
-        if self.copies.get(&session).is_some_and(|copy| copy.ask().have < last) {
-            self.requests.entry(session).or_insert(Request { due: now, tries: 0 });
+    /// Schedules a request if the copy of a node's pipeline list lacks `last_change`. This node may have
+    /// heard of the change before, and given up requesting it. In that case, this makes it try again.
+    pub(super) fn request_if_behind(&mut self, session: u64, last_change: u64, now: Duration) {
+        if self.lists.get(&session).is_some_and(|copy| copy.copied_until() < last_change) {
+            self.requests.entry(session).or_insert(Request { send_at: now, unanswered_tries: 0 });
         }
     }
 
     /// Returns the nodes to which a request is due, but no more than one round may ask.
     fn due_sessions(&self, now: Duration) -> Vec<u64> {
-        let due = self.requests.iter().filter(|(_, request)| request.due <= now);
-        due.map(|(session, _)| *session).take(MAX_PARTS_PER_ROUND).collect()
+        let due = self.requests.iter().filter(|(_, request)| request.send_at <= now);
+        due.map(|(session, _)| *session).take(MAX_REQUESTS_PER_ROUND).collect()
     }
 
     /// Registers the new session id that this node has taken. The next round then announces this node's
     /// latest change again, under that id.
-    pub(super) fn change_own(&mut self, session: u64) {
-        self.news.with(|latest| latest.changes.insert(session, 0));
+    pub(super) fn set_own_session(&mut self, session: u64) {
+        // Changes are numbered from 1, so 0 means that none has been gossiped or announced yet.
+        self.change_numbers.lock().by_session.insert(session, 0);
         self.last_announced = 0;
     }
 
     /// Drops the copies of nodes that this one no longer knows.
     pub(super) fn forget_all_but(&mut self, known: &HashSet<u64>) {
-        self.copies.retain(|session, _| known.contains(session));
-        self.news.with(|latest| latest.changes.retain(|session, _| known.contains(session)));
+        self.lists.retain(|session, _| known.contains(session));
+        self.change_numbers.lock().by_session.retain(|session, _| known.contains(session));
     }
 
     /// Installs an up-to-date copy, for tests that start with a complete cluster.
     #[cfg(test)]
-    pub(super) fn preset(&mut self, session: u64, copy: Copied) {
-        self.news.with(|latest| latest.changes.insert(session, 1));
-        self.copies.insert(session, copy);
+    pub(super) fn preset(&mut self, session: u64, copy: ListCopy) {
+        self.change_numbers.lock().by_session.insert(session, 1);
+        self.lists.insert(session, copy);
     }
 }
 
 impl Node {
     /// Announces this node's latest change, and requests the changes of other nodes.
-    pub(super) fn copy_round(&mut self) {
+    pub(super) fn exchange_pipeline_changes(&mut self) {
         self.announce_change();
         self.schedule_requests();
         self.send_due_requests();
@@ -197,12 +206,12 @@ impl Node {
 
     /// Broadcasts the number of this node's latest change, unless it has done so already.
     fn announce_change(&mut self) {
-        let last = self.services.last();
-        if self.copies.last_announced < last {
-            self.copies.last_announced = last;
+        let last_change = self.own_list.last_change();
+        if self.copies.last_announced < last_change {
+            self.copies.last_announced = last_change;
             let mut item = vec![CHANGED];
             item.extend(self.identity().session.to_be_bytes());
-            item.extend(last.to_be_bytes());
+            item.extend(last_change.to_be_bytes());
             // This can't fail, because the broadcast fits into any packet.
             let _ = self.swim.add_broadcast(&item);
         }
@@ -210,17 +219,17 @@ impl Node {
 
     /// Schedules a request to each node that has announced a new change since the last round.
     fn schedule_requests(&mut self) {
-        let changed_sessions = self.copies.news.with(|latest| std::mem::take(&mut latest.grown));
-        for session in changed_sessions {
-            // This node's own announcements are recorded in `news` too, but it needs no copy of its own list.
+        let sessions = std::mem::take(&mut self.copies.change_numbers.lock().changed_sessions);
+        for session in sessions {
+            // This node's own announcements are recorded too, but it needs no copy of its own list.
             if session == self.identity().session {
                 continue;
             }
             if let Some(pending) = self.copies.requests.get_mut(&session) {
-                // The request stays due when it was, but gets all its tries back.
-                pending.tries = 0;
+                // The node has shown a sign of life, so the pending request gets all its tries again.
+                pending.unanswered_tries = 0;
             } else {
-                self.copies.requests.insert(session, Request { due: self.now, tries: 0 });
+                self.copies.requests.insert(session, Request { send_at: self.now, unanswered_tries: 0 });
             }
         }
     }
@@ -228,12 +237,12 @@ impl Node {
     /// Sends as many of the due requests as one round allows. Gives up on nodes that are down or aren't
     /// responding.
     fn send_due_requests(&mut self) {
-        self.copies.parts_left = MAX_PARTS_PER_ROUND;
+        self.copies.requests_left_in_round = MAX_REQUESTS_PER_ROUND;
         for session in self.copies.due_sessions(self.now) {
             if let Some(address) = self.address_if_up(session)
-                && self.copies.requests[&session].tries < MAX_ATTEMPTS
+                && self.copies.requests[&session].unanswered_tries < MAX_UNANSWERED_TRIES
             {
-                self.ask_services(session, address);
+                self.request_next_part(session, address);
             } else {
                 self.copies.requests.remove(&session);
             }
@@ -247,55 +256,54 @@ impl Node {
     }
 
     /// Sends the pending request for the next part of a node's pipeline list, if there is such a request. It
-    /// stays pending until the copy is up to date, or `send_due_requests` gives up on the node.
-    fn ask_services(&mut self, session: u64, address: SocketAddr) {
-        let Some(copy) = self.copies.copies.get(&session) else { return };
+    /// stays pending, so that it is sent again if no reply comes in time.
+    fn request_next_part(&mut self, session: u64, address: SocketAddr) {
+        let Some(copy) = self.copies.lists.get(&session) else { return };
         let Some(request) = self.copies.requests.get_mut(&session) else { return };
-        if self.copies.parts_left == 0 {
-            // This round may request no more, so leave it to the next one.
-            request.due = self.now;
+        if self.copies.requests_left_in_round == 0 {
+            // Keep the request due, so that a later round sends it.
+            request.send_at = self.now;
             return;
         }
-        self.copies.parts_left -= 1;
-        // The request is sent again if no reply has come within the timeout.
-        request.due = self.now + self.settings.response_timeout();
-        request.tries += 1;
-        // The request says up to which change the copy is complete.
-        let ask = copy.ask().write();
-        self.send(Kind::AskServices, session, address, &ask);
+        self.copies.requests_left_in_round -= 1;
+        request.send_at = self.now + self.settings.response_timeout();
+        request.unanswered_tries += 1;
+        let ask = copy.next_ask().write();
+        self.send(Kind::AskPipelines, session, address, &ask);
     }
 
     /// Responds to a request for the changes of this node's pipeline list, with as many as fit into a packet.
-    pub(super) fn take_ask_services(
+    pub(super) fn handle_ask_pipelines(
         &mut self,
         head: &Head,
         source: SocketAddr,
         content: &[u8],
     ) -> Result<(), Refused> {
-        let part = self.services.part(Ask::read(content)?, self.settings.packet_size - OVERHEAD_BYTES);
-        self.send(Kind::Services, head.from, source, &part);
+        let ask = Ask::read(content)?;
+        let part = self.own_list.encode_part(ask, self.settings.packet_size - OVERHEAD_BYTES);
+        self.send(Kind::Pipelines, head.from_session, source, &part);
         Ok(())
     }
 
     /// Applies a part of another node's pipeline list, and requests the next part if there is one.
-    pub(super) fn take_services(
+    pub(super) fn handle_pipelines(
         &mut self,
         head: &Head,
         source: SocketAddr,
         content: &[u8],
     ) -> Result<(), Refused> {
-        let Some(copy) = self.copies.copies.get_mut(&head.from) else { return Ok(()) };
-        let Some(is_up_to_date) = copy.apply(content)? else {
-            // The part is out of sequence, so it wasn't applied.
+        let Some(copy) = self.copies.lists.get_mut(&head.from_session) else { return Ok(()) };
+        let applied = copy.apply(content)?;
+        if applied == Applied::Ignored {
             return Ok(());
-        };
+        }
         self.copies.revision += 1;
-        if is_up_to_date {
-            self.copies.requests.remove(&head.from);
-        } else if let Some(request) = self.copies.requests.get_mut(&head.from) {
-            // The node has responded, so the count of unanswered requests begins again.
-            request.tries = 0;
-            self.ask_services(head.from, source);
+        if applied == Applied::Complete {
+            self.copies.requests.remove(&head.from_session);
+        } else if let Some(request) = self.copies.requests.get_mut(&head.from_session) {
+            // More parts follow, and this node hasn't given up on the request.
+            request.unanswered_tries = 0;
+            self.request_next_part(head.from_session, source);
         }
         Ok(())
     }

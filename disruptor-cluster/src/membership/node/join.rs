@@ -11,12 +11,10 @@
 //! |---|---|
 //! | seed | a configured address to join. In an attempt, the node whose member list is copied |
 //! | token | the random id of an attempt. Each response repeats the token of its request |
-//! | key | a hash of a node's name. Nodes with the same key have the same name |
 //! | namesake | another identity with this node's name: a different node, or this one before a restart |
 //! | session | a random id of a node's process, to which packets are addressed |
 //! | generation | orders the identities with the same name. All nodes prefer the highest |
-//! | standing | `Member`; `Dropped`, if declared dead; `Refused`, if its name is taken; or `Left` |
-//! | `swim` | the library for SWIM, the gossip protocol. `settle` performs the actions that it requests |
+//! | `swim` | the library for SWIM, the gossip protocol |
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -41,59 +39,76 @@ pub(super) const HEAL_INTERVALS: u32 = 10;
 /// updates.
 pub(super) const SYNC_INTERVALS: u32 = 60;
 
+/// The number of probe intervals after which a sync of the member list times out.
+const SYNC_TIMEOUT_INTERVALS: u32 = 10;
+
 /// How many hellos the node sends to another node with the same name.
-const NAME_CHECKS: u8 = 3;
+const MAX_NAMESAKE_HELLOS: u8 = 3;
 
 /// The size of the token and the cursor before a part of the list of nodes.
-const PART_HEAD_BYTES: usize = 16;
+const TOKEN_AND_CURSOR_BYTES: usize = 16;
+
+/// The cursor that asks for the first part of the list of nodes.
+const START_OF_LIST: u64 = 0;
+
+/// The cursor with which a part of the list of nodes says that no part follows.
+const END_OF_LIST: u64 = 0;
 
 /// An attempt to join the cluster.
 pub(super) struct Attempt {
     address: SocketAddr,
     step: Step,
     /// When the node resends its request.
-    next: Duration,
+    resend_at: Duration,
     began: Duration,
     /// When the attempt times out. `None` if a waiting caller cancels it instead.
-    until: Option<Duration>,
+    deadline: Option<Duration>,
+}
+
+impl Attempt {
+    /// Whether a caller waits for this attempt's result. A caller's attempt has no deadline, because the
+    /// caller cancels it. The attempts that the node starts by itself always have a deadline.
+    fn is_awaited(&self) -> bool {
+        self.deadline.is_none()
+    }
 }
 
 enum Step {
     Greet,
-    Check { seed: Identity, namesake: Identity, checks: u8 },
-    Learn { seed: Identity, cursor: u64 },
+    CheckNamesake { seed: Identity, namesake: Identity, hellos_sent: u8 },
+    CopyMembers { seed: Identity, cursor: u64 },
 }
 
 /// As much of the list of nodes as fits in one packet.
 struct ListPart {
     encoded: Vec<u8>,
-    /// The key after which the following part begins, or 0 if there is no such part.
+    /// The name hash after which the following part begins, or `END_OF_LIST`.
     next_cursor: u64,
 }
 
 impl ListPart {
-    /// Encodes as many of the first `members` as fit in `room` bytes.
+    /// Encodes `members` in order, as many as fit in `room` bytes. If some don't fit, `next_cursor` is the
+    /// name hash of the last encoded member, so that the next part can begin after that member.
     fn fill(members: &[&Member<Identity>], room: usize) -> Self {
         let mut encoded = Vec::new();
-        let mut last_key = 0;
+        let mut last_hash = 0;
         for member in members {
             let length_before = encoded.len();
             put_member(&mut encoded, member);
             if encoded.len() > room {
                 encoded.truncate(length_before);
-                return Self { encoded, next_cursor: last_key };
+                return Self { encoded, next_cursor: last_hash };
             }
-            last_key = member.id().key;
+            last_hash = member.id().name_hash;
         }
-        // All members fit. The cursor 0 says that no part follows.
-        Self { encoded, next_cursor: 0 }
+        Self { encoded, next_cursor: END_OF_LIST }
     }
 }
 
 impl Node {
     /// Returns why the node has failed to join its cluster.
-    pub(in crate::membership) fn problem(&self) -> Option<&Error> {
-        self.problem.as_ref()
+    pub(in crate::membership) fn join_problem(&self) -> Option<&Error> {
+        self.join_problem.as_ref()
     }
 
     /// Returns whether the node is searching for other nodes: it knows no other member, the cluster has
@@ -101,7 +116,7 @@ impl Node {
     pub(in crate::membership) fn is_searching(&self) -> bool {
         match self.standing {
             Standing::Member => self.swim.num_members() == 0,
-            Standing::Dropped | Standing::Refused => true,
+            Standing::DeclaredDead | Standing::NameTaken => true,
             Standing::Left => false,
         }
     }
@@ -114,87 +129,85 @@ impl Node {
             self.next_search = self.now;
         }
         // If all seeds resolve, clear an earlier seed error, but keep any other problem.
-        let had_seed_error = matches!(self.problem, Some(Error::Seed { .. }));
+        let had_seed_error = matches!(self.join_problem, Some(Error::Seed { .. }));
         if seed_error.is_some() || had_seed_error {
-            self.problem = seed_error;
+            self.join_problem = seed_error;
         }
     }
 
     /// Begins to join the cluster of the node at this address, and returns a token that identifies the
-    /// attempt. The attempt times out at `until`. If that is `None`, it keeps retrying, and the caller must
-    /// call `take_result` until there is a result, or else `abandon`.
-    pub(in crate::membership) fn begin(&mut self, address: SocketAddr, until: Option<Duration>) -> u64 {
-        self.attempt(address, Step::Greet, until)
+    /// attempt. It never times out, so the caller must take its result, or else abandon it.
+    pub(in crate::membership) fn start_attempt_without_deadline(&mut self, address: SocketAddr) -> u64 {
+        self.start_attempt(address, Step::Greet, None)
     }
 
     /// Starts an attempt at `step`, sends its first request, and returns its token.
-    fn attempt(&mut self, address: SocketAddr, step: Step, until: Option<Duration>) -> u64 {
+    fn start_attempt(&mut self, address: SocketAddr, step: Step, deadline: Option<Duration>) -> u64 {
         let token = self.rng.random();
-        self.attempts.insert(token, Attempt { address, step, next: self.now, began: self.now, until });
+        let attempt = Attempt { address, step, resend_at: self.now, began: self.now, deadline };
+        self.attempts.insert(token, attempt);
         self.continue_attempt(token);
         token
     }
 
-    /// Removes and returns the result of an attempt that has no deadline, or `None` while it is still
-    /// running.
-    pub(in crate::membership) fn take_result(&mut self, token: u64) -> Option<Result<(), Error>> {
-        self.results.remove(&token)
+    /// Takes the result of an attempt from `start_attempt_without_deadline`, or `None` while it runs.
+    pub(in crate::membership) fn take_attempt_result(&mut self, token: u64) -> Option<Result<(), Error>> {
+        self.attempt_results.remove(&token)
     }
 
     /// Returns whether a result is ready for a waiting caller.
-    pub(in crate::membership) fn has_results(&self) -> bool {
-        !self.results.is_empty()
+    pub(in crate::membership) fn has_attempt_results(&self) -> bool {
+        !self.attempt_results.is_empty()
     }
 
     /// Cancels an attempt whose caller has stopped waiting.
-    pub(in crate::membership) fn abandon(&mut self, token: u64) {
+    pub(in crate::membership) fn abandon_attempt(&mut self, token: u64) {
         self.attempts.remove(&token);
-        self.results.remove(&token);
+        self.attempt_results.remove(&token);
     }
 
-    /// Ends an attempt, updates the node's problem, and keeps the result if a caller waits for it.
-    fn end(&mut self, token: u64, result: Result<(), Error>) {
+    /// Ends an attempt, updates `join_problem`, and keeps the result if a caller waits for it.
+    fn end_attempt(&mut self, token: u64, result: Result<(), Error>) {
         let Some(attempt) = self.attempts.remove(&token) else { return };
         match &result {
-            Ok(()) => self.problem = None,
+            Ok(()) => self.join_problem = None,
             Err(error) => self.note_failed_attempt(error),
         }
-        // A caller that waits for the result passes no deadline to `begin`, and polls `take_result`. The
-        // node's own attempts have a deadline, and nobody takes their results.
-        if attempt.until.is_none() {
-            self.results.insert(token, result);
+        if attempt.is_awaited() {
+            self.attempt_results.insert(token, result);
         }
     }
 
-    /// Makes an attempt's error the node's problem, if the node is still searching for other nodes.
+    /// Stores an attempt's error as the `join_problem`, if the node is still searching for other nodes.
     fn note_failed_attempt(&mut self, error: &Error) {
         if !self.is_searching() {
             return;
         }
-        // A timeout replaces no earlier problem, because that may be a rejection, which is more informative.
+        // After a timeout, keep the earlier problem. It may be a rejection, which says more than a timeout.
         let is_timeout = matches!(error, Error::NoAnswer { .. });
-        if is_timeout && self.problem.is_some() {
+        if is_timeout && self.join_problem.is_some() {
             return;
         }
-        self.problem = Some(error.clone());
+        self.join_problem = Some(error.clone());
     }
 
     /// Retries unanswered requests, and does the periodic work that is due: it searches for other nodes,
     /// greets a node that is down, drops stale pipeline lists, and copies the member list of a random node.
-    pub(super) fn join_round(&mut self) {
-        let due: Vec<u64> =
-            self.attempts.iter().filter(|(_, it)| it.next <= self.now).map(|(token, _)| *token).collect();
-        for token in due {
+    pub(super) fn maintain_member_list(&mut self) {
+        let due = self.attempts.iter().filter(|(_, attempt)| attempt.resend_at <= self.now);
+        let due_tokens: Vec<u64> = due.map(|(token, _)| *token).collect();
+        for token in due_tokens {
             self.continue_attempt(token);
         }
         let interval = self.settings.probe_interval;
         if self.is_searching() && self.next_search <= self.now {
             self.next_search = self.now + interval;
-            self.search();
+            self.search_for_others();
         }
+        // A node that is listed as down may only have been cut off. Greeting it heals such a partition.
         if self.next_heal <= self.now {
             self.next_heal = self.now + interval * HEAL_INTERVALS;
-            self.greet_one_down();
+            self.greet_random_down_node();
         }
         if self.next_sync <= self.now {
             self.next_sync = self.now + interval * SYNC_INTERVALS;
@@ -204,18 +217,26 @@ impl Node {
     }
 
     /// Greets the seeds, and up to three random nodes that aren't down.
-    fn search(&mut self) {
+    fn search_for_others(&mut self) {
         let mut addresses = self.seeds.clone();
-        addresses.extend((0..3).filter_map(|_| self.any_other(|member| member.state() != foca::State::Down)));
+        for _ in 0..3 {
+            if let Some(address) = self.random_other_address(|member| member.state() != foca::State::Down) {
+                addresses.push(address);
+            }
+        }
         self.greet(addresses);
     }
 
     /// If this node is a member, greets a random node that is down and hasn't left. That node may only have
     /// been cut off, and the hello then lets the two parts of the cluster find each other again.
-    fn greet_one_down(&mut self) {
-        if self.standing == Standing::Member {
-            let address = self.any_other(|member| member.state() == foca::State::Down && !member.id().left);
-            self.greet(address.into_iter().collect());
+    fn greet_random_down_node(&mut self) {
+        if self.standing != Standing::Member {
+            return;
+        }
+        let address =
+            self.random_other_address(|member| member.state() == foca::State::Down && !member.id().left);
+        if let Some(address) = address {
+            self.greet(vec![address]);
         }
     }
 
@@ -227,30 +248,30 @@ impl Node {
         self.copies.forget_all_but(&known);
     }
 
-    /// If this node is a member, begins to copy the member list of a random other member, to repair any
-    /// updates that it has missed.
+    /// Begins to copy the member list of a random peer, in case this node has missed some gossip. Does
+    /// nothing unless this node is a member.
     fn sync_members(&mut self) {
         let count = self.swim.num_members();
         if self.standing != Standing::Member || count == 0 {
             return;
         }
         let chosen = self.rng.random_range(0..count);
-        let seed = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
-        let Some(seed) = seed else { return };
-        // `HEAL_INTERVALS` only serves as the attempt's timeout here.
-        let until = Some(self.now + self.settings.probe_interval * HEAL_INTERVALS);
-        // This node is a member already, so the attempt skips the hello, and begins at its last step.
-        self.attempt(seed.address, Step::Learn { seed, cursor: 0 }, until);
+        let peer = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
+        let Some(peer) = peer else { return };
+        let deadline = Some(self.now + self.settings.probe_interval * SYNC_TIMEOUT_INTERVALS);
+        // Copying a member list is the last step of an attempt to join, so start an attempt at that step.
+        self.start_attempt(peer.address, Step::CopyMembers { seed: peer, cursor: START_OF_LIST }, deadline);
     }
 
     /// Returns the address of a random node that satisfies `fits`.
-    fn any_other(&mut self, fits: impl Fn(&Member<Identity>) -> bool) -> Option<SocketAddr> {
-        let count = self.known().filter(|member| fits(member)).count();
+    fn random_other_address(&mut self, fits: impl Fn(&Member<Identity>) -> bool) -> Option<SocketAddr> {
+        let count = self.other_swim_members().filter(|member| fits(member)).count();
         if count == 0 {
             return None;
         }
         let chosen = self.rng.random_range(0..count);
-        self.known().filter(|member| fits(member)).nth(chosen).map(|member| member.id().address)
+        let member = self.other_swim_members().filter(|member| fits(member)).nth(chosen)?;
+        Some(member.id().address)
     }
 
     /// Begins an attempt to join each of these addresses, with a timeout of three probe intervals. Skips this
@@ -259,46 +280,47 @@ impl Node {
         addresses.sort_unstable();
         addresses.dedup();
         let own = self.identity().address;
-        addresses
-            .retain(|address| *address != own && self.attempts.values().all(|it| it.address != *address));
-        let until = self.now + self.settings.probe_interval * 3;
+        let has_attempt =
+            |address: SocketAddr| self.attempts.values().any(|attempt| attempt.address == address);
+        addresses.retain(|&address| address != own && !has_attempt(address));
+        let deadline = self.now + self.settings.probe_interval * 3;
         for address in addresses {
-            self.begin(address, Some(until));
+            self.start_attempt(address, Step::Greet, Some(deadline));
         }
     }
 
     /// Takes an attempt's next step, which is usually to send a request, or times the attempt out.
     fn continue_attempt(&mut self, token: u64) {
         let Some(attempt) = self.attempts.get_mut(&token) else { return };
-        if attempt.until.is_some_and(|until| until <= self.now) {
+        if attempt.deadline.is_some_and(|deadline| deadline <= self.now) {
             let error = Error::NoAnswer { address: attempt.address, waited: self.now - attempt.began };
-            return self.end(token, Err(error));
+            return self.end_attempt(token, Err(error));
         }
-        attempt.next = self.now + self.settings.response_timeout();
+        attempt.resend_at = self.now + self.settings.response_timeout();
         match &mut attempt.step {
             Step::Greet => {
                 let address = attempt.address;
                 self.send_hello(token, address);
             }
-            // The node with the same name has responded to none of the hellos, so its entry is taken to be
-            // this node's own, from before a restart.
-            Step::Check { seed, namesake, checks: NAME_CHECKS } => {
+            // The cluster knows a `namesake`, a node with this node's name, but it has answered none of the
+            // hellos. Assume that the namesake was this node before a restart, and enter in its place.
+            Step::CheckNamesake { seed, namesake, hellos_sent } if *hellos_sent == MAX_NAMESAKE_HELLOS => {
                 let seed = seed.clone();
                 let generation = namesake.generation;
                 self.enter(token, seed, Some(generation));
             }
-            // Ask the node with the same name whether it is still running.
-            Step::Check { namesake, checks, .. } => {
-                *checks += 1;
+            // Ask the namesake whether it is still running.
+            Step::CheckNamesake { namesake, hellos_sent, .. } => {
+                *hellos_sent += 1;
                 let address = namesake.address;
                 self.send_hello(token, address);
             }
             // Ask the seed for the part of its member list that follows `cursor`.
-            Step::Learn { seed, cursor } => {
-                let to = seed.session;
+            Step::CopyMembers { seed, cursor } => {
+                let session = seed.session;
                 let address = seed.address;
                 let question = [token.to_be_bytes(), cursor.to_be_bytes()].concat();
-                self.send(Kind::AskMembers, to, address, &question);
+                self.send(Kind::AskMembers, session, address, &question);
             }
         }
     }
@@ -318,11 +340,11 @@ impl Node {
 
     /// Responds to a hello with a welcome. If this node knows a member with the sender's name, the welcome
     /// includes that member, so that the sender can check whether its name is taken.
-    pub(super) fn take_hello(&mut self, head: &Head, content: &[u8]) -> Result<(), Refused> {
+    pub(super) fn handle_hello(&mut self, head: &Head, content: &[u8]) -> Result<(), Refused> {
         let hello = Greeting::read(content)?;
-        if head.from == self.identity().session {
+        if head.from_session == self.identity().session {
             // One of the seeds is this node, so it has greeted itself.
-            self.end(hello.token, Ok(()));
+            self.end_attempt(hello.token, Ok(()));
             return Ok(());
         }
         if self.may_welcome(&hello.node) {
@@ -335,30 +357,30 @@ impl Node {
 
     /// Whether this node responds to a hello from `sender`.
     fn may_welcome(&self, sender: &Identity) -> bool {
-        let has_same_name = sender.key == self.identity().key;
+        let has_same_name = sender.name_hash == self.identity().name_hash;
         match self.standing {
             Standing::Member => true,
             // A welcome would tell a sender with the same name that the name is taken. Only a member has the
             // right to claim that.
-            Standing::Dropped => !has_same_name,
-            Standing::Refused | Standing::Left => false,
+            Standing::DeclaredDead => !has_same_name,
+            Standing::NameTaken | Standing::Left => false,
         }
     }
 
     /// Returns the member that this node knows under the name of `node`, if any.
     fn namesake_of(&self, node: &Identity) -> Option<Namesake> {
-        let member = self.known().find(|member| member.id().key == node.key)?;
+        let member = self.other_swim_members().find(|member| member.id().name_hash == node.name_hash)?;
         Some(Namesake { node: member.id().clone(), is_active: member.state() != foca::State::Down })
     }
 
     /// Handles the response to a hello. The attempt fails if the two nodes have the same name or are
     /// incompatible, and otherwise goes on.
-    pub(super) fn take_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
+    pub(super) fn handle_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
-        // If the sender has this node's name, that name is taken. The sender may be the seed itself, or the
-        // namesake that `Step::Check` has greeted.
-        let has_same_name = welcome.node.key == self.identity().key;
+        // If the sender has this node's name, the name is taken. Check this at every step, because
+        // `Step::CheckNamesake` also sends hellos, to find out whether such a node is running.
+        let has_same_name = welcome.node.name_hash == self.identity().name_hash;
         if has_same_name {
             self.end_with_name_taken(welcome.token, &welcome.node);
             return Ok(());
@@ -370,23 +392,23 @@ impl Node {
         }
         match self.check_compatible(&welcome, attempt.address) {
             Ok(()) => self.enter_or_check_name(welcome),
-            Err(error) => self.end(welcome.token, Err(error)),
+            Err(error) => self.end_attempt(welcome.token, Err(error)),
         }
         Ok(())
     }
 
-    /// Fails an attempt, because the running node `namesake` has this node's name. Unless this node keeps the
-    /// name, it counts as refused from now on.
+    /// Fails an attempt, because the running node `namesake` has this node's name. Only one of the two can
+    /// keep the name.
     fn end_with_name_taken(&mut self, token: u64, namesake: &Identity) {
-        if !self.keeps_name(namesake) {
-            self.standing = Standing::Refused;
+        if !self.keeps_name_against(namesake) {
+            self.standing = Standing::NameTaken;
         }
         let error = Error::NameTaken { name: self.settings.name.clone(), address: namesake.address };
-        self.end(token, Err(error));
+        self.end_attempt(token, Err(error));
     }
 
-    /// Enters the cluster of the node that has sent the welcome. If that node knows another process with this
-    /// node's name that may still be running, this begins to check on that process instead.
+    /// Enters the cluster of the node that has sent the welcome. The welcome may report a `namesake`, a
+    /// process with this node's name. If that may be another running process, this first sends it a hello.
     fn enter_or_check_name(&mut self, welcome: Greeting) {
         let Greeting { token, node: seed, namesake, .. } = welcome;
         let Some(Namesake { node: namesake, is_active }) = namesake else {
@@ -398,29 +420,28 @@ impl Node {
             self.enter(token, seed, None);
         } else if is_active && namesake.address != own.address {
             // Another process with this name may be running at that address, so ask there first.
-            let step = Step::Check { seed, namesake, checks: 0 };
+            let step = Step::CheckNamesake { seed, namesake, hellos_sent: 0 };
             self.attempts.get_mut(&token).expect("it is there").step = step;
             self.continue_attempt(token);
         } else {
-            // The namesake is an earlier process at this node's own address, or was declared down (it may
-            // then be this very process). The name is free, but this node needs a higher generation.
+            // The namesake was declared down, or is an earlier process at this node's own address. So the
+            // name is free. To replace the namesake, even if that is this very process, this node needs a
+            // higher generation.
             self.enter(token, seed, Some(namesake.generation));
         }
     }
 
-    /// Whether this node keeps its name, although the running node `namesake` has the same one. Only a member
-    /// can keep it. A member that knows other members always does.
-    fn keeps_name(&self, namesake: &Identity) -> bool {
+    /// Whether this node keeps its name, although the running node `namesake` has the same name.
+    fn keeps_name_against(&self, namesake: &Identity) -> bool {
         let has_peers = self.swim.num_members() > 0;
-        // Without peers, this node keeps the name only if it started first. A generation begins as the time
-        // of the node's start, so the lower one is the earlier.
+        // A node's generation is initially its start time, so the lower generation means the earlier start.
         let started_first = self.identity().generation < namesake.generation;
         self.standing == Standing::Member && (has_peers || started_first)
     }
 
     /// Checks that this node can exchange packets with the node at `address`, which has sent the welcome.
     fn check_compatible(&self, welcome: &Greeting, address: SocketAddr) -> Result<(), Error> {
-        if !self.settings.formats.fit(&welcome.formats) {
+        if !self.settings.formats.is_compatible_with(&welcome.formats) {
             let ours = self.settings.formats.reads.clone();
             return Err(Error::Format { address, theirs: welcome.formats.reads.clone(), ours });
         }
@@ -432,44 +453,41 @@ impl Node {
     }
 
     /// Enters the cluster through the member `seed`, and begins to copy that member's list of nodes.
-    /// `recorded` is the generation that the cluster has for this node's name, if any.
-    fn enter(&mut self, token: u64, seed: Identity, recorded: Option<u64>) {
-        self.become_member(recorded);
+    fn enter(&mut self, token: u64, seed: Identity, generation_to_outrank: Option<u64>) {
+        self.become_member(generation_to_outrank);
         self.announce_to(&seed);
         let attempt = self.attempts.get_mut(&token).expect("only living attempts enter");
-        attempt.step = Step::Learn { seed, cursor: 0 };
+        attempt.step = Step::CopyMembers { seed, cursor: START_OF_LIST };
         self.continue_attempt(token);
     }
 
-    /// Makes this node a member. `recorded` is the generation that the cluster has for this node's name, if
-    /// any. The node needs a higher one, because the others prefer the identity with the highest generation.
-    fn become_member(&mut self, recorded: Option<u64>) {
-        let has_higher_generation = recorded.is_none_or(|generation| self.identity().generation > generation);
-        if has_higher_generation && self.standing == Standing::Member {
+    /// Makes this node a member, with a generation above `generation_to_outrank` if that is given. Among the
+    /// identities with one name, the other nodes prefer the highest generation.
+    fn become_member(&mut self, generation_to_outrank: Option<u64>) {
+        let is_outranked = generation_to_outrank.is_some_and(|theirs| theirs >= self.identity().generation);
+        if self.standing == Standing::Member && !is_outranked {
             return;
         }
-        // Take a generation above both the current and the recorded one. A node that was dropped or refused,
-        // or that has left, needs a new identity even if nothing is recorded.
-        let identity = self.identity().after(recorded.unwrap_or(0));
+        let identity = self.identity().successor_above(generation_to_outrank.unwrap_or(0));
         let _ = self.swim.change_identity(identity, &mut self.effects);
         self.standing = Standing::Member;
     }
 
     /// Adds `seed` to the members that this node knows, and announces this node to it.
     fn announce_to(&mut self, seed: &Identity) {
-        // If this node already knows other members, tell them of the seed. They may not know it, as when two
-        // seeds have both just started.
+        // If this node already knows other members, broadcast the seed to them. They may not know the seed
+        // yet, for example if two seeds have both just started.
         let broadcast = self.swim.num_members() > 0;
         // These calls fail only if a packet can't hold two identities, which the minimum packet size rules
         // out.
         let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), broadcast, &mut self.effects);
         let _ = self.swim.announce(seed.clone(), &mut self.effects);
-        self.settle();
+        self.apply_swim_effects();
     }
 
     /// Responds to a request for a part of the list of nodes. The response has the request's token, the
     /// cursor for the following part, and the nodes.
-    pub(super) fn take_ask_members(
+    pub(super) fn handle_ask_members(
         &mut self,
         head: &Head,
         source: SocketAddr,
@@ -479,37 +497,35 @@ impl Node {
         let cursor = content.try_get_u64()?;
         let ListPart { encoded, next_cursor } = self.list_part_after(cursor);
         let response = [&token.to_be_bytes(), &next_cursor.to_be_bytes(), &encoded[..]].concat();
-        self.send(Kind::Members, head.from, source, &response);
+        self.send(Kind::Members, head.from_session, source, &response);
         Ok(())
     }
 
-    /// Returns the part of the list of nodes that begins after the key `cursor`. The list includes this node,
-    /// and is in the order of the keys.
+    /// Returns the part of the list of nodes that begins after the name hash `cursor`. The list includes this
+    /// node, and is sorted by name hash.
     fn list_part_after(&self, cursor: u64) -> ListPart {
         let own = Member::alive(self.identity().clone());
-        let all = self.known().chain([&own]);
-        let mut rest: Vec<_> = all.filter(|member| member.id().key > cursor).collect();
-        rest.sort_unstable_by_key(|member| member.id().key);
-        // What is left of a packet after its own overhead, the token and the cursor.
-        let room = self.settings.packet_size - OVERHEAD_BYTES - PART_HEAD_BYTES;
+        let all = self.other_swim_members().chain([&own]);
+        let mut rest: Vec<_> = all.filter(|member| member.id().name_hash > cursor).collect();
+        rest.sort_unstable_by_key(|member| member.id().name_hash);
+        let room = self.settings.packet_size - OVERHEAD_BYTES - TOKEN_AND_CURSOR_BYTES;
         ListPart::fill(&rest, room)
     }
 
     /// Applies a part of another node's member list, and requests the next part, or ends the attempt.
-    pub(super) fn take_members(&mut self, mut content: &[u8]) -> Result<(), Refused> {
+    pub(super) fn handle_members(&mut self, mut content: &[u8]) -> Result<(), Refused> {
         let token = content.try_get_u64()?;
-        let next = content.try_get_u64()?;
-        let Some(Attempt { step: Step::Learn { cursor, .. }, .. }) = self.attempts.get_mut(&token) else {
-            return Ok(());
-        };
-        // `next` is the cursor for the following part, or 0 if there is none. `cursor` is the one that this
-        // node has last asked for.
-        let is_last = next == 0;
-        if !is_last && next <= *cursor {
-            // Requests are resent, so a part may arrive twice. This one has been applied already.
+        let next_cursor = content.try_get_u64()?;
+        let Some(attempt) = self.attempts.get_mut(&token) else { return Ok(()) };
+        let Step::CopyMembers { cursor, .. } = &mut attempt.step else { return Ok(()) };
+        let is_last = next_cursor == END_OF_LIST;
+        // Requests are resent, so a part may arrive twice. This node has copied the list up to `cursor`, and
+        // this part ends at `next_cursor`. The last part has no such position to compare.
+        let is_duplicate = !is_last && next_cursor <= *cursor;
+        if is_duplicate {
             return Ok(());
         }
-        *cursor = next;
+        *cursor = next_cursor;
         let mut members = Vec::new();
         while content.has_remaining() {
             members.push(take_member(&mut content)?);
@@ -517,9 +533,9 @@ impl Node {
         // The other nodes already know these members, so don't broadcast them.
         let broadcast = false;
         let _ = self.swim.apply_many(members.into_iter(), broadcast, &mut self.effects);
-        self.settle();
+        self.apply_swim_effects();
         if is_last {
-            self.end(token, Ok(()));
+            self.end_attempt(token, Ok(()));
         } else {
             self.continue_attempt(token);
         }

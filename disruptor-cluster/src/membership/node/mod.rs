@@ -20,12 +20,12 @@ use rand::{RngExt, SeedableRng};
 
 use super::codec::Codec;
 use super::identity::Identity;
-use super::packet::{GREETING, Head, Kind};
+use super::packet::{GREETING_FORMAT, Head, Kind};
 use super::replay::Windows;
-use super::services::{About, Services};
+use super::services::{About, OwnList};
 use super::traffic::Refused;
 use super::{Error, Settings, State};
-use copies::{Copies, News};
+use copies::{ChangeNumbers, Copies};
 use join::Attempt;
 
 /// Whether the cluster regards this node as a member.
@@ -34,17 +34,17 @@ enum Standing {
     /// The node is a member, or knows no other nodes.
     Member,
     /// The cluster declared the node dead. It rejoins under a new identity.
-    Dropped,
+    DeclaredDead,
     /// Another node has this node's name. This node doesn't gossip, and periodically checks whether the name
     /// is free.
-    Refused,
+    NameTaken,
     /// The node has left.
     Left,
 }
 
 pub(super) struct Node {
     settings: Settings,
-    swim: Foca<Identity, Codec, SmallRng, News>,
+    swim: Foca<Identity, Codec, SmallRng, ChangeNumbers>,
     /// The actions that the SWIM library has requested.
     effects: AccumulatingRuntime<Identity>,
     /// The library's timers, ordered by deadline, then by insertion.
@@ -55,17 +55,17 @@ pub(super) struct Node {
     /// When the next round of periodic work outside SWIM is due.
     next_round: Duration,
     /// The number of the last packet.
-    counter: u64,
+    packet_counter: u64,
     /// The packet numbers that each sender has used recently, to detect replayed packets.
-    windows: Windows,
+    replay_windows: Windows,
     outgoing: Vec<(SocketAddr, Vec<u8>)>,
     rng: SmallRng,
 
     standing: Standing,
     seeds: Vec<SocketAddr>,
     attempts: BTreeMap<u64, Attempt>,
-    results: HashMap<u64, Result<(), Error>>,
-    problem: Option<Error>,
+    attempt_results: HashMap<u64, Result<(), Error>>,
+    join_problem: Option<Error>,
     /// When the node next searches for other nodes, greets a node that is down, and copies another node's
     /// member list.
     next_search: Duration,
@@ -73,50 +73,55 @@ pub(super) struct Node {
     next_sync: Duration,
 
     /// This node's list of pipelines, which it advertises.
-    services: Services,
+    own_list: OwnList,
     /// This node's copies of the other nodes' lists of pipelines.
     copies: Copies,
 }
 
 impl Node {
-    /// Creates a node. Among the identities with one name, the highest `generation` wins, so it should be
-    /// higher than at the previous start. The current time is a good choice. If it isn't higher, the node
-    /// corrects it when the first seed responds.
+    /// Creates a node.
+    ///
+    /// Among the identities with one name, the highest generation wins. So `generation` should be higher than
+    /// at the previous start, and the current time is a good choice. If `generation` is too low, the node
+    /// raises it when the first seed responds.
     pub(super) fn new(settings: Settings, address: SocketAddr, generation: u64, mut rng: SmallRng) -> Self {
         let session = rng.random();
         let has_left = false;
         let identity = Identity::new(&settings.name, address, session, generation, has_left);
-        // `news` gossips the number of each node's latest change to its pipeline list. The SWIM library and
-        // `copies` share it.
-        let news = News::new(identity.session);
+        // Each node numbers the changes to its list of pipelines. `swim` gossips the latest numbers, and
+        // `copies` reads them to keep its copies of the lists up to date.
+        let change_numbers = ChangeNumbers::new(identity.session);
         let swim_rng = SmallRng::from_rng(&mut rng);
-        let swim = Foca::with_custom_broadcast(identity, settings.swim(), swim_rng, Codec, news.clone());
-        let services =
-            Services::new(About { http: settings.http.clone(), version: settings.version.clone() });
-        // Rounds, heals and syncs begin at a random point of their periods, so that nodes that start together
-        // don't send in lockstep. Heals and syncs recur after several probe intervals, so they scale `phase`.
-        let phase = settings.probe_interval.mul_f64(rng.random());
+        let swim =
+            Foca::with_custom_broadcast(identity, settings.swim(), swim_rng, Codec, change_numbers.clone());
+        let own_list = OwnList::new(About { http: settings.http.clone(), version: settings.version.clone() });
+        // Rounds, heals and syncs are first due after a random fraction of their periods, so that nodes that
+        // start together don't send in lockstep.
+        let part_of_interval = settings.probe_interval.mul_f64(rng.random());
+        let next_heal = part_of_interval * join::HEAL_INTERVALS;
+        let next_sync = part_of_interval * join::SYNC_INTERVALS;
+        let next_round = settings.gossip_interval.mul_f64(rng.random());
         Self {
             swim,
             effects: AccumulatingRuntime::new(),
             timers: BTreeMap::new(),
             timers_scheduled: 0,
             now: Duration::ZERO,
-            next_round: settings.gossip_interval.mul_f64(rng.random()),
-            counter: 0,
-            windows: Windows::default(),
+            next_round,
+            packet_counter: 0,
+            replay_windows: Windows::default(),
             outgoing: Vec::new(),
             rng,
             standing: Standing::Member,
             seeds: Vec::new(),
             attempts: BTreeMap::new(),
-            results: HashMap::new(),
-            problem: None,
+            attempt_results: HashMap::new(),
+            join_problem: None,
             next_search: Duration::ZERO,
-            next_heal: phase * join::HEAL_INTERVALS,
-            next_sync: phase * join::SYNC_INTERVALS,
-            services,
-            copies: Copies::new(news),
+            next_heal,
+            next_sync,
+            own_list,
+            copies: Copies::new(change_numbers),
             settings,
         }
     }
@@ -125,12 +130,12 @@ impl Node {
         self.swim.identity()
     }
 
-    pub(super) fn services(&self) -> &Services {
-        &self.services
+    pub(super) fn own_list(&self) -> &OwnList {
+        &self.own_list
     }
 
-    pub(super) fn services_mut(&mut self) -> &mut Services {
-        &mut self.services
+    pub(super) fn own_list_mut(&mut self) -> &mut OwnList {
+        &mut self.own_list
     }
 
     pub(super) fn copies(&self) -> &Copies {
@@ -139,7 +144,7 @@ impl Node {
 
     /// Returns the other nodes, including those that are down.
     pub(super) fn others(&self) -> impl Iterator<Item = (&Identity, State)> {
-        self.known().map(|member| {
+        self.other_swim_members().map(|member| {
             let state = match member.state() {
                 _ if member.id().left => State::Left,
                 foca::State::Alive => State::Alive,
@@ -150,11 +155,10 @@ impl Node {
         })
     }
 
-    /// Returns the SWIM library's members, except former identities of this node.
-    fn known(&self) -> impl Iterator<Item = &foca::Member<Identity>> {
-        // `key` is a hash of the node's name, so all identities of this node have the same one.
-        let own = self.identity().key;
-        self.swim.iter_membership_state().filter(move |member| member.id().key != own)
+    /// Returns the SWIM library's members, except those with this node's name, such as its former identities.
+    fn other_swim_members(&self) -> impl Iterator<Item = &foca::Member<Identity>> {
+        let own = self.identity().name_hash;
+        self.swim.iter_membership_state().filter(move |member| member.id().name_hash != own)
     }
 
     /// Returns whether the node has left the cluster.
@@ -175,19 +179,20 @@ impl Node {
         // These calls fail only if a packet can't hold the identity, which the minimum packet size rules out.
         let _ = self.swim.change_identity(leaving, &mut self.effects);
         let _ = self.swim.leave_cluster(&mut self.effects);
-        self.settle();
+        self.apply_swim_effects();
     }
 
-    /// Tells the cluster that another node has left, as that node would have.
+    /// Announces on behalf of another node that it has left the cluster.
     pub(super) fn dismiss(&mut self, name: &str) {
-        let known = self.known().map(foca::Member::id).find(|node| *node.name == *name && !node.left);
-        // `leaving` returns the node's next identity, with the flag `left`. It replaces the current one on
-        // all nodes.
-        let Some(left) = known.map(Identity::leaving) else { return };
+        let current =
+            self.other_swim_members().map(foca::Member::id).find(|node| *node.name == *name && !node.left);
+        let Some(current) = current else { return };
+        // This is the node's next identity, with the flag `left`. It replaces the current one on all nodes.
+        let left = current.leaving();
         let broadcast = true;
-        // As in `leave`, this can't fail.
+        // This fails only if a packet can't hold the identity, which the minimum packet size rules out.
         let _ = self.swim.apply_many(std::iter::once(foca::Member::down(left)), broadcast, &mut self.effects);
-        self.settle();
+        self.apply_swim_effects();
     }
 
     /// Returns when [`run_timers`](Self::run_timers) has something to do.
@@ -199,24 +204,20 @@ impl Node {
     pub(super) fn run_timers(&mut self, now: Duration) {
         self.now = now;
         while let Some(timer) = self.take_due_timer() {
-            // An error means that a probe was cut short. The library then begins the next one.
+            // An error only means that a probe of another node was cut short. `swim` begins the next probe.
             let _ = self.swim.handle_timer(timer, &mut self.effects);
-            self.settle();
+            self.apply_swim_effects();
         }
         let is_round_due = self.next_round <= now;
         if is_round_due {
             self.next_round = now + self.settings.gossip_interval;
-            // Retry the attempts to join and look for other nodes. Then announce any change to this node's
-            // pipeline list, and request the other nodes' changes.
-            self.join_round();
-            self.copy_round();
-            self.settle();
+            self.maintain_member_list();
+            self.exchange_pipeline_changes();
+            self.apply_swim_effects();
         }
-        // To detect replayed packets, `windows` remembers the packet numbers of every sender. If it is full,
-        // start a new session. The node then rejects all packets for the old session, so it can safely forget
-        // their numbers.
-        let has_too_many_senders = self.windows.is_full();
-        if has_too_many_senders && self.standing == Standing::Member {
+        // `replay_windows` grows with each sender, but merely clearing it would let replayed packets through.
+        // `change_session` clears it safely, because all packets for the old session are then rejected.
+        if self.replay_windows.has_too_many_senders() && self.standing == Standing::Member {
             self.change_session();
         }
     }
@@ -241,23 +242,26 @@ impl Node {
         let head = Head::read(&mut content, &self.settings.formats.reads)?;
         // The sender of a hello doesn't know this node's session yet, and a replayed hello is harmless.
         if head.kind == Kind::Hello {
-            return self.take_hello(&head, content);
+            return self.handle_hello(&head, content);
         }
-        // Any other packet must be addressed to this session, and must not have arrived before. `is_new` also
-        // records the packet as seen.
-        if head.to != self.identity().session || !self.windows.is_new(head.from, head.counter) {
+        if head.to_session != self.identity().session {
+            return Err(Refused::Outdated);
+        }
+        let is_new = self.replay_windows.mark_received(head.from_session, head.counter);
+        if !is_new {
+            // The packet is a replay, or is too old to tell.
             return Err(Refused::Outdated);
         }
         let result = match head.kind {
-            // A hello never gets here.
-            Kind::Hello | Kind::Welcome => self.take_welcome(content),
-            Kind::Gossip => self.take_gossip(&head, content),
-            Kind::AskMembers => self.take_ask_members(&head, source, content),
-            Kind::Members => self.take_members(content),
-            Kind::AskServices => self.take_ask_services(&head, source, content),
-            Kind::Services => self.take_services(&head, source, content),
+            // Hellos were handled above. `Hello` is listed only to make the match exhaustive.
+            Kind::Hello | Kind::Welcome => self.handle_welcome(content),
+            Kind::Gossip => self.handle_gossip(&head, content),
+            Kind::AskMembers => self.handle_ask_members(&head, source, content),
+            Kind::Members => self.handle_members(content),
+            Kind::AskPipelines => self.handle_ask_pipelines(&head, source, content),
+            Kind::Pipelines => self.handle_pipelines(&head, source, content),
         };
-        self.settle();
+        self.apply_swim_effects();
         result
     }
 
@@ -268,7 +272,7 @@ impl Node {
 
     /// Handles a gossip packet, which holds the latest change number of the sender's pipeline list, and then
     /// a SWIM message. Schedules a request if this node's copy of that list is behind.
-    fn take_gossip(&mut self, head: &Head, mut content: &[u8]) -> Result<(), Refused> {
+    fn handle_gossip(&mut self, head: &Head, mut content: &[u8]) -> Result<(), Refused> {
         use bytes::Buf;
         let last_change = content.try_get_u64()?;
         match self.swim.handle_data(content, &mut self.effects) {
@@ -277,26 +281,25 @@ impl Node {
             Ok(()) | Err(foca::Error::DataFromOurselves) => {}
             Err(_) => return Err(Refused::Malformed),
         }
-        self.settle();
-        self.copies.record_change(head.from, last_change);
-        self.copies.request_if_behind(head.from, last_change, self.now);
+        self.apply_swim_effects();
+        self.copies.record_change_number(head.from_session, last_change);
+        self.copies.request_if_behind(head.from_session, last_change, self.now);
         Ok(())
     }
 
-    /// Queues a packet for the node with the session `to`. In a hello, `to` is 0, because the session isn't
-    /// known yet.
-    fn send(&mut self, kind: Kind, to: u64, address: SocketAddr, content: &[u8]) {
-        self.counter += 1;
+    /// Queues a packet for a node. In a hello, `to_session` is 0, because the session isn't known yet.
+    fn send(&mut self, kind: Kind, to_session: u64, address: SocketAddr, content: &[u8]) {
+        self.packet_counter += 1;
         // Greetings have a fixed format, which every release can read.
-        let greets = matches!(kind, Kind::Hello | Kind::Welcome);
-        let format = if greets { GREETING } else { self.settings.formats.writes };
-        let head = Head { format, kind, to, from: self.identity().session, counter: self.counter };
-        self.outgoing.push((address, head.write(content)));
+        let format = if kind.is_greeting() { GREETING_FORMAT } else { self.settings.formats.writes };
+        let from_session = self.identity().session;
+        let head = Head { format, kind, to_session, from_session, counter: self.packet_counter };
+        self.outgoing.push((address, head.to_packet(content)));
     }
 
     /// Performs the actions that the SWIM library has collected in `effects`: schedules its timers, queues
     /// its packets, and handles its notifications.
-    fn settle(&mut self) {
+    fn apply_swim_effects(&mut self) {
         while let Some((after, timer)) = self.effects.to_schedule() {
             // This counter gives timers with the same deadline different keys.
             self.timers_scheduled += 1;
@@ -305,20 +308,18 @@ impl Node {
         while let Some((to, packet)) = self.effects.to_send() {
             // Each packet begins with the number of the last change to this node's pipeline list. The
             // receiver can then tell whether its copy of the list is behind.
-            let last_change = self.services.last();
+            let last_change = self.own_list.last_change();
             let content = [&last_change.to_be_bytes(), &packet[..]].concat();
             self.send(Kind::Gossip, to.session, to.address, &content);
         }
         while let Some(notification) = self.effects.to_notify() {
             match notification {
                 OwnedNotification::MemberUp(node) | OwnedNotification::Rename(_, node) => {
-                    // Start keeping a copy of that node's pipeline list.
-                    self.copies.begin(node.session);
+                    self.copies.start_copying_pipelines(node.session);
                 }
-                // The cluster has declared this node dead. Search for other nodes in the next round, to
-                // rejoin under a new identity.
+                // Search for other nodes in the next round, to rejoin under a new identity.
                 OwnedNotification::Defunct if self.standing == Standing::Member => {
-                    self.standing = Standing::Dropped;
+                    self.standing = Standing::DeclaredDead;
                     self.next_search = self.now;
                 }
                 _ => {}
@@ -332,7 +333,7 @@ impl Node {
     pub(super) fn preset<'a>(
         &mut self,
         members: impl Iterator<Item = &'a Identity>,
-        copy: &super::services::Copied,
+        copy: &super::services::ListCopy,
         now: Duration,
     ) {
         self.now = now;
@@ -344,21 +345,20 @@ impl Node {
         let members = members.into_iter().map(foca::Member::alive);
         let broadcast = false;
         self.swim.apply_many(members, broadcast, &mut self.effects).expect("the members fit");
-        self.settle();
+        self.apply_swim_effects();
     }
 
-    /// Switches to a new identity, which invalidates all packets addressed to the old session.
+    /// Gives this node a new session, the random id to which packets are addressed. Packets for the old
+    /// session are rejected from now on.
     fn change_session(&mut self) {
-        let current = self.identity();
-        // The new identity has the next generation, so that all nodes prefer it to the current one.
-        let mut identity = current.after(current.generation);
+        let mut identity = self.identity().successor();
         identity.session = self.rng.random();
-        self.windows = Windows::default();
-        // The other nodes keep this node's pipeline list under its session, so its latest change must be
-        // announced again.
-        self.copies.change_own(identity.session);
-        // As in `leave`, this can't fail.
+        self.replay_windows = Windows::default();
+        // The other nodes store their copies of this node's pipeline list by session. So the list's latest
+        // change must be announced again, under the new session.
+        self.copies.set_own_session(identity.session);
+        // This fails only if a packet can't hold the identity, which the minimum packet size rules out.
         let _ = self.swim.change_identity(identity, &mut self.effects);
-        self.settle();
+        self.apply_swim_effects();
     }
 }

@@ -21,12 +21,12 @@ impl Nats {
         subject: String,
         body: &impl Serialize,
     ) -> Result<Result<T, jetstream::Error>, Error> {
-        // Wait for a connection first. While disconnected, the client would queue the request, which could
-        // then take effect long after it has timed out.
-        self.connected(action).await?;
+        // A disconnected client would queue the request, which could then take effect after its timeout.
+        self.wait_until_connected(action).await?;
         match self.context().request(subject, body).await {
             Ok(Response::<Value>::Ok(value)) => {
-                serde_json::from_value(value).map(Ok).map_err(|error| Error::nats(action, error))
+                let decoded: T = serde_json::from_value(value).map_err(|error| Error::nats(action, error))?;
+                Ok(Ok(decoded))
             }
             Ok(Response::Err { error }) => Ok(Err(error)),
             Err(error) if error.kind() == RequestErrorKind::NoResponders => {
@@ -44,15 +44,16 @@ impl Nats {
         stream: &str,
     ) -> Result<Option<T>, Error> {
         match self.call_api(action, format!("STREAM.INFO.{stream}"), &()).await? {
+            Ok(info) => Ok(Some(info)),
             Err(error) if error.error_code() == ErrorCode::STREAM_NOT_FOUND => Ok(None),
-            response => response.map(Some).map_err(|error| explain(action, &error)),
+            Err(error) => Err(convert_api_error(action, &error)),
         }
     }
 }
 
 /// Converts JetStream's error response. `NoRoom` and `Refused` need an operator, whereas the result of
 /// `Error::nats` may be transient. `action` says in the error what couldn't be done.
-pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
+pub(crate) fn convert_api_error(action: &'static str, error: &jetstream::Error) -> Error {
     let reason = error.to_string();
     match error.error_code() {
         ErrorCode::STORAGE_RESOURCES_EXCEEDED
@@ -63,8 +64,8 @@ pub(crate) fn explain(action: &'static str, error: &jetstream::Error) -> Error {
         // A NATS cluster returns the same error code for servers that are out of storage and for servers that
         // are down, so check the message too.
         ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
-        // This isn't `Refused`, because JetStream may lack peers although all its servers run, if they have
-        // lost writes. Only the message of `Error::nats` says what to do in that case.
+        // There are two possible causes. If servers are down, `remedy` helps. If all servers run but have
+        // lost writes, the user needs the advice that `Error::nats` appends, so this isn't a `Refused`.
         ErrorCode::CLUSTER_NO_PEERS => {
             let remedy = "start all NATS servers, or lower `server.cluster.replicas`";
             Error::nats(action, format!("{reason}; {remedy}"))

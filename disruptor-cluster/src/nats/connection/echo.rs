@@ -31,8 +31,10 @@ impl Echo {
         Self { sent_at }
     }
 
-    /// Returns how long ago this node sent the last message to itself that has come back. All messages from
-    /// NATS wait in the same queue, so that is an upper bound for the age of those that haven't arrived yet.
+    /// Returns an upper bound for the age of the messages that are still on their way from NATS to this node.
+    ///
+    /// The node keeps sending itself echo messages, which wait in the same queue as all other messages. The
+    /// bound is the age of the last echo that has come back.
     pub(crate) fn delay(&self) -> Duration {
         lock(&self.sent_at).elapsed()
     }

@@ -23,7 +23,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Nats;
-use super::api::explain;
+use super::api::convert_api_error;
 use super::provision::{PARALLEL_REQUESTS, list_name, list_subject};
 use crate::Error;
 use crate::listing::{Content, List, Listing, Slot, Version};
@@ -38,19 +38,19 @@ const READ: &str = "read the list of pipelines";
 const DELETE: &str = "delete the pipeline";
 
 impl Nats {
-    /// Reads the list, and creates its bucket if that is missing. If `only` names a pipeline, the result may
-    /// lack the slots of all other pipelines.
+    /// Reads the list of pipelines from its key-value bucket, and creates the bucket if it is missing. If
+    /// `only` names a pipeline, the result may lack the entries of all other pipelines.
     pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(async || {
-            let stream = list_name(self.settings());
-            let Some(bucket) = self.stream_info::<Info>(READ, &stream).await? else {
+            let bucket_stream = list_name(self.settings());
+            let Some(bucket) = self.stream_info::<Info>(READ, &bucket_stream).await? else {
                 self.add_list().await?;
                 return Ok(List::default());
             };
             let mut list = unread_list(&bucket);
-            // The version changes with every write, so the same version means that the keys needn't be read.
-            // It doesn't cover the bucket's time of creation, so that time isn't taken from the cache.
+            // The version changes with every write, so a cached list with the same version is up to date.
             if let Some(cached) = self.cached_list(list.version) {
+                // The version doesn't cover `created_micros`, so use the value that was just read.
                 return Ok(List { created_micros: list.created_micros, ..cached });
             }
             self.read_slots(&mut list, only).await?;
@@ -67,8 +67,8 @@ impl Nats {
         lock(&self.last_list).as_ref().filter(|last| last.version == version).cloned()
     }
 
-    /// Reads the slots and the tombstones into `list`. If `only` names a pipeline, this reads only that
-    /// pipeline's slot, but still all tombstones.
+    /// Fills `list.slots` with the entry of each pipeline name, and `list.tombstones` with the names and ids
+    /// of the deleted pipelines. If `only` names a pipeline, this limits `slots`, but not `tombstones`.
     async fn read_slots(&self, list: &mut List, only: Option<&str>) -> Result<(), Error> {
         // A tombstone has its name and id in its key, and no value. So only the other keys must be read.
         let mut names = Vec::new();
@@ -76,14 +76,14 @@ impl Nats {
             if let Some((name, id)) = split_tombstone_key(&key) {
                 let Ok(id) = id.parse::<u64>() else { continue };
                 list.tombstones.insert((name.to_owned(), id));
-            } else if only.is_none_or(|name| name == key) {
+            } else if only.is_none() || only == Some(key.as_str()) {
                 names.push(key);
             }
         }
-        let slots = stream::iter(names).map(|name| async { self.slot(&name).await.map(|it| (name, it)) });
-        list.slots = slots.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
+        let reads = stream::iter(names).map(|name| async { self.slot(&name).await.map(|slot| (name, slot)) });
+        list.slots = reads.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
         // If a pipeline was deleted after `keys` returned, the loop above has missed its tombstone. The
-        // delete marker under its name has the id too, so take the tombstone from there.
+        // pipeline's slot records the deletion and the id too, so take the tombstone from there.
         for (name, slot) in &list.slots {
             if let Content::Deleted(Some(id)) = slot.content {
                 list.tombstones.insert((name.clone(), id));
@@ -139,15 +139,17 @@ impl Nats {
             Content::Deleted(None) => true,
             // Another pipeline has taken the name.
             Content::Declared(listing) if listing.id != id => true,
-            // A deletion writes the tombstone first, so even a pipeline that is still listed may be deleted.
+            // A deletion first writes a tombstone under a separate key, and only then frees the name. So even
+            // a pipeline that is still declared under its name may be deleted.
             _ => self.has_tombstone(name, id).await?,
         })
     }
 
-    /// Whether the pipeline with this id has a tombstone. Returns false if the bucket is missing.
+    /// Whether the list of pipelines has a tombstone for this pipeline, which records its deletion. Returns
+    /// false if the list is missing.
     pub(crate) async fn has_tombstone(&self, name: &str, id: u64) -> Result<bool, Error> {
         let has_list = self.stream_info::<Value>(READ, &list_name(self.settings())).await?.is_some();
-        // A tombstone is an empty delete marker, so it is enough that its key was ever written.
+        // A tombstone has no value, so it is enough that its key was ever written.
         Ok(has_list && self.slot(&tombstone_key(name, id)).await?.content != Content::Vacant)
     }
 
@@ -161,7 +163,7 @@ impl Nats {
         loop {
             let page_request = json!({"subjects_filter": ">", "offset": keys.len()});
             let info = self.call_api::<Value>(READ, subject.clone(), &page_request).await?;
-            let info = info.map_err(|error| explain(READ, &error))?;
+            let info = info.map_err(|error| convert_api_error(READ, &error))?;
             let Some(subjects) = info["state"]["subjects"].as_object() else { return Ok(keys) };
             keys.extend(subjects.keys().map(|subject| subject.replacen(&prefix, "", 1)));
             let total_keys = info["total"].as_u64().unwrap_or(0);
@@ -189,17 +191,17 @@ impl Nats {
 
     /// Writes a key, and notifies the other nodes. Returns false if a concurrent write changed the key first.
     async fn write(&self, action: &'static str, key: &str, message: PublishMessage) -> Result<bool, Error> {
-        self.connected(action).await?;
+        self.wait_until_connected(action).await?;
         if let Err(error) = self.send_confirmed(key, message).await {
             if is_conflict(&error) {
                 return Ok(false);
             }
             if let Some(refusal) = refusal_of(&error) {
-                return Err(explain(action, refusal));
+                return Err(convert_api_error(action, refusal));
             }
             return Err(self.unanswered(action, error));
         }
-        self.announce().await;
+        self.announce_list_change().await;
         Ok(true)
     }
 
@@ -243,18 +245,20 @@ fn refusal_of(error: &PublishError) -> Option<&jetstream::Error> {
     std::error::Error::source(error)?.downcast_ref::<jetstream::Error>()
 }
 
-/// Decodes the message under a key of the bucket: a listing, or a delete marker. A listing of an earlier
-/// release has no time of change, and gets the time at which NATS stored it.
+/// Decodes an entry of the list of pipelines. The message is a pipeline's `Listing`, or marks a deletion.
 fn read_slot(message: &StreamMessage) -> Result<Slot, serde_json::Error> {
     let written_micros = (message.time.unix_timestamp_nanos() / 1000) as u64;
     let slot = Slot { written_micros, revision: message.sequence, ..Slot::default() };
-    // A listing has no such header, or has `PUT` in it. Any other operation is a delete marker.
-    if message.headers.get(OPERATION).is_some_and(|operation| operation.as_str() != "PUT") {
-        // An earlier release's marker is empty. It becomes `null` here, and so has no id.
+    // In a listing, the `OPERATION` header is missing or `PUT`. Any other value marks a deletion.
+    let operation = message.headers.get(OPERATION);
+    let is_delete_marker = operation.is_some_and(|operation| operation.as_str() != "PUT");
+    if is_delete_marker {
+        // Earlier releases write an empty payload. Parsing it fails, and the id is then `None`.
         let marker: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
         return Ok(Slot { content: Content::Deleted(marker["id"].as_u64()), ..slot });
     }
     let value: Value = serde_json::from_slice(&message.payload)?;
+    // Earlier releases write no `changed_micros`. Then use the time at which NATS stored the message.
     let is_legacy = value["changed_micros"].is_null();
     let mut listing = Listing::deserialize(value)?;
     if is_legacy {

@@ -35,8 +35,8 @@ fn parse_addresses(addresses: &[String]) -> Result<(Vec<ServerAddr>, Option<&str
 }
 
 impl Access {
-    /// Returns the servers' addresses, and the options for logging in and for TLS. A login in an address
-    /// moves to the options, because the NATS client ignores credentials in a URL.
+    /// Returns the servers' addresses, and the options for logging in and for TLS. The NATS client ignores a
+    /// login in an address, such as `user:password@`, so this moves that login to the options.
     pub(crate) fn options(&self, addresses: &[String]) -> Result<(Vec<ServerAddr>, ConnectOptions), Error> {
         let (servers, login) = parse_addresses(addresses)?;
         let mut options = self.login(login)?;
@@ -161,8 +161,11 @@ impl File<'_> {
     }
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
-        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.read()?.as_bytes()).collect();
-        all.ok().filter(|all| !all.is_empty()).ok_or_else(|| self.error("the file contains no certificate"))
+        let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.read()?.as_bytes()).collect();
+        match parsed {
+            Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+            _ => Err(self.error("the file contains no certificate")),
+        }
     }
 }
 

@@ -132,7 +132,7 @@ impl Nats {
     }
 
     pub(crate) fn wait_for_connection(&self, action: &'static str) -> Result<(), Error> {
-        self.block_on(async || self.connected(action).await)
+        self.block_on(async || self.wait_until_connected(action).await)
     }
 
     /// Waits until the client is connected. After `REQUEST_TIMEOUT`, this fails with the cause that
@@ -140,7 +140,7 @@ impl Nats {
     ///
     /// Call this before sending a request. While disconnected, the client would queue the request, which
     /// could then take effect long after it has timed out.
-    pub(crate) async fn connected(&self, action: &'static str) -> Result<(), Error> {
+    pub(crate) async fn wait_until_connected(&self, action: &'static str) -> Result<(), Error> {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         while self.client.connection_state() != State::Connected {
             if Instant::now() >= deadline {
@@ -158,13 +158,13 @@ impl Nats {
     /// Returns the error for a request that got no response. NATS doesn't respond to a forbidden request, so
     /// a recent permission violation counts as the cause.
     pub(crate) fn unanswered(&self, action: &'static str, error: impl std::fmt::Display) -> Error {
-        match lock(&self.link).denial.clone().filter(|(_, time)| time.elapsed() < 2 * REQUEST_TIMEOUT) {
-            Some((reason, _)) => {
+        match lock(&self.link).denial.clone() {
+            Some((reason, denied_at)) if denied_at.elapsed() < 2 * REQUEST_TIMEOUT => {
                 let remedy = "let the NATS user publish and subscribe to `disruptor.>`, `$JS.>`, `$KV.>` \
                               and `_INBOX.>`";
                 Error::Refused { action, reason, remedy }
             }
-            None => Error::nats(action, error),
+            _ => Error::nats(action, error),
         }
     }
 
@@ -189,7 +189,7 @@ impl Nats {
     /// timeout.
     pub(crate) fn wait_for_declarations(&self, limit: Duration) -> bool {
         self.block_on(async || {
-            let Ok(mut changes) = self.client().subscribe(self.changes()).await else {
+            let Ok(mut changes) = self.client().subscribe(self.list_change_subject()).await else {
                 // Wait anyway, so that a caller that calls this in a loop doesn't spin.
                 tokio::time::sleep(limit).await;
                 return false;
@@ -199,14 +199,14 @@ impl Nats {
     }
 
     /// Returns the subject on which changes of the list of pipelines are announced.
-    fn changes(&self) -> String {
+    fn list_change_subject(&self) -> String {
         format!("disruptor.{}.declared", self.settings().cluster)
     }
 
     /// Tells all nodes that the list of pipelines has changed.
-    pub(crate) async fn announce(&self) {
+    pub(crate) async fn announce_list_change(&self) {
         // The other nodes also poll, so a lost notification is harmless.
-        let _ = self.client().publish(self.changes(), Default::default()).await;
+        let _ = self.client().publish(self.list_change_subject(), Default::default()).await;
     }
 
     pub(crate) fn client(&self) -> &Client {
@@ -231,8 +231,8 @@ impl Nats {
     }
 }
 
-/// Returns the options of a connection that keeps reconnecting. The connection counts its disconnects in
-/// `disconnects`, and stores the last permission violation in `link`.
+/// Extends `login` to the options of a connection that keeps reconnecting. The connection counts its
+/// disconnects in `disconnects`, and stores the last permission violation in `link`.
 fn lasting_options(
     login: ConnectOptions,
     disconnects: watch::Sender<u64>,
@@ -256,12 +256,18 @@ fn lasting_options(
         })
         // Two unanswered pings close the connection to a dead server.
         .ping_interval(Duration::from_secs(1))
-        // The first two attempts have no delay. If the local NATS server fails, a leader therefore
-        // connects to another server before the standbys conclude that the leader's process has exited.
-        .reconnect_delay_callback(|attempts| {
-            let delayed = attempts.saturating_sub(2).min(100) as u32;
-            (Duration::from_millis(20) * delayed).min(MAX_RECONNECT_DELAY)
-        })
+        .reconnect_delay_callback(reconnect_delay)
+}
+
+/// Returns the delay before an attempt to connect. It grows by 20 ms with each attempt, up to a maximum.
+fn reconnect_delay(attempts: usize) -> Duration {
+    // The first attempts have no delay. If a leader's NATS server fails, the leader must reach another server
+    // quickly, or the standbys conclude that its process has exited.
+    const IMMEDIATE_ATTEMPTS: usize = 2;
+    // This limit only keeps the cast from overflowing.
+    const MAX_STEPS: usize = 100;
+    let steps = attempts.saturating_sub(IMMEDIATE_ATTEMPTS).min(MAX_STEPS) as u32;
+    (Duration::from_millis(20) * steps).min(MAX_RECONNECT_DELAY)
 }
 
 /// Signals when the connection to a NATS server is lost.
@@ -283,8 +289,9 @@ impl Disconnects {
     }
 }
 
-/// Keeps moving the client back to the nearest server. That is the one at `address`, the first URL in the
-/// settings, which is preferred because it shares this node's machine.
+/// Runs forever, and moves the client back to the nearest server whenever it is connected to another one. The
+/// nearest server is the one at `address`, the first URL in the settings. It is preferred because it shares
+/// this node's machine.
 async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
     let mut backoff = Backoff::new(2 * MIN_NEAREST_DELAY, MAX_NEAREST_DELAY);
     let mut pause = MIN_NEAREST_DELAY;
@@ -292,7 +299,8 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
         // The nearest server's name is unknown until `probe_nearest` has stored it in `link`.
         let known_nearest = lock(&link).nearest.clone();
         let current_server = client.server_info().server_name;
-        if known_nearest.as_ref() == Some(&current_server) {
+        let is_on_nearest = known_nearest.as_ref() == Some(&current_server);
+        if is_on_nearest {
             backoff.reset();
             pause = MIN_NEAREST_DELAY;
         } else if let Some(probe) = probe_nearest(&login, &address, &link).await {
@@ -349,19 +357,20 @@ async fn diagnose(client: Client, login: ConnectOptions, servers: Vec<ServerAddr
 async fn find_fault(login: &ConnectOptions, servers: &[ServerAddr]) -> Option<Fault> {
     let attempts = futures_util::future::join_all(servers.iter().map(|address| fault_of(login, address)));
     let faults = attempts.await.into_iter().flatten();
-    // A fault with a remedy sorts first: a server that rejects us tells more than one that is down.
+    // Prefer a fault with a remedy (`false` sorts first). A server that rejects us tells more than a server
+    // that is down.
     faults.min_by_key(|fault| fault.remedy.is_none())
 }
 
 /// Tries to connect to one server, and returns the fault if that fails.
 async fn fault_of(login: &ConnectOptions, address: &ServerAddr) -> Option<Fault> {
     let error = login.clone().connect(address.clone()).await.err()?;
-    Some(Fault { reason: format!("{}: {error}", address.as_url_str()), remedy: hint(&error) })
+    Some(Fault { reason: format!("{}: {error}", address.as_url_str()), remedy: remedy_for(&error) })
 }
 
-/// Returns what the operator must fix if retrying can't help, as with a wrong login or certificate. Returns
-/// `None` for any other error.
-fn hint(error: &ConnectError) -> Option<&'static str> {
+/// Returns what the operator must fix, for an error that retrying can't cure, such as a wrong login or
+/// certificate. Returns `None` for any other error.
+fn remedy_for(error: &ConnectError) -> Option<&'static str> {
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation | ConnectErrorKind::Authentication => Some(
             "provide a valid NATS login: in the address (`nats://user:password@host`), or with \

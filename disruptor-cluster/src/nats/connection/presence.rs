@@ -106,9 +106,9 @@ async fn respond(client: Client, subject: String) -> Option<()> {
     }
 }
 
-/// Pings a node, and tells `exited` whether that node has exited, until nobody watches any more. Returns
-/// `None` if the NATS client closes first. `lease` is the leader's lease, after which an absence no longer
-/// counts as an exit.
+/// Keeps pinging a node on `subject`, and publishes in `exited` whether that node has exited. Ends once
+/// `exited` has no receivers, or with `None` if the NATS client closes first. A node that has been absent for
+/// longer than `lease`, the leader's lease, no longer counts as exited.
 async fn ping(client: Client, subject: String, lease: Duration, exited: watch::Sender<bool>) -> Option<()> {
     let inbox = client.new_inbox();
     let statistics = client.statistics();
@@ -124,9 +124,13 @@ async fn ping(client: Client, subject: String, lease: Duration, exited: watch::S
                 // Relaxed: the counter guards no other data.
                 let connection = statistics.connects.load(Ordering::Relaxed);
                 let has_exited = evidence.add(is_absent, connection, lease, Instant::now());
-                exited.send_if_modified(|known| std::mem::replace(known, has_exited) != has_exited);
+                exited.send_if_modified(|published| {
+                    let has_changed = *published != has_exited;
+                    *published = has_exited;
+                    has_changed
+                });
             }
-            // While disconnected, the client would queue the pings.
+            // Ping only while connected, because a disconnected client would queue the pings.
             _ = ticks.tick() => if client.connection_state() == State::Connected {
                 client.publish_with_reply(subject.clone(), inbox.clone(), Bytes::new()).await.ok()?;
             },
@@ -151,7 +155,8 @@ impl Evidence {
             *self = Self { seen_on: Some(connection), absent_since: None };
             return false;
         }
-        let absence = now - *self.absent_since.get_or_insert(now);
+        let absent_since = *self.absent_since.get_or_insert(now);
+        let absence = now - absent_since;
         // An absence counts only if the other node has responded since our last connect to NATS. Otherwise it
         // may be reconnecting too, or may run an older release that never responds to pings.
         let was_seen_on_this_connection = self.seen_on == Some(connection);

@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::Nats;
-use super::api::explain;
+use super::api::convert_api_error;
 use crate::{Error, Settings};
 
 /// The list's size limit, for accounts that require one: enough for thousands of definitions.
@@ -55,7 +55,8 @@ impl Nats {
         })
     }
 
-    /// Does the work of `provision_log`, and raises an existing log's size limit if that is below `keep`.
+    /// Opens a pipeline's log. A missing log is created, unless the pipeline was deleted or replaced. An
+    /// existing log's size limit is raised if it is below the setting `keep`.
     async fn open_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
         const ACTION: &str = "open the log";
         let name = log_name(self.settings(), pipeline, id);
@@ -109,11 +110,12 @@ impl Nats {
         self.block_on(async || self.delete_log(pipeline, id).await)
     }
 
-    /// Repairs the settings of the list and of these pipelines' logs. Returns one warning for each problem
-    /// that remains, however many streams have it.
+    /// Repairs the settings of the JetStream streams that hold the list of pipelines and the logs of
+    /// `pipelines`, each given by name and id. Returns one warning for each problem that remains, even if
+    /// several streams have that problem.
     pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
-        // The list's size limit is never raised, hence the minimum of 0.
+        // Any size limit will do for the list.
         let list =
             Expected { title: "the list of pipelines".to_owned(), name: list_name(settings), min_limit: 0 };
         let logs = pipelines.iter().map(|(name, id)| Expected {
@@ -121,12 +123,14 @@ impl Nats {
             name: log_name(settings, name, *id),
             min_limit: self.keep_bytes(),
         });
-        let checks = stream::iter([list].into_iter().chain(logs)).map(|expected| async move {
-            let cause = self.check_stream(&expected.name, expected.min_limit).await;
-            cause.map(|cause| Problem { title: expected.title, cause })
+        let list_and_logs = [list].into_iter().chain(logs);
+        let checks = stream::iter(list_and_logs).map(|expected| async move {
+            let cause = self.check_stream(&expected.name, expected.min_limit).await?;
+            Some(Problem { title: expected.title, cause })
         });
-        let found: Vec<_> = self.block_on(async || checks.buffered(PARALLEL_REQUESTS).collect().await);
-        warn_once_per_cause(found.into_iter().flatten())
+        let problems: Vec<Option<Problem>> =
+            self.block_on(async || checks.buffered(PARALLEL_REQUESTS).collect().await);
+        warn_once_per_cause(problems.into_iter().flatten())
     }
 
     /// Makes at most one repair to a stream: raises its replica count if that is too low, or otherwise raises
@@ -168,8 +172,9 @@ impl Nats {
             deny_delete: true,
             ..Config::default()
         };
-        // The `?` is for a request that got no response. `explain` converts JetStream's own error response.
-        self.add_stream(ACTION, &config).await?.map_err(|error| explain(ACTION, &error))
+        // `add_stream` fails if there is no response. The response itself may be an error from JetStream.
+        let response = self.add_stream(ACTION, &config).await?;
+        response.map_err(|error| convert_api_error(ACTION, &error))
     }
 
     /// Creates the pipeline list as a key-value bucket. A bucket is a stream with one subject for each key,
@@ -197,7 +202,7 @@ impl Nats {
             config.max_bytes = LIST_BYTES.min(self.keep_bytes());
             response = self.add_stream(ACTION, &config).await?;
         }
-        response.map_err(|error| explain(ACTION, &error))
+        response.map_err(|error| convert_api_error(ACTION, &error))
     }
 
     /// Creates a stream, unless it exists. The inner error is JetStream's error response.
@@ -217,14 +222,16 @@ impl Nats {
     /// Changes a stream's settings. They are passed as JSON, to preserve fields that the client doesn't know.
     async fn update_stream(&self, action: &'static str, name: &str, config: &Value) -> Result<(), Error> {
         let response = self.call_api::<IgnoredAny>(action, format!("STREAM.UPDATE.{name}"), config).await?;
-        response.map(drop).map_err(|error| explain(action, &error))
+        response.map(drop).map_err(|error| convert_api_error(action, &error))
     }
 
     pub(crate) async fn delete_log(&self, pipeline: &str, id: u64) -> Result<(), Error> {
         const ACTION: &str = "remove the log";
         let subject = format!("STREAM.DELETE.{}", log_name(self.settings(), pipeline, id));
         match self.call_api::<IgnoredAny>(ACTION, subject, &serde_json::json!({})).await? {
-            Err(error) if error.error_code() != ErrorCode::STREAM_NOT_FOUND => Err(explain(ACTION, &error)),
+            Err(error) if error.error_code() != ErrorCode::STREAM_NOT_FOUND => {
+                Err(convert_api_error(ACTION, &error))
+            }
             _ => Ok(()),
         }
     }
@@ -254,9 +261,12 @@ fn warn_once_per_cause(problems: impl Iterator<Item = Problem>) -> Vec<String> {
 
 /// Returns a warning if a stream's `info` shows that fewer than `wanted` of its replicas are online.
 fn describe_offline_replicas(info: &Value, wanted: usize) -> Option<String> {
-    // NATS doesn't list the replica that has responded. That one is online, and is the 1 in the sum below.
-    let others = info["cluster"]["replicas"].as_array().into_iter().flatten();
-    let online = 1 + others.filter(|other| is_online(other)).count();
+    let online_others = match info["cluster"]["replicas"].as_array() {
+        Some(others) => others.iter().filter(|other| is_online(other)).count(),
+        None => 0,
+    };
+    // NATS doesn't list the replica that has responded, which is online too.
+    let online = online_others + 1;
     if online >= wanted {
         return None;
     }
@@ -274,8 +284,8 @@ fn is_online(replica: &Value) -> bool {
     // `active` is the time since the replica was last heard from.
     let silent_nanos = replica["active"].as_u64().unwrap_or(0);
     if silent_nanos == 0 {
-        // NATS also reports 0 for a server that has never responded. `current`, which says that the replica
-        // is up to date, tells the two cases apart.
+        // 0 can mean either "just now" or "never". So rely on `current`, which says whether the replica is up
+        // to date.
         return replica["current"] == true;
     }
     // NATS is slow to mark a killed server as offline, so a long silence counts as offline too.

@@ -8,9 +8,8 @@
 //!
 //! The *log* is the replicated log in JetStream, and a *record* is one of its messages. A *term* is the time
 //! of one elected leader, and is *established* once a majority has stored it. The *checkpoint* is a replica's
-//! replication state, which it *stores* in a file to survive a restart. `checkpoint.log` is the number of the
-//! log's last record, and `checkpoint.next` is the sequence after the log's last event. The *host* is the
-//! application that uses the stream.
+//! replication state, which it *stores* in a file to survive a restart. `checkpoint.next` is the sequence
+//! after the log's last event. The *host* is the application that uses the stream.
 
 use std::time::Duration;
 
@@ -18,7 +17,6 @@ use tokio::time::Instant;
 
 use super::{Leading, LoggedNotes, Sample};
 use crate::Error;
-use crate::nats::node::Next;
 use crate::nats::rpc::{Ack, Beat, TermBeat};
 use crate::nats::stamp::Mark;
 use crate::replication::Role;
@@ -37,45 +35,46 @@ impl Leading<'_> {
         MIN_ISOLATION.max(self.node.lease() * 2)
     }
 
-    /// Records a standby's ack, which says what the standby has synced. Returns false if the standby has
-    /// accepted a later term, in which case this leader must step down.
-    pub(super) fn handle_ack(&mut self, ack: Ack) -> bool {
-        // Ballots order the terms. Another term with the same ballot counts as later too.
-        let is_of_other_term = ack.term != self.term.id;
-        let reveals_later_term = is_of_other_term && ack.ballot >= self.term.ballot;
+    /// Whether the standby that sent `ack` has accepted a later term than this leader's. Ballots order the
+    /// terms, but a different term with an equal ballot counts as later too.
+    pub(super) fn reveals_later_term(&self, ack: &Ack) -> bool {
+        ack.term != self.term.id && ack.ballot >= self.term.ballot
+    }
+
+    /// Records a standby's ack, which says what the standby has synced.
+    pub(super) fn record_ack(&mut self, ack: Ack) {
         self.remember_divergence(&ack);
-        self.voters.handle_ack(ack, self.checkpoint.next, self.checkpoint.log, Instant::now());
-        !reveals_later_term
+        self.voters.handle_ack(ack, self.checkpoint.next, self.checkpoint.last_record, Instant::now());
     }
 
     /// Adds the divergence that an ack reports, if any, to the checkpoint. A divergence means that two
     /// replicas have acknowledged different events. It stops all commits until an operator resolves it.
     fn remember_divergence(&mut self, ack: &Ack) {
         // A standby of an earlier release reports only the sequence at which it differs from this leader.
-        // Build the whole divergence from that.
-        let from_sequence = ack.diverges_at.map(|from| {
+        let legacy_divergence = ack.diverges_at.map(|from| {
             let nodes = [ack.node.clone(), self.node.own_name().to_owned()];
             Divergence { nodes, from, ballot: ack.ballot }
         });
-        let divergence = ack.divergence.as_ref().or(from_sequence.as_ref());
-        let has_changed = self.checkpoint.remember(divergence);
-        self.must_store |= has_changed;
+        let divergence = if ack.divergence.is_some() { &ack.divergence } else { &legacy_divergence };
+        let has_changed = self.checkpoint.remember_divergence(divergence.as_ref());
+        if has_changed {
+            self.must_store_checkpoint = true;
+        }
     }
 
-    /// Commits the events and notes that are ready, and starts serving once all events from earlier leaders
-    /// are committed. Nothing is committed if replicas have diverged, or before the term is accepted.
+    /// Commits the events and notes (small saved values) that are ready, and starts serving once all events
+    /// from earlier leaders are committed. Nothing is committed if replicas have diverged, or before this
+    /// leader's term is established.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
-        // The checkpoint has a change that must be on disk before the next commit, such as new voters.
-        if self.must_store {
-            self.store().await?;
+        if self.must_store_checkpoint {
+            self.store_checkpoint().await?;
         }
         if self.checkpoint.divergence.is_some() {
             return Ok(());
         }
-        let is_established = self.checkpoint.is_ranked();
-        // Under `quorum`, a majority must accept the term first, so that no earlier leader can commit any
-        // more.
-        if !is_established {
+        if !self.is_term_established() {
+            // Under `quorum`, a majority must accept the term before it is established. From then on, no
+            // earlier leader can commit.
             if !self.is_term_accepted() {
                 return Ok(());
             }
@@ -89,18 +88,24 @@ impl Leading<'_> {
         Ok(())
     }
 
+    /// Whether this term is marked as established. On the term's own leader, "ranked" means just that.
+    fn is_term_established(&self) -> bool {
+        self.checkpoint.is_ranked_by_last_term()
+    }
+
     /// Whether enough replicas have accepted this term. Only `quorum` needs any: a majority of the voters.
     fn is_term_accepted(&self) -> bool {
         !self.node.is_quorum() || self.voters.is_established(&self.term.voters)
     }
 
-    /// Stores that this term is accepted, and announces that to the standbys.
+    /// Marks this term as established, because enough replicas have accepted it. Stores that in the
+    /// checkpoint, and announces it to the standbys.
     async fn establish_term(&mut self) -> Result<(), Error> {
         tracing::debug!(pipeline = self.node.name, epoch = self.term.ballot.epoch, "the term is established");
-        // `set_ranked` marks the term as established. It has that name because elections then rank this
-        // replica by this term.
-        self.checkpoint.set_ranked();
-        self.store().await?;
+        // The checkpoint has no flag for "established". The term counts as established once elections rank
+        // this replica by it.
+        self.checkpoint.rank_by_last_term();
+        self.store_checkpoint().await?;
         self.beat().await;
         Ok(())
     }
@@ -108,24 +113,22 @@ impl Leading<'_> {
     /// Whether this leader has yet to serve, isn't stepping down, and has committed all events from earlier
     /// leaders.
     fn may_begin_serving(&self) -> bool {
-        let is_stepping_down = self.end.is_some();
-        // `basis.end` is the sequence after the last event that this replica had when it was elected.
-        !self.has_begun && !is_stepping_down && self.stream.committed() >= self.term.basis.end
+        let events_end_at_election = self.term.basis.end;
+        !self.has_begun_serving
+            && !self.is_stepping_down()
+            && self.stream.committed() >= events_end_at_election
     }
 
     /// Makes the stream accept events, tells the host that it leads, and announces that in the status and in
     /// a heartbeat.
     async fn begin_serving(&mut self) {
-        assert!(
-            self.checkpoint.is_ranked() && self.checkpoint.is_leader(),
-            "only an established term serves"
-        );
-        self.has_begun = true;
+        assert!(self.is_term_established() && self.checkpoint.is_leader(), "only an established term serves");
+        self.has_begun_serving = true;
         self.stream.lead();
         self.node.host.lead();
         self.publish_status();
         // If an operator has asked to resolve a divergence in this replica's favour, that request is done.
-        self.node.end_resolving();
+        self.node.end_resolve_request();
         self.beat().await;
     }
 
@@ -133,12 +136,12 @@ impl Leading<'_> {
     fn commit_events(&mut self) -> Result<(), Error> {
         let logged_end = self.checkpoint.next;
         let committed_end = if self.node.is_quorum() {
-            let Some(synced_end) = self.voters.synced(&self.term.voters, logged_end) else {
+            let Some(end_on_majority) = self.voters.synced(&self.term.voters, logged_end) else {
                 // No majority has caught up with this term yet.
                 return Ok(());
             };
             // A commit is never taken back, even if the voters report less.
-            synced_end.max(self.stream.committed())
+            end_on_majority.max(self.stream.committed())
         } else {
             logged_end
         };
@@ -150,69 +153,73 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// Confirms the notes that have reached the log, which wakes the callers that saved them. Under `quorum`,
-    /// a majority of the voters must have stored the notes first, so that no later leader lacks them.
+    /// Confirms the notes (small saved values) that have reached the log, which wakes the callers that saved
+    /// them. Under `quorum`, a majority of the voters must have the notes first, so that no later leader
+    /// lacks them.
     fn commit_notes(&mut self) {
-        let Some(LoggedNotes { count, record }) = self.logged_notes else { return };
-        if !self.node.is_quorum() || self.majority_has_record(record) {
+        let Some(LoggedNotes { count, record }) = self.uncommitted_notes else { return };
+        // A replica that has the log record with the number `record` has the notes too.
+        let is_replicated = !self.node.is_quorum() || self.majority_has_record(record);
+        if is_replicated {
             self.notes.confirm(count);
-            self.logged_notes = None;
-        } else if self.counts_only_once_stored() && self.stored_log < record {
-            // The leader doesn't count towards the majority until its stored checkpoint covers `record`. So
-            // store the checkpoint now, in the background.
-            self.begin_storing();
+            self.uncommitted_notes = None;
+        } else if self.needs_stored_checkpoint_to_count() && self.stored_checkpoint_record < record {
+            // The leader itself counts towards the majority only once its checkpoint on disk covers `record`.
+            self.begin_storing_checkpoint();
         }
     }
 
-    /// Whether a majority of the voters has this record, which has reached the log.
+    /// Whether a majority of the voters has the record with the number `record`, which is already in the log.
     fn majority_has_record(&self, record: u64) -> bool {
-        // The leader has the record, but may count only with `stored_log`, the last record in the checkpoint
-        // on its disk.
-        let own_record = if self.counts_only_once_stored() { self.stored_log } else { record };
-        self.voters.has_record(&self.term.voters, own_record, record)
+        // The leader wrote `record`, so it counts as having it, unless only its stored checkpoint counts.
+        let own_last_record =
+            if self.needs_stored_checkpoint_to_count() { self.stored_checkpoint_record } else { record };
+        self.voters.is_record_on_majority(&self.term.voters, own_last_record, record)
     }
 
-    /// Whether the leader counts towards a record's majority only once its stored checkpoint covers that
-    /// record. That is so with three or more voters: after a crash, an election sees only that checkpoint.
-    fn counts_only_once_stored(&self) -> bool {
+    /// Whether the leader counts towards a log record's majority only after storing its checkpoint. This
+    /// applies with three or more voters, because an election after a crash sees only the stored checkpoint.
+    fn needs_stored_checkpoint_to_count(&self) -> bool {
         self.term.voters.len() >= MIN_QUORUM_VOTERS
     }
 
-    /// Makes the stream refuse events while too many voters have full disks, and accept them again
-    /// afterwards. The consumers' acks are still replicated, so that retention can make room.
+    /// Makes the stream refuse events for as long as too many voters have full disks. The consumers' acks are
+    /// still replicated meanwhile, so that retention can make room.
     ///
     /// A disk is full if it has only its [reserve](crate::nats::room) left. Events are refused only under
     /// `quorum`, with at least three voters.
-    pub(super) fn refuse_events_without_room(&mut self) {
+    pub(super) fn refuse_events_if_disks_are_full(&mut self) {
         let voters = &self.term.voters;
         let is_leader_full = self.node.room.uses_reserve;
-        // `needed_full` returns the voters with full disks. It returns none if they aren't needed, because
-        // the voters that have room and keep up form a majority.
-        let full = match self.node.is_quorum() && voters.len() >= MIN_QUORUM_VOTERS {
-            true => self.voters.needed_full(voters, is_leader_full, self.isolation_timeout(), Instant::now()),
-            false => Vec::new(),
+        let needs_majority = self.node.is_quorum() && voters.len() >= MIN_QUORUM_VOTERS;
+        let full_voters = if needs_majority {
+            let timeout = self.isolation_timeout();
+            self.voters.full_voters_needed_for_majority(voters, is_leader_full, timeout, Instant::now())
+        } else {
+            Vec::new()
         };
-        if full != self.full_voters {
-            self.full_voters = full;
-            // With no full voters, `full_disks` is `None`, which ends the refusal.
-            self.source.refuse_events(self.full_disks());
+        if full_voters != self.full_voters {
+            self.full_voters = full_voters;
+            // With no full voters, the reason is `None`, which ends the refusal.
+            self.source.refuse_events(self.refusal_reason());
         }
     }
 
     /// Returns the reason for refusing events, if full disks make the leader refuse them.
-    fn full_disks(&self) -> Option<String> {
-        (!self.full_voters.is_empty()).then(|| {
-            format!(
-                "the disk is full on {}, so no events are accepted; let lagging groups and stages catch up, \
-                 lower the retention, or free some space",
-                self.full_voters.join(", ")
-            )
-        })
+    fn refusal_reason(&self) -> Option<String> {
+        if self.full_voters.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "the disk is full on {}, so no events are accepted; let lagging groups and stages catch up, \
+             lower the retention, or free some space",
+            self.full_voters.join(", ")
+        ))
     }
 
     /// Whether JetStream has been unresponsive for so long that another node may have taken over.
     pub(super) fn is_isolated(&self) -> bool {
-        self.contact.elapsed() > self.isolation_timeout()
+        self.jetstream_responded_at.elapsed() > self.isolation_timeout()
     }
 
     /// Returns why no events can be acknowledged now, or `None` if they can. The first of these reasons wins:
@@ -236,12 +243,10 @@ impl Leading<'_> {
 
     /// Hands over leadership if this node's disk has failed or its host isn't ready, provided that another
     /// node can take over.
-    pub(super) fn check_fitness(&mut self) {
-        // Call this before the early return, because it also updates `was_ready`, the last time at which this
-        // node was seen to be ready.
+    pub(super) fn hand_over_if_unfit(&mut self) {
+        // Call this before the early return, because it also updates `last_ready_at`.
         let unreadiness = self.lasting_unreadiness();
-        let is_stepping_down = self.end.is_some();
-        if is_stepping_down {
+        if self.is_stepping_down() {
             return;
         }
         let reason = self.stream.unavailable().or_else(|| self.node.host.problem()).or(unreadiness);
@@ -249,33 +254,31 @@ impl Leading<'_> {
         let Some(successor) = self.voters.successor(self.node.lease(), Instant::now()) else { return };
         self.node.host.log(&format!("this server hands over to `{successor}`: {reason}"));
         self.withdraw_as_candidate();
-        // Step down. Pending events get up to four leases to reach the log, and this node then reopens the
-        // stream as a standby.
-        self.begin_end(Some(successor), self.node.lease() * 4, Next::Open);
+        self.begin_handover_to(successor);
     }
 
     /// Keeps this node from leading again for a while. A node with a full disk also stays unready until it
     /// has room, so that replicas with full disks don't keep handing over to each other.
     fn withdraw_as_candidate(&mut self) {
         self.node.set_unfit();
-        // If the journal takes no events, mark the disk as full with `uses_reserve`. That is only a guess, so
-        // `check_room` then looks at the disk, and clears the mark if there is room.
+        // If the stream is rejecting events, assume that the disk is full, which is what `uses_reserve`
+        // means. `stop_using_reserve_if_room` then checks the disk, and clears the flag if there is room.
         if self.stream.unavailable().is_some() {
             self.node.room.uses_reserve = true;
         }
-        self.node.check_room();
+        self.node.stop_using_reserve_if_room();
     }
 
     /// Returns why this node isn't ready, once that has lasted for a while. If the node is ready, this
-    /// records the current time in `was_ready`.
+    /// records the current time in `last_ready_at`.
     fn lasting_unreadiness(&mut self) -> Option<String> {
         let Some(reason) = self.node.readiness().reason() else {
-            self.was_ready = Instant::now();
+            self.last_ready_at = Instant::now();
             return None;
         };
         // Wait a little before handing over. The application may be about to fail on the standbys for the
         // same reason, and they need time to report that.
-        let has_waited = self.was_ready.elapsed() >= self.node.lease() * 2 / 3;
+        let has_waited = self.last_ready_at.elapsed() >= self.node.lease() * 2 / 3;
         has_waited.then_some(reason)
     }
 
@@ -287,53 +290,51 @@ impl Leading<'_> {
         let has_earlier_version = self.voters.has_earlier_version(&self.term.voters, self.node.lease(), now);
         self.notes.save_whole_groups(has_earlier_version);
         self.plan_voter_change(now);
-        // Sample the log's end. Later plans count a replica that has reached the sample as caught up.
-        if now - self.recent.at >= self.node.lease() / 5 {
-            self.recent = Sample { at: now, next: self.checkpoint.next };
+        // Refresh `log_end_sample` now and then. A replica may become a voter only once it has all events
+        // below `log_end_sample.next`.
+        if now - self.log_end_sample.at >= self.node.lease() / 5 {
+            self.log_end_sample = Sample { at: now, next: self.checkpoint.next };
         }
     }
 
-    /// Sets `next_voters` if adding or removing a voter is due and allowed now. The leader's loop makes that
-    /// change once no record is in flight.
+    /// Plans to add or remove a voter, if that is due and allowed now. The leader's loop makes that change
+    /// once no record is in flight.
     fn plan_voter_change(&mut self, now: Instant) {
         self.forget_stored_voter_change();
-        let is_stepping_down = self.end.is_some();
-        // `is_lost` means that a record may be lost, and that the leader has yet to read the log back.
-        if self.awaits_last_voter_change() || is_stepping_down || self.is_lost {
+        if self.awaits_last_voter_change() || self.is_stepping_down() || self.must_read_log_back {
             return;
         }
-        // A new voter must have reached a recent end of the log.
-        let recent_end = self.recent.next;
+        // `recent_end` is where the log's events ended a moment ago. A new voter must have got that far.
+        let recent_end = self.log_end_sample.next;
         let due_change = self.voters.change(&self.term.voters, recent_end, self.node.lease(), now);
-        self.next_voters = due_change.filter(|voters| self.may_change_voters_to(voters));
+        self.planned_voters = due_change.filter(|voters| self.may_change_voters_to(voters));
     }
 
-    /// Clears `voters_record`, the number of the record with the last change of the voters, once a majority
-    /// has stored that record. This allows the next change.
+    /// Allows the next change of the voters, once a majority has stored the record with the last change.
     fn forget_stored_voter_change(&mut self) {
-        if let Some(record) = self.voters_record
-            && self.voters.has_record(&self.term.voters, self.stored_log, record)
+        if let Some(record) = self.pending_voters_record
+            && self.voters.is_record_on_majority(&self.term.voters, self.stored_checkpoint_record, record)
         {
-            self.voters_record = None;
+            self.pending_voters_record = None;
         }
     }
 
     /// Whether the next voter change must wait until a majority has stored the last one.
     fn awaits_last_voter_change(&self) -> bool {
-        let is_last_change_unstored = self.voters_record.is_some();
-        // Two voters don't wait. Their majority includes both, so a failed voter could never be removed.
+        let is_last_change_unstored = self.pending_voters_record.is_some();
+        // With exactly two voters, don't wait. A majority of two is both, so if the other voter has failed,
+        // the wait would never end, and that voter could never be removed.
         is_last_change_unstored && self.term.voters.len() != 2
     }
 
-    /// Whether the leader may make `voters` the new voters. Normally, a majority must have accepted its term
-    /// first.
-    fn may_change_voters_to(&self, voters: &Roster) -> bool {
-        let is_established = self.checkpoint.is_ranked();
-        // The exception is for two voters, if the other one fails before it accepts the term. This node may
-        // then become the only voter, since it could have won the election alone. That doesn't apply to a
-        // term that restarts the log instead of continuing it (`is_rebuild`).
-        let may_continue_alone = voters.len() == 1 && !self.term.is_rebuild;
-        is_established || may_continue_alone
+    /// Whether the leader may replace the current voters with `new_voters`. Normally its term must be
+    /// established first, which means that a majority has accepted the term.
+    fn may_change_voters_to(&self, new_voters: &Roster) -> bool {
+        // With two voters, the term is never established if the other voter fails before accepting it. This
+        // node may then become the only voter, because it could have won the election alone. The exception is
+        // a term that rebuilds the log, because that election needs every vote.
+        let may_continue_alone = new_voters.len() == 1 && !self.term.is_rebuild;
+        self.is_term_established() || may_continue_alone
     }
 
     /// Sends a heartbeat with the last record that JetStream has acknowledged.
@@ -350,12 +351,15 @@ impl Leading<'_> {
                 ballot: self.term.ballot,
                 term: self.term.id,
                 checksum: record.checksum,
-                is_established: self.checkpoint.is_ranked(),
+                is_established: self.is_term_established(),
                 is_serving: self.is_serving,
                 committed: self.stream.committed(),
             };
-            let beat =
-                Beat { epoch: self.checkpoint.epoch(), log: record.number, next: self.checkpoint.next };
+            let beat = Beat {
+                epoch: self.checkpoint.epoch(),
+                last_record: record.number,
+                next: self.checkpoint.next,
+            };
             self.node.rpc.beat(beat, term, self.checkpoint.divergence.as_ref()).await;
         }
     }
@@ -374,18 +378,18 @@ impl Leading<'_> {
     /// acknowledge events reports itself as a standby, so that clients fail fast.
     pub(super) fn publish_status(&mut self) {
         let obstacle = self.obstacle();
-        self.is_serving = self.has_begun && obstacle.is_none() && !self.has_handed_over;
+        self.is_serving = self.has_begun_serving && obstacle.is_none() && !self.has_handed_over;
         let serious_warning = self.update_warnings();
         let problem = obstacle.or_else(|| self.last_error.clone()).or(serious_warning);
         self.publish_role(problem);
     }
 
-    /// Updates the node's warnings. Returns the first that also counts as a problem of the status: full
-    /// disks, or a state that is too large to replicate.
+    /// Updates the node's warnings, and returns the most serious one for the status's `problem`: full disks,
+    /// or else a state that is too large to replicate. Lagging voters are only a warning.
     fn update_warnings(&mut self) -> Option<String> {
         let large_state = self.backlog.problem().map(|problem| problem.to_string());
         let lapse = self.lapse_warning();
-        let full_disks = self.full_disks();
+        let full_disks = self.refusal_reason();
         self.node.warnings = [full_disks.clone(), large_state.clone(), lapse].into_iter().flatten().collect();
         full_disks.or(large_state)
     }
@@ -394,18 +398,20 @@ impl Leading<'_> {
     /// The status names this node as the leader only while it serves.
     fn publish_role(&mut self, problem: Option<String>) {
         let leader = if self.is_serving { self.checkpoint.leader.as_ref() } else { None };
-        // The sequence after the last replicated event. Under `quorum`, being in the log isn't enough.
-        let next = if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
+        // Under `quorum`, an event counts as replicated once it is committed. Otherwise it counts once it is
+        // in the log, whose events end at `checkpoint.next`.
+        let replicated_end =
+            if self.node.is_quorum() { self.stream.committed() } else { self.checkpoint.next };
         // "Attached" means that the log continues this replica's events, which is always so on the leader.
         let is_attached = true;
         let events_end = self.source.limit();
-        // `show` updates the response to election polls.
-        self.node.show(self.checkpoint, events_end, is_attached);
+        self.node.publish_standing(self.checkpoint, events_end, is_attached);
         self.node.publish_status(self.is_serving, |status| {
             status.role = if leader.is_some() { Role::Leader } else { Role::Standby };
-            (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
+            status.leader = leader.map(|leader| leader.node.clone());
+            status.url = leader.map(|leader| leader.url.clone());
             status.epoch = self.checkpoint.epoch();
-            status.next = next;
+            status.next = replicated_end;
             status.lag = 0;
             status.problem = problem;
         });

@@ -9,54 +9,51 @@ use crate::Error;
 use crate::nats::record::Record;
 
 impl Leading<'_> {
-    /// Adds the consumers' progress and saved states to the backlog.
-    pub(super) fn gather(&mut self) -> Result<(), Error> {
-        // `saved` counts the notes saved so far. Read it before gathering, so that the backlog covers at
-        // least that many. `commit_gathered_notes` confirms this count once the backlog is in the log.
-        self.gathered_notes = self.notes.saved();
-        let size = self.record_size();
+    /// Adds the consumers' progress and saved states to the backlog of updates for the log. The states
+    /// include the notes, which are small values that callers save in the stream.
+    pub(super) fn gather_updates(&mut self) -> Result<(), Error> {
+        // `gathered_note_count` notes will later be confirmed as replicated. Read that count before
+        // gathering, so that it can't include a note that the backlog has missed.
+        self.gathered_note_count = self.notes.saved();
+        let size = self.max_record_bytes();
         self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
     }
 
     /// Whether the consumers' progress may be added to the backlog now.
-    pub(super) fn may_gather(&self) -> bool {
-        // The progress is gathered for the last time when the closed stream has been read to its end.
-        let is_stream_exhausted = self.has_all;
+    pub(super) fn may_gather_updates(&self) -> bool {
         // Gather only into an empty backlog, which bounds memory use. Meanwhile, the source keeps just the
-        // latest state and position of each consumer.
-        self.backlog.is_empty() && !is_stream_exhausted
+        // latest state and position of each consumer. Once the stream is exhausted (closed, and read to its
+        // end), its final progress has been gathered already.
+        self.backlog.is_empty() && !self.is_stream_exhausted
     }
 
     /// Sends the backlog's next record, if it has one and a record may be sent now.
     pub(super) async fn send_backlog_record(&mut self) -> Result<(), Error> {
-        // Dead letters are read from the disk one page at a time. This queues the next page, if it is due.
-        self.backlog.refill(self.source, self.record_size())?;
-        // `take` holds back an update that refers to events that haven't been sent to the log yet.
-        if self.has_room()
-            && let Some(update) = self.backlog.take(self.source.next_sequence())
+        self.backlog.refill_dead_letters(self.source, self.max_record_bytes())?;
+        // An update is ready once the events that it refers to have been sent to the log.
+        if self.may_send_record()
+            && let Some(update) = self.backlog.take_ready(self.source.next_sequence())
         {
             let record = Record::from(update);
             let message = self.encoder.record(&record);
-            self.send(message, Content::Consumers(record), None).await;
+            self.send(message, Content::Consumers(record)).await;
         }
         Ok(())
     }
 
-    /// Begins to commit the notes that were gathered, once the whole backlog has reached the log. This sends
-    /// no notes. It stores their count in `logged_notes`, with the log's last record. `commit` confirms them
-    /// at once or, under `quorum`, when a majority of the voters has that record.
+    /// Begins to commit the notes (small saved values) that were gathered into the backlog, once the whole
+    /// backlog has reached the log.
     pub(super) async fn commit_gathered_notes(&mut self) -> Result<(), Error> {
-        if self.logged_notes.is_some() {
-            // Earlier notes still wait for their commit, so leave `logged_notes` as it is. Moving it to a
-            // later record for each new note would postpone that commit for as long as new notes arrive.
+        if self.uncommitted_notes.is_some() {
+            // Earlier notes are still waiting for their commit. Adding the new notes would make all of them
+            // wait for a later log record, so under a steady flow of notes, none would ever be committed.
             return Ok(());
         }
-        let count = self.gathered_notes;
-        // Both are running totals. `sent_notes` counts the notes whose commit has already begun.
-        let has_new_notes = count > self.sent_notes;
+        let count = self.gathered_note_count;
+        let has_new_notes = count > self.logged_note_count;
         if has_new_notes && self.is_backlog_in_log() {
-            self.sent_notes = count;
-            self.logged_notes = Some(LoggedNotes { count, record: self.checkpoint.log });
+            self.logged_note_count = count;
+            self.uncommitted_notes = Some(LoggedNotes { count, record: self.checkpoint.last_record });
             self.commit().await?;
         }
         Ok(())

@@ -27,50 +27,61 @@ impl Leading<'_> {
         self.node.cluster.client().max_payload()
     }
 
-    /// Whether another record may be sent now. Apart from the limits on what is in flight, nothing is sent
-    /// after a lost record, or while the first record of an epoch or a handover record is in flight.
-    pub(super) fn has_room(&self) -> bool {
+    /// Whether another record may be sent now. The records in flight, which JetStream hasn't acknowledged
+    /// yet, must be below the limits on bytes and count. And the leader must know what the log has.
+    pub(super) fn may_send_record(&self) -> bool {
         let last = self.flights.back().map(|flight| &flight.content);
+        // The first record of an epoch, or a handover record, blocks all others while it is in flight.
+        let is_blocked_by_last = matches!(last, Some(Content::Epoch(_) | Content::Handover));
         // While replication exceeds its share of the memory budget, send one record at a time.
         let max_records = if self.is_over_budget { 1 } else { MAX_IN_FLIGHT_RECORDS };
-        !self.is_lost
-            && self.bytes < MAX_IN_FLIGHT_BYTES
+        !self.must_read_log_back
+            && self.bytes_in_flight < MAX_IN_FLIGHT_BYTES
             && self.flights.len() < max_records
-            && !matches!(last, Some(Content::Epoch(_) | Content::Handover))
+            && !is_blocked_by_last
     }
 
-    /// Returns the maximum size of a record, in bytes.
-    pub(super) fn record_size(&self) -> usize {
+    /// Whether every record that was sent is known to be in the log.
+    pub(super) fn have_all_records_arrived(&self) -> bool {
+        self.flights.is_empty() && !self.must_read_log_back
+    }
+
+    pub(super) fn max_record_bytes(&self) -> usize {
         MAX_RECORD_BYTES.min(self.max_message_bytes() / 2)
+    }
+
+    /// Sends a record of the current epoch, without waiting for JetStream's response.
+    pub(super) async fn send(&mut self, message: Bytes, content: Content) {
+        self.send_with_term(message, content, None).await;
     }
 
     /// Sends a record, and adds it to the records in flight, without waiting for JetStream's response. If the
     /// sending fails, the record counts as lost. With a `term`, the record names that term, and starts the
     /// next epoch.
-    pub(super) async fn send(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
+    pub(super) async fn send_with_term(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
         let bytes = message.len();
-        let epoch = self.checkpoint.epoch() + u64::from(term.is_some());
-        // The stamp becomes the record's NATS headers. Its checksum continues that of the previous record.
-        // With `quorum`, it also says which events are committed, for later elections.
+        let current_epoch = self.checkpoint.epoch();
+        let epoch = if term.is_some() { current_epoch + 1 } else { current_epoch };
+        // With `quorum`, the record says which events are committed, for later elections.
         let commit = Commit { next: self.stream.committed(), has_majority: self.has_majority };
-        let stamp = Stamp::new(&message, epoch, self.sent.checksum, term)
+        let commit = if self.node.is_quorum() { Some(commit) } else { None };
+        // The stamp becomes the record's NATS headers. Its checksum continues that of the previous record.
+        let stamp = Stamp::new(&message, epoch, self.last_sent.checksum, term)
             .of_generation(self.term.ballot.generation)
-            .with_commit(self.node.is_quorum().then_some(commit));
-        // JetStream accepts the record only if the log's last record has the number `self.sent.number`.
-        match self.log.append(message, &stamp, self.sent.number).await {
+            .with_commit(commit);
+        // JetStream accepts the record only if the log still ends at `last_sent.number`.
+        match self.log.append(message, &stamp, self.last_sent.number).await {
             Ok(response) => {
-                self.sent = Mark { number: self.sent.number + 1, checksum: stamp.checksum() };
-                // `self.bytes` counts what is in flight. `unstored_bytes` counts what the checkpoint on this
-                // node's disk doesn't cover, and helps `store_if_due` decide when to store it again.
-                self.bytes += bytes;
+                let number = self.last_sent.number + 1;
+                self.last_sent = Mark { number, checksum: stamp.checksum() };
+                self.bytes_in_flight += bytes;
                 self.unstored_bytes += bytes as u64;
-                self.flights.push_back(Flight { response, number: self.sent.number, bytes, stamp, content });
+                self.flights.push_back(Flight { response, number, bytes, stamp, content });
             }
             Err(error) => {
-                // If the record is an update of the consumers, put it back into the backlog of unsent
-                // updates, so that it is sent again.
+                // An update of the consumers returns to the backlog, so that it is sent again.
                 if let Some(update) = content.into_update() {
-                    let size = self.record_size();
+                    let size = self.max_record_bytes();
                     self.backlog.put_back(update, size);
                 }
                 self.mark_lost(&error);
@@ -81,7 +92,7 @@ impl Leading<'_> {
     /// Records that a record may not have reached the log. The leader sends no more until it has read the log
     /// back.
     pub(super) fn mark_lost(&mut self, error: &Error) {
-        self.is_lost = true;
+        self.must_read_log_back = true;
         self.last_error = Some(error.to_string());
     }
 
@@ -94,17 +105,18 @@ impl Leading<'_> {
     ) -> Option<Next> {
         // The leader writes a handover record as its last one, when it steps down.
         let is_handover = matches!(self.flights.front(), Some(Flight { content: Content::Handover, .. }));
+        let expected_number = self.checkpoint.last_record + 1;
         match response {
-            // `checkpoint.log` is the number of the last record that JetStream has stored.
-            Ok(accepted) if accepted.sequence == self.checkpoint.log + 1 => self.finish_oldest_flight(),
-            Ok(_) => self.is_lost = true,
+            Ok(accepted) if accepted.sequence == expected_number => self.finish_oldest_flight(),
+            Ok(_) => self.must_read_log_back = true,
             Err(error) => self.mark_lost(&Error::nats("write to the log", error)),
         }
-        if is_handover && !self.is_lost {
-            // Announce the record with a last heartbeat, so that the next leader reads it immediately. `beat`
-            // would name the checkpoint's record, and the checkpoint stays before a handover record.
-            self.beat_at(self.sent).await;
-            return Some(self.after_end());
+        let is_handover_stored = is_handover && !self.must_read_log_back;
+        if is_handover_stored {
+            // Announce the handover record in a last heartbeat, so that the next leader reads it immediately.
+            // Plain `beat` won't do, because the checkpoint never advances to a handover record.
+            self.beat_at(self.last_sent).await;
+            return Some(self.next_after_step_down());
         }
         // With `quorum`, events are committed only once standbys have acknowledged them. So send the standbys
         // a heartbeat that announces the log's last record now, instead of at the next tick.
@@ -117,45 +129,48 @@ impl Leading<'_> {
     /// Removes the oldest record in flight, which JetStream has stored, and advances the checkpoint past it
     /// unless it is the handover record.
     fn finish_oldest_flight(&mut self) {
-        // `contact` is when JetStream last responded.
-        self.contact = Instant::now();
+        self.jetstream_responded_at = Instant::now();
         self.last_error = None;
         let Flight { number, bytes, stamp, content, .. } = self.flights.pop_front().expect("it was answered");
-        self.bytes -= bytes;
+        self.bytes_in_flight -= bytes;
         match content {
             Content::Events(end) => {
-                self.checkpoint.log = number;
+                self.checkpoint.last_record = number;
                 self.checkpoint.checksum = stamp.checksum();
                 self.checkpoint.next = end;
-                // The delay before a new epoch grows only while no events reach the log.
+                // After a lost record, the leader waits for `backoff` before it tries again. Events have
+                // reached the log now, so go back to the shortest delay.
                 self.backoff.reset();
             }
-            // This is one chunk of a large record of events, so `next`, the end of the log's events, stays.
-            Content::EventPart => {
-                self.checkpoint.log = number;
+            // A chunk of a large record completes no event, so `checkpoint.next` doesn't advance.
+            Content::EventChunk => {
+                self.checkpoint.last_record = number;
                 self.checkpoint.checksum = stamp.checksum();
             }
             Content::Consumers(record) | Content::Epoch(record) => self.advance_past(&record, &stamp),
-            // The checkpoint stays before the handover record, so this node reads it again as a standby. The
-            // record then tells it not to take the lead again.
+            // Leave the checkpoint before the handover record. This node will then read that record as a
+            // standby, and learn from it not to take the lead again.
             Content::Handover => {}
         }
     }
 
-    /// Advances the checkpoint past a record of this term that has reached the log. If the record names other
-    /// voters, they take effect now.
+    /// Advances the checkpoint past a record that this leader has sent, and that has reached the log. If the
+    /// record's `stamp` (its headers) changes the voters, the new voters take effect now.
     pub(super) fn advance_past(&mut self, record: &Record, stamp: &Stamp) {
         self.checkpoint.advance_past(record, stamp);
-        if let Some(term) = stamp.term().filter(|term| term.voters != self.term.voters) {
-            assert!(term.voters.len().abs_diff(self.term.voters.len()) <= 1, "voters change one at a time");
-            self.term = term;
-            // Remember which record names the new voters, until a majority has stored it.
-            self.voters_record = Some(self.checkpoint.log);
-            self.next_voters = None;
-            // Store the new voters before committing anything more. After a restart, the node must know which
-            // voters acknowledged its events.
-            self.must_store = true;
+        // The voters are part of the term, which only the stamp of an epoch's first record carries.
+        let Some(term) = stamp.term() else { return };
+        if term.voters == self.term.voters {
+            return;
         }
+        assert!(term.voters.len().abs_diff(self.term.voters.len()) <= 1, "voters change one at a time");
+        self.term = term;
+        // Remember which record names the new voters, until a majority has stored it.
+        self.pending_voters_record = Some(self.checkpoint.last_record);
+        self.planned_voters = None;
+        // Store the new voters before committing anything more. After a restart, the node must know which
+        // voters acknowledged its events.
+        self.must_store_checkpoint = true;
     }
 }
 

@@ -73,7 +73,7 @@ const MAX_PENDING_EVENTS: u32 = 1 << 17;
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often to check which NATS server leads the log.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const LOG_LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A record that was sent but not yet acknowledged by JetStream.
 struct Flight {
@@ -88,7 +88,7 @@ enum Content {
     /// Events below this sequence.
     Events(Sequence),
     /// A chunk of a large record of events.
-    EventPart,
+    EventChunk,
     /// A record of the backlog.
     Consumers(Record),
     /// The first record of a new epoch.
@@ -119,26 +119,26 @@ struct LoggedNotes {
 
 /// A request for the number of the log's last record, with which an idle leader checks the log.
 struct Probe<'a> {
-    last: LocalBoxFuture<'a, Result<u64, Error>>,
+    request: LocalBoxFuture<'a, Result<u64, Error>>,
     /// The lowest number that an intact log can return.
-    known: u64,
+    last_known_record: u64,
 }
 
 /// When the leader last ticked, and its last record and commit at that time.
 struct Tick {
     at: Instant,
-    log: u64,
+    last_record: u64,
     committed: Sequence,
 }
 
 type Storing = JoinHandle<Result<u64, Error>>;
 
 /// A step-down in progress.
-struct End {
+struct StepDown {
     /// The next leader, if one was named.
-    to: Option<String>,
-    /// The deadline for writing the remaining events to the log.
-    until: Instant,
+    successor: Option<String>,
+    /// When the leader stops waiting for the remaining events to be committed.
+    deadline: Instant,
     then: Next,
 }
 
@@ -150,66 +150,66 @@ struct Leading<'a> {
     source: &'a mut Source,
     checkpoint: &'a mut NatsCheckpoint,
     flights: VecDeque<Flight>,
-    bytes: usize,
+    bytes_in_flight: usize,
     /// The memory of the flights, the backlog and the downloads at the last tick.
     memory: Reservation,
     /// Whether replication exceeds its share of the memory budget. If so, only one record is in flight.
     is_over_budget: bool,
     /// The last record that was sent.
-    sent: Mark,
+    last_sent: Mark,
     /// The term as recorded in the log.
     term: Term,
     voters: Voters,
     /// The number of the record that names the current voters, until a majority has stored it.
-    voters_record: Option<u64>,
+    pending_voters_record: Option<u64>,
     /// The voters planned for the next epoch.
-    next_voters: Option<Roster>,
+    planned_voters: Option<Roster>,
     /// Whether a majority has caught up with this term.
     has_majority: bool,
-    recent: Sample,
+    log_end_sample: Sample,
     /// Whether the host was told to lead, and whether events are being accepted.
-    has_begun: bool,
+    has_begun_serving: bool,
     is_serving: bool,
     has_handed_over: bool,
     /// The voters whose full disks make the leader refuse events.
     full_voters: Vec<String>,
     /// When the host was last seen to be ready.
-    was_ready: Instant,
+    last_ready_at: Instant,
     notes: NoteWatch,
-    /// How many saved notes have been added to the backlog, and how many have been sent from it.
-    gathered_notes: u64,
-    sent_notes: u64,
-    /// Set once the first `sent_notes` notes are in the log, until they are confirmed.
-    logged_notes: Option<LoggedNotes>,
+    /// How many saved notes have been added to the backlog so far, and how many of them are in the log.
+    gathered_note_count: u64,
+    logged_note_count: u64,
+    /// Set once the first `logged_note_count` notes are in the log, until they are confirmed.
+    uncommitted_notes: Option<LoggedNotes>,
     /// When JetStream last responded, and any error since then.
-    contact: Instant,
+    jetstream_responded_at: Instant,
     last_error: Option<String>,
     probe: Option<Probe<'a>>,
     backlog: Backlog,
     /// The unsent records that carry a large record of events. No other record is sent until they are.
-    event_parts: VecDeque<Record>,
+    unsent_chunks: VecDeque<Record>,
     downloads: Downloads,
     encoder: Encoder,
     /// The delay before the next epoch. It grows while no events reach the log.
     backoff: Backoff,
-    /// Whether a record was rejected or got no response. If so, the leader must read the log to see what was
-    /// written.
-    is_lost: bool,
-    end: Option<End>,
+    /// Whether the leader is unsure what the log has, usually because a record was rejected or got no
+    /// response.
+    must_read_log_back: bool,
+    step_down: Option<StepDown>,
     /// Whether the stream is closed and was read to its end.
-    has_all: bool,
-    /// When the checkpoint was stored, and the bytes sent since.
-    stored_at: Instant,
+    is_stream_exhausted: bool,
+    last_background_store_at: Instant,
+    /// The bytes sent that the last background store of the checkpoint doesn't cover.
     unstored_bytes: u64,
     /// Whether the checkpoint must be stored before the next commit.
-    must_store: bool,
+    must_store_checkpoint: bool,
     /// The task that stores the checkpoint, and returns its last record.
     storing: Option<Storing>,
     /// The last record in the stored checkpoint.
-    stored_log: u64,
-    ticked: Tick,
+    stored_checkpoint_record: u64,
+    last_tick: Tick,
     /// When to check next which NATS server leads the log.
-    next_leader_check: Instant,
+    next_log_leader_check: Instant,
     /// The events of the last record.
     batch: Batch,
 }
@@ -227,8 +227,8 @@ impl Node {
     ) -> Result<Next, Error> {
         let mut leading = Leading::new(self, log, stream, source, checkpoint, notes);
         let run_result = leading.run().await;
-        let store_result = leading.store().await;
-        let steps_down_to_stop = leading.after_end() == Next::Stop;
+        let store_result = leading.store_checkpoint().await;
+        let steps_down_to_stop = leading.next_after_step_down() == Next::Stop;
         if steps_down_to_stop || matches!(run_result, Ok(Next::Stop)) {
             // Ignore an error in either result. Otherwise a full disk, on which the checkpoint can't be
             // stored, would keep the node from stopping.
@@ -264,55 +264,54 @@ impl<'a> Leading<'a> {
             // Block the publishers while too many events wait for their commit.
             source.hold(MAX_PENDING_EVENTS);
         }
-        // A consumer group may save only the changes to its state. A voter on an earlier release would ignore
-        // those, so the groups must then save their whole states.
+        // A consumer group normally saves just the changes to its state. A voter on an earlier release
+        // ignores such changes, so if there is one, make the groups save their whole states.
         notes.save_whole_groups(term.voters.has_earlier_version());
-        // The leader checks periodically which NATS server leads the log. Any term but the first may follow a
-        // failover, so delay the first check then: the NATS servers may not have detected yet which of their
-        // peers are down.
-        let is_first_epoch = term.ballot.epoch == 1;
-        let leader_check_delay = if is_first_epoch { Duration::ZERO } else { LEADER_CHECK_INTERVAL / 2 };
+        // Delay the first check of which NATS server leads the log, except in the log's first term. A server
+        // may just have failed, and the other NATS servers may not have noticed yet.
+        let is_first_term = term.ballot.epoch == 1;
+        let first_check_delay = if is_first_term { Duration::ZERO } else { LOG_LEADER_CHECK_INTERVAL / 2 };
         Self {
-            sent: checkpoint.mark(),
-            // If another epoch's record has interrupted the log, no further record counts. As after a lost
-            // record, the leader must then begin a new epoch.
-            is_lost: checkpoint.is_interrupted,
+            last_sent: checkpoint.mark(),
+            // `is_interrupted` means that a late record from an old epoch has landed in the log. Replicas
+            // skip all records after it until a new epoch begins, and reading the log back begins one.
+            must_read_log_back: checkpoint.is_interrupted,
             voters: Voters::new(node.own_name().to_owned(), checkpoint.instance, term.id, now),
             // Treat the term's voters as a change that a majority has yet to store.
-            voters_record: Some(checkpoint.log),
+            pending_voters_record: Some(checkpoint.last_record),
             has_majority: false,
-            next_voters: None,
-            recent: Sample { at: now, next: checkpoint.next },
-            has_begun: false,
+            planned_voters: None,
+            log_end_sample: Sample { at: now, next: checkpoint.next },
+            has_begun_serving: false,
             is_serving: false,
             has_handed_over: false,
             full_voters: Vec::new(),
-            was_ready: now,
+            last_ready_at: now,
             notes,
-            gathered_notes: 0,
-            sent_notes: 0,
-            logged_notes: None,
-            contact: now,
+            gathered_note_count: 0,
+            logged_note_count: 0,
+            uncommitted_notes: None,
+            jetstream_responded_at: now,
             last_error: None,
             probe: None,
             flights: VecDeque::new(),
-            bytes: 0,
+            bytes_in_flight: 0,
             memory: stream.memory().empty(Use::Replication),
             is_over_budget: false,
-            backlog: Backlog::new(checkpoint.dead_letters),
-            event_parts: VecDeque::new(),
+            backlog: Backlog::new(checkpoint.dead_letters_in_log),
+            unsent_chunks: VecDeque::new(),
             downloads: Downloads::default(),
             encoder: Encoder::default(),
             backoff: Backoff::new(MIN_TICK_INTERVAL, node.lease() / 10),
-            end: None,
-            has_all: false,
-            stored_at: now,
+            step_down: None,
+            is_stream_exhausted: false,
+            last_background_store_at: now,
             unstored_bytes: 0,
-            must_store: false,
+            must_store_checkpoint: false,
             storing: None,
-            stored_log: 0,
-            ticked: Tick { at: now, log: 0, committed: 0 },
-            next_leader_check: now + leader_check_delay,
+            stored_checkpoint_record: 0,
+            last_tick: Tick { at: now, last_record: 0, committed: 0 },
+            next_log_leader_check: now + first_check_delay,
             batch: Batch::default(),
             term,
             node,

@@ -10,14 +10,13 @@ use tokio::time::Instant;
 use super::Leading;
 use crate::Error;
 use crate::nats::damage::damage_of;
-use crate::nats::node::Next;
 use crate::nats::rpc::{self, Ask};
 use crate::nats::snapshot::Snapshot;
 use crate::replication::consumers::Letters;
 
 impl Leading<'_> {
-    /// Responds to a standby's request. Damage that this finds is reported to the stream, and returned as an
-    /// error only if the stream must close for a repair.
+    /// Responds to a standby's request. If that reads damaged data, the damage is reported to the stream, and
+    /// the leader carries on unless it must close the stream for a repair. Any other error is returned.
     pub(super) async fn respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         let Err(error) = self.read_and_respond(request).await else { return Ok(()) };
         let Some(damage) = damage_of(&error) else { return Err(error) };
@@ -33,31 +32,32 @@ impl Leading<'_> {
         !has_successor && self.node.healing.is_due_on_leader()
     }
 
-    /// Reads what a standby has asked for and sends it, or begins a handover that it has asked for. Ignores
-    /// requests that can't be decoded, or that are meant for another pipeline or term.
+    /// Carries out a standby's request, and sends the response, if there is one. Ignores requests that can't
+    /// be decoded, or that are meant for another pipeline or term.
     async fn read_and_respond(&mut self, request: async_nats::Message) -> Result<(), Error> {
         if !self.node.rpc.is_own(&request) {
             return Ok(());
         }
-        let Some((ask, wants_pages)) = rpc::decode_both(&request.payload) else {
+        let Some((ask, appended_flag)) = rpc::decode_both(&request.payload) else {
             return Ok(());
         };
-        // Only newer versions ask for a snapshot's dead letters in pages.
-        let is_paged = wants_pages == Some(true);
+        // A newer standby appends `true` to `Ask::Snapshot`, to get the snapshot's dead letters in pages.
+        let is_paged = appended_flag == Some(true);
         let response = self.carry_out(ask, is_paged)?;
-        if let Some((to, response)) = request.reply.zip(response) {
-            self.node.rpc.respond(to, response).await;
+        if let (Some(reply_to), Some(response)) = (request.reply, response) {
+            self.node.rpc.respond(reply_to, response).await;
         }
         Ok(())
     }
 
-    /// Does what a standby has asked for, and returns the response, if there is one.
+    /// Does what a standby has asked for, and returns the response, if there is one. `is_paged` limits a
+    /// snapshot to the first page of its dead letters.
     ///
     /// A response that may be large is kept in `downloads`. This returns its first part, and the standby gets
     /// the others with `Ask::Part`.
     fn carry_out(&mut self, ask: Ask, is_paged: bool) -> Result<Option<Bytes>, Error> {
         // A response must fit into one NATS message, so it has the same size limit as a record of the log.
-        let size = self.record_size();
+        let size = self.max_record_bytes();
         let mut batch = Batch::default();
         let response = match ask {
             Ask::Events { from } => {
@@ -68,8 +68,7 @@ impl Leading<'_> {
                 Some(self.encoder.events(&batch))
             }
             Ask::Stored { term, from, to } if term == self.term.id => {
-                // `whole` means that the batch never ends within a conditional append, so it can exceed
-                // `size`.
+                // This read keeps the events of a conditional append together, so `batch` can exceed `size`.
                 self.source.read_stored_whole(from..to, &mut batch, size)?;
                 self.downloads.begin(self.encoder.events(&batch).into(), size).map(Bytes::from)
             }
@@ -81,15 +80,11 @@ impl Leading<'_> {
                 self.downloads.begin(rpc::encode(&Letters::read(self.source, from)?), size).map(Bytes::from)
             }
             Ask::Part { id, offset } => self.downloads.part(id, offset, size).map(Bytes::from),
-            Ask::Handover { to } if to != self.node.own_name() && self.has_begun => {
-                // `has_begun` means that this node has begun to lead. It now stops accepting events, lets the
-                // pending ones reach the log, hands over to `to`, and reopens the stream as a standby.
-                let limit_for_pending_events = self.node.lease() * 4;
-                self.begin_end(Some(to), limit_for_pending_events, Next::Open);
+            Ask::Handover { to } if to != self.node.own_name() && self.has_begun_serving => {
+                self.begin_handover_to(to);
                 None
             }
-            // Ignore a handover to this node or before it serves, a request for another term, and the
-            // obsolete `Progress`.
+            // Ignore the requests that fail a guard above, and the obsolete `Progress`.
             Ask::Handover { .. } | Ask::Stored { .. } | Ask::DeadLetters { .. } | Ask::Progress => None,
         };
         Ok(response)

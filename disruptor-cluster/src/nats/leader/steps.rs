@@ -1,9 +1,9 @@
 //! The leader's loop: what it may do next, and what it waits for.
 //!
 //! The leader writes *records* to the *log*, which is the stream's copy in JetStream. A record is *in flight*
-//! until JetStream acknowledges it. It is *lost* (`is_lost`) if it was rejected or got no response, and the
-//! leader must then read the log to see what was written. The *backlog* has the unsent updates of the
-//! consumers: their positions, states and notes.
+//! until JetStream acknowledges it. It is *lost* if it was rejected or got no response, and the leader must
+//! then read the log to see what was written. The *backlog* has the unsent updates of the consumers: their
+//! positions, states and notes.
 //!
 //! A *term* is one node's time as the leader, and *ballots* order the terms. A term has one or more *epochs*:
 //! a new one begins after a lost record, and when the voters change.
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::events::OVERHEAD_BYTES;
 use super::flights::first_response;
-use super::storing::finished;
-use super::{LEADER_CHECK_INTERVAL, Leading, recovery};
+use super::storing::wait_for_store;
+use super::{LOG_LEADER_CHECK_INTERVAL, Leading, recovery};
 use crate::Error;
 use crate::nats::node::Next;
 use crate::nats::rpc::{Ack, Heartbeat};
@@ -33,7 +33,7 @@ enum Phase {
     /// The backlog and new events.
     Open,
     /// Only the remaining chunks of a large record of events. No other record may come between them.
-    Chunks,
+    SendingChunks,
     /// Nothing, because a job waits until no record is in flight or lost.
     Draining,
     /// Nothing is in flight or lost, so the waiting job can run.
@@ -41,8 +41,8 @@ enum Phase {
 }
 
 impl Leading<'_> {
-    /// Sends records and commits events until the leadership ends. Returns whether the node then reopens the
-    /// stream or stops.
+    /// Sends records and commits events until the leadership ends. Returns what the node does next: reopen
+    /// the stream, or stop.
     pub(super) async fn run(&mut self) -> Result<Next, Error> {
         let mut inboxes = Inboxes {
             asks: self.node.rpc.subscribe_asks().await?,
@@ -55,20 +55,16 @@ impl Leading<'_> {
             // Each event must fit into one NATS message. Set the limit in every iteration, because NATS may
             // restart with a different maximum message size.
             self.source.limit_event_size(self.max_message_bytes().saturating_sub(OVERHEAD_BYTES));
-            // Refuse new events while too many voters have a full disk.
-            self.refuse_events_without_room();
-            if self.is_lost {
+            self.refuse_events_if_disks_are_full();
+            if self.must_read_log_back {
                 let still_leads = self.recover().await?;
                 if !still_leads {
-                    return Ok(self.after_end());
+                    return Ok(self.next_after_step_down());
                 }
             }
             self.commit().await?;
-            // This does nothing unless a step-down has begun. It returns true if the leader gives up on an
-            // orderly handover.
-            let must_step_down_now = self.hand_over().await;
-            if must_step_down_now {
-                return Ok(self.after_end());
+            if let Some(next) = self.continue_any_step_down().await {
+                return Ok(next);
             }
             if let Some(next) = self.take_step(&mut inboxes).await? {
                 return Ok(next);
@@ -87,9 +83,8 @@ impl Leading<'_> {
                 self.commit_gathered_notes().await?;
                 self.may_send_events()
             }
-            // No new events may be sent. `handle_next` still sends the remaining chunks, and handles the
-            // responses to the records in flight.
-            Phase::Chunks | Phase::Draining => false,
+            Phase::SendingChunks | Phase::Draining => false,
+            // A job, such as a change of the voters, has waited until no record is in flight. It can run now.
             Phase::Drained => {
                 self.run_waiting_job().await;
                 return Ok(None);
@@ -100,40 +95,32 @@ impl Leading<'_> {
 
     /// Returns what this leader may send now.
     fn phase(&self) -> Phase {
-        // `event_parts` has the unsent chunks of events that were too large for one record.
-        if !self.event_parts.is_empty() {
-            return Phase::Chunks;
+        if !self.unsent_chunks.is_empty() {
+            return Phase::SendingChunks;
         }
-        // Two jobs are safe only while no record is in flight. One is the *leader check*, which moves the
-        // log's leadership away from the local NATS server. The other is a change of the voters.
-        let is_job_waiting = self.is_leader_check_due() || self.next_voters.is_some();
+        // Two jobs must wait until no record is in flight: checking which NATS server leads the log, and
+        // changing the voters.
+        let is_job_waiting = self.is_log_leader_check_due() || self.planned_voters.is_some();
         if !is_job_waiting {
             return Phase::Open;
         }
-        if self.flights.is_empty() && !self.is_lost { Phase::Drained } else { Phase::Draining }
+        if self.have_all_records_arrived() { Phase::Drained } else { Phase::Draining }
     }
 
     /// Whether it is time to check which NATS server leads the log.
-    fn is_leader_check_due(&self) -> bool {
-        Instant::now() >= self.next_leader_check
+    fn is_log_leader_check_due(&self) -> bool {
+        Instant::now() >= self.next_log_leader_check
     }
 
     /// Waits for one thing to do, and does it. If that ends the leadership, returns what this node does next.
     /// `may_send` says whether new events may be sent to the log now.
     async fn handle_next(&mut self, inboxes: &mut Inboxes, may_send: bool) -> Result<Option<Next>, Error> {
         let next_tick = self.next_tick();
-        let may_send_chunk = !self.event_parts.is_empty() && self.has_room();
-        // A step-down has begun (`end`), and the closed stream has been read to its end (`has_all`). Commands
-        // that arrive from then on stay queued until this node is a standby.
-        let is_handover_ending = self.end.is_some() && self.has_all;
-        // The less obvious branches:
-        // - `ready(())` completes at once, so a chunk is sent whenever one may be.
-        // - `notes.wait` completes when a note is saved. `gather` adds the unsent updates to the backlog.
-        // - `finished` completes when the checkpoint has been stored in the background.
-        // - `probed` has the answer to an idle leader's check that the log is intact.
-        // - `asks` has the standbys' requests.
+        let may_send_chunk = !self.unsent_chunks.is_empty() && self.may_send_record();
+        // At the end of a step-down, commands stay queued until this node is a standby.
+        let is_step_down_ending = self.is_stepping_down() && self.is_stream_exhausted;
         tokio::select! {
-            response = first_response(&mut self.flights), if !self.is_lost => {
+            response = first_response(&mut self.flights), if !self.must_read_log_back => {
                 return Ok(self.handle_publish_ack(response).await);
             }
             has_events = self.source.wait(), if may_send => {
@@ -141,19 +128,23 @@ impl Leading<'_> {
                     self.send_events().await?;
                 } else {
                     // The stream is closed, and was read to its end.
-                    self.has_all = true;
-                    self.gather()?;
+                    self.is_stream_exhausted = true;
+                    self.gather_updates()?;
                 }
             }
-            () = std::future::ready(()), if may_send_chunk => self.send_event_part().await,
+            // The next chunk of a large record has nothing to wait for.
+            () = std::future::ready(()), if may_send_chunk => self.send_next_chunk().await,
             Some(ack) = inboxes.acks.next() => return Ok(self.handle_standby_ack(&ack)),
             () = tokio::time::sleep_until(next_tick) => self.tick().await?,
-            () = self.notes.wait(self.gathered_notes), if self.may_gather() => self.gather()?,
-            stored = finished(&mut self.storing) => self.stored_log = stored?,
-            is_intact = recovery::probed(&mut self.probe) => self.take_probe(is_intact),
+            // A new note was saved in the stream.
+            () = self.notes.wait(self.gathered_note_count), if self.may_gather_updates() => {
+                self.gather_updates()?;
+            }
+            record = wait_for_store(&mut self.storing) => self.stored_checkpoint_record = record?,
+            is_log_intact = recovery::wait_for_probe(&mut self.probe) => self.finish_probe(is_log_intact),
             Some(beat) = inboxes.beats.next() => return Ok(self.handle_beat(&beat)),
-            Some(ask) = inboxes.asks.next() => self.respond(ask).await?,
-            command = self.node.commands.recv(), if !is_handover_ending => {
+            Some(request) = inboxes.asks.next() => self.respond(request).await?,
+            command = self.node.commands.recv(), if !is_step_down_ending => {
                 return Ok(self.handle_command(command));
             }
         }
@@ -163,22 +154,24 @@ impl Leading<'_> {
     /// Records how far a standby has got. If its ack reveals a later term, this node must step down, and the
     /// result says what it does next.
     fn handle_standby_ack(&mut self, message: &async_nats::Message) -> Option<Next> {
-        let reveals_later_term = Ack::decode(&message.payload).is_some_and(|ack| !self.handle_ack(ack));
-        if reveals_later_term { Some(self.after_end()) } else { None }
+        let ack = Ack::decode(&message.payload)?;
+        let must_step_down = self.reveals_later_term(&ack);
+        self.record_ack(ack);
+        if must_step_down { Some(self.next_after_step_down()) } else { None }
     }
 
     /// Handles a leader's heartbeat. If it comes from a later term, this node must step down, and the result
     /// says what it does next. An idle leader has no other way to notice that another node has taken over.
     fn handle_beat(&mut self, message: &async_nats::Message) -> Option<Next> {
         let Heartbeat { beat, term, .. } = self.node.rpc.read_beat(message)?;
-        match term {
-            Some(term) if term.ballot > self.term.ballot => return Some(self.after_end()),
-            Some(_) => {}
-            // A leader that runs an earlier release sends no term, so only the log can show who leads. If its
-            // epoch is later, setting `is_lost` makes this node read the log.
-            None => self.is_lost |= beat.epoch > self.checkpoint.epoch(),
-        }
-        None
+        let Some(term) = term else {
+            // A leader that runs an earlier release sends no term, so only the log can show who leads.
+            if beat.epoch > self.checkpoint.epoch() {
+                self.must_read_log_back = true;
+            }
+            return None;
+        };
+        if term.ballot > self.term.ballot { Some(self.next_after_step_down()) } else { None }
     }
 
     /// Handles a command. If that ends the leadership at once, returns what this node does next. `command` is
@@ -190,30 +183,30 @@ impl Leading<'_> {
         match command {
             // This node already leads. A scrub could check only the checkpoint, which is rewritten anyway.
             Command::Promote(_) | Command::Scrub => {}
-            Command::Stop(limit) | Command::Restart(limit) => self.begin_end(successor, limit, Next::Stop),
+            Command::Stop(limit) | Command::Restart(limit) => {
+                self.begin_step_down(successor, limit, Next::Stop);
+            }
             Command::Leave(limit) => {
-                // Step down, and reopen the stream as a standby. The node remembers the request, so that it
-                // then leaves the voters.
+                // The node remembers the request, and leaves the voters once it is a standby.
                 self.node.handle_command(Some(command));
-                self.begin_end(successor, limit, Next::Open);
+                self.begin_step_down(successor, limit, Next::Open);
             }
             Command::Resolve(_) => {
                 // An operator makes this replica's history authoritative. Step down at once. The node
                 // remembers the request, and carries it out as a standby.
                 self.node.handle_command(Some(command));
-                return Some(self.after_end());
+                return Some(self.next_after_step_down());
             }
         }
         None
     }
 
-    /// Runs the job that has waited until no record is in flight: the check of which NATS server leads the
-    /// log if that is due, and otherwise the change of the voters.
+    /// Runs one of the two jobs that must wait until no record is in flight.
     async fn run_waiting_job(&mut self) {
-        if self.is_leader_check_due() {
+        if self.is_log_leader_check_due() {
             self.keep_log_leader_away().await;
         } else {
-            // A change of the voters takes a new epoch.
+            // The other job is to change the voters. That is done by beginning a new epoch.
             self.begin_epoch().await;
         }
     }
@@ -223,7 +216,7 @@ impl Leading<'_> {
     /// the pipeline's leader and the log's leader.
     async fn keep_log_leader_away(&mut self) {
         let timeout = self.beat_interval();
-        self.next_leader_check = Instant::now() + LEADER_CHECK_INTERVAL;
+        self.next_log_leader_check = Instant::now() + LOG_LEADER_CHECK_INTERVAL;
         if let Some(server) = self.node.cluster.nearest_server() {
             // If this fails, the next check retries.
             let _ = tokio::time::timeout(timeout, self.log.keep_away_from(&server)).await;

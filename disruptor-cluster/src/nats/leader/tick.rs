@@ -1,7 +1,7 @@
 //! A leader's periodic work, and when it is due.
 //!
-//! A *tick* is one round of that work. The *log* is the replicated log in JetStream, and `checkpoint.log` is
-//! the number of its last record that JetStream has acknowledged.
+//! A *tick* is one round of that work. The *log* is the replicated log in JetStream, and
+//! `checkpoint.last_record` is the number of its last record that JetStream has acknowledged.
 
 use std::time::Duration;
 
@@ -20,51 +20,48 @@ impl Leading<'_> {
 
     /// Returns when the next tick is due. That is sooner if there is a new record or commit to announce.
     pub(super) fn next_tick(&self) -> Instant {
-        let has_news =
-            self.ticked.log != self.checkpoint.log || self.ticked.committed != self.stream.committed();
+        let has_news = self.last_tick.last_record != self.checkpoint.last_record
+            || self.last_tick.committed != self.stream.committed();
         let interval = if has_news { MIN_TICK_INTERVAL } else { self.beat_interval() };
-        self.ticked.at + interval
+        self.last_tick.at + interval
     }
 
     /// Does the leader's periodic work, which includes its heartbeat.
     pub(super) async fn tick(&mut self) -> Result<(), Error> {
-        self.ticked =
-            Tick { at: Instant::now(), log: self.checkpoint.log, committed: self.stream.committed() };
-        // Queue the consumers' latest progress and states, to be sent to the log.
-        if self.may_gather() {
-            self.gather()?;
+        let last_record = self.checkpoint.last_record;
+        self.last_tick = Tick { at: Instant::now(), last_record, committed: self.stream.committed() };
+        if self.may_gather_updates() {
+            self.gather_updates()?;
         }
         self.probe_silent_log();
-        // Free the responses that standbys have stopped downloading.
-        self.downloads.forget_old();
+        self.downloads.forget_idle();
         self.account_for_memory();
-        // Stop using the disk's reserve of free space, if the disk has room again.
-        self.node.check_room();
-        // Hand over if this node's disk has failed, or its application isn't ready.
-        self.check_fitness();
+        self.node.stop_using_reserve_if_room();
+        self.hand_over_if_unfit();
         self.check_voters();
         self.publish_status();
         self.beat().await;
-        // Write the checkpoint, the replication state that survives a restart, to the disk if that is due.
-        self.store_if_due();
+        self.store_checkpoint_if_due();
         Ok(())
     }
 
     /// Begins to check that the log is intact, if JetStream has sent no response for half a lease.
     fn probe_silent_log(&mut self) {
-        // The probe asks JetStream for the number of the log's last record, and the leader's loop awaits the
-        // answer. A number below `known` means that the log has lost records. After a lost record
-        // (`is_lost`), the leader reads the log back anyway.
-        if self.probe.is_none() && !self.is_lost && self.contact.elapsed() >= self.node.lease() / 2 {
-            self.probe = Some(Probe { last: self.log.probe().boxed_local(), known: self.checkpoint.log });
+        if self.probe.is_some() || self.must_read_log_back {
+            return;
+        }
+        let is_log_silent = self.jetstream_responded_at.elapsed() >= self.node.lease() / 2;
+        if is_log_silent {
+            // The leader's loop awaits the request.
+            let request = self.log.probe().boxed_local();
+            self.probe = Some(Probe { request, last_known_record: self.checkpoint.last_record });
         }
     }
 
     /// Counts this leader's buffers against the memory budget, and notes if replication exceeds its share.
     /// While it does, the leader keeps only one record in flight.
     fn account_for_memory(&mut self) {
-        // `self.bytes` is the size of the records in flight.
-        self.memory.resize(self.bytes + self.backlog.bytes() + self.downloads.bytes());
+        self.memory.resize(self.bytes_in_flight + self.backlog.bytes() + self.downloads.bytes());
         let account = self.memory.account();
         self.is_over_budget = account.used(Use::Replication) > account.share(Use::Replication);
     }

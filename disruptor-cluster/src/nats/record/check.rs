@@ -4,7 +4,7 @@
 use disruptor_engine::Event;
 use disruptor_engine::replica::Batch;
 
-use super::{Encoder, Record, fill};
+use super::{Encoder, Record, unpack_events_from};
 
 /// Checks that a message is either refused, or is a record that a standby can apply and encode again.
 ///
@@ -17,9 +17,8 @@ pub fn check_record(message: &[u8]) {
     let again = match &record {
         Record::Events { first, lengths, bytes } => {
             let mut batch = Batch::default();
-            // Unpack the events as a standby does. The last argument is the first sequence to keep. `needs`
-            // returns `first` for this kind of record, so all events are kept.
-            fill(&mut batch, *first, lengths, bytes, record.needs());
+            // For `Record::Events`, `needed_events_end` returns `first`, so this unpacks all events.
+            unpack_events_from(&mut batch, *first, lengths, bytes, record.needed_events_end());
             assert_eq!(batch.end() - batch.first(), lengths.len() as i64);
             for sequence in batch.first()..batch.end() {
                 let event = Event::decode(sequence, batch.get(sequence).expect("it is in the batch"));

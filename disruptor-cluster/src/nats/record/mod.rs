@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::rpc;
 use crate::Error;
 use crate::replication::checkpoint::term::Leader;
-use crate::replication::consumers::{ConsumerProgress, StatePart, Update, furthest};
+use crate::replication::consumers::{ConsumerProgress, StatePart, Update, highest_position};
 
 const FORMAT: u8 = 1;
 const WITH_STATES: u8 = 2;
@@ -96,18 +96,19 @@ impl Record {
     }
 
     /// Returns the sequence below which a replica must have all events before it applies this record.
-    pub(crate) fn needs(&self) -> Sequence {
+    pub(crate) fn needed_events_end(&self) -> Sequence {
         match self {
             Self::Leader(Leader { next, .. }) | Self::State(StatePart { next, .. }) => *next,
             Self::Events { first, .. } => *first,
-            Self::Progress(consumers) => furthest(consumers),
+            Self::Progress(consumers) => highest_position(consumers),
             Self::Handover { .. } | Self::Extension(_) => 0,
         }
     }
 
-    /// Whether this record has no events, but a client may still be waiting for it to be replicated. For
-    /// example, a consumer group's acks and a service's skips are stored as saved states, and are answered
-    /// only once they are replicated. A state counts at its last chunk, which completes it.
+    /// Whether a client may be waiting for this record to be replicated, although the record has no events.
+    /// That is so for the removal of a consumer, and for the last chunk of a saved state. For example, a
+    /// consumer group's acks and a service's skips are stored as saved states, and the client gets its answer
+    /// only once the state is replicated.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
             Self::State(part) => part.is_last(),
@@ -116,28 +117,17 @@ impl Record {
         }
     }
 
-    /// Decodes a JetStream message. Its first two bytes are the format and the compression.
+    /// Decodes a JetStream message.
     pub(crate) fn decode(message: &[u8]) -> Result<Self, Error> {
-        let damaged = || Error::Record { reason: "it is damaged" };
-        let (head, rest) = message.split_at_checked(2).ok_or_else(damaged)?;
-        let plain = match head {
-            [FORMAT | WITH_STATES, PLAIN] => rest.to_vec(),
-            [FORMAT | WITH_STATES, LZ4] => {
-                // Check the declared size first, because a buffer of that size is allocated before the data
-                // is validated.
-                let size = rest.first_chunk().map(|size| u32::from_le_bytes(*size) as usize);
-                if size.is_none_or(|size| size > rest.len() * MAX_LZ4_RATIO) {
-                    return Err(damaged());
-                }
-                lz4_flex::decompress_size_prepended(rest).map_err(|_| damaged())?
-            }
-            _ => return Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
-        };
+        let plain = uncompressed_body(message)?;
         let (mut record, trailing) = postcard::take_from_bytes::<Self>(&plain).map_err(|_| damaged())?;
-        // An extension is sent as an empty `Progress` record, followed by the extension's bytes. If those
-        // don't decode, as with a newer version's extension, return the empty record, which has no effect.
+        // An extension is sent as an empty `Progress` record, followed by the extension's bytes.
         if matches!(&record, Self::Progress(consumers) if consumers.is_empty()) {
-            return Ok(postcard::from_bytes(trailing).map_or(record, Self::Extension));
+            return match postcard::from_bytes(trailing) {
+                Ok(extension) => Ok(Self::Extension(extension)),
+                // There is no extension, or it comes from a newer version. The empty record has no effect.
+                Err(_) => Ok(record),
+            };
         }
         if let Self::Events { first, lengths, bytes } = &mut record {
             // The events' sequences must not be negative or overflow. `trailing` has the events' bytes, so
@@ -147,11 +137,34 @@ impl Record {
             if !sequences_fit || total_length() != trailing.len() {
                 return Err(damaged());
             }
-            let begin = plain.len() - trailing.len();
-            *bytes = Bytes::from(plain).slice(begin..);
+            let trailing_offset = plain.len() - trailing.len();
+            *bytes = Bytes::from(plain).slice(trailing_offset..);
         }
         Ok(record)
     }
+}
+
+/// Returns what follows a message's two-byte header, which names the format and the compression.
+fn uncompressed_body(message: &[u8]) -> Result<Vec<u8>, Error> {
+    let (header, body) = message.split_at_checked(2).ok_or_else(damaged)?;
+    match header {
+        [FORMAT | WITH_STATES, PLAIN] => Ok(body.to_vec()),
+        [FORMAT | WITH_STATES, LZ4] => {
+            // Check the declared size first, because a buffer of that size is allocated before the data is
+            // validated.
+            let size_prefix = body.first_chunk::<4>().ok_or_else(damaged)?;
+            let declared_size = u32::from_le_bytes(*size_prefix) as usize;
+            if declared_size > body.len() * MAX_LZ4_RATIO {
+                return Err(damaged());
+            }
+            lz4_flex::decompress_size_prepended(body).map_err(|_| damaged())
+        }
+        _ => Err(Error::Record { reason: "a newer version wrote it, so upgrade this node" }),
+    }
+}
+
+fn damaged() -> Error {
+    Error::Record { reason: "it is damaged" }
 }
 
 /// Encodes records as messages, reusing its buffers.
@@ -165,13 +178,12 @@ impl Encoder {
     /// Returns the message with the events of a batch.
     pub(crate) fn events(&mut self, batch: &Batch) -> Bytes {
         // The batch has the offset at which each event ends, and the record needs each event's length.
+        let mut lengths = Vec::with_capacity(batch.ends().len());
         let mut begin = 0;
-        let length = |&end: &usize| {
-            let length = end - begin;
+        for &end in batch.ends() {
+            lengths.push((end - begin) as u32);
             begin = end;
-            length as u32
-        };
-        let lengths = batch.ends().iter().map(length).collect();
+        }
         // Serde skips the field `bytes`. `encode` appends the events' bytes after the record instead.
         self.encode(&Record::Events { first: batch.first(), lengths, bytes: Bytes::new() }, batch.bytes())
     }
@@ -188,19 +200,21 @@ impl Encoder {
         }
     }
 
-    /// Returns the message with `record`, followed by the raw bytes in `events`. The message is compressed if
-    /// it is large enough and compression makes it smaller.
-    fn encode(&mut self, record: &Record, events: &[u8]) -> Bytes {
+    /// Returns the message with `record`, followed by the raw bytes in `trailing`. The message is compressed
+    /// if it is large enough and compression makes it smaller.
+    fn encode(&mut self, record: &Record, trailing: &[u8]) -> Bytes {
         let Self { plain, compressed } = self;
-        // Use format 2 only where it is needed, so that a node that knows only format 1 can read all other
-        // records.
+        // Older nodes know only `FORMAT`. Use the newer `WITH_STATES` only for a `State`, so that they can
+        // read all other records.
         let format = if matches!(record, Record::State(_)) { WITH_STATES } else { FORMAT };
         plain.clear();
         *plain = postcard::to_extend(record, std::mem::take(plain)).expect("memory is the only limit");
-        plain.extend_from_slice(events);
+        plain.extend_from_slice(trailing);
         if plain.len() >= MIN_COMPRESSED_BYTES {
-            let room = lz4_flex::block::get_maximum_output_size(plain.len());
-            compressed.resize(room.max(compressed.len()), 0);
+            let worst_case_size = lz4_flex::block::get_maximum_output_size(plain.len());
+            if compressed.len() < worst_case_size {
+                compressed.resize(worst_case_size, 0);
+            }
             let length = lz4_flex::compress_into(plain, compressed).expect("there is enough room");
             if length < plain.len() {
                 // `decode` needs the uncompressed size in front of the compressed data.
@@ -218,23 +232,36 @@ impl Encoder {
 /// The last record returned is an empty `Record::Events` at `end`. It makes a replica join the chunks and
 /// apply their events.
 pub(crate) fn split_events(message: Vec<u8>, end: Sequence, size: usize) -> VecDeque<Record> {
-    // The message is no consumer's state. It is wrapped as one only to reuse the chunks of `StatePart`.
+    // `StatePart` can split a consumer's saved state into chunks. To reuse that code, wrap `message` as the
+    // state of a consumer without a name.
     let all = StatePart::whole(SavedState { consumer: String::new(), next: end, bytes: message });
     let last = Record::Events { first: end, lengths: Vec::new(), bytes: Default::default() };
     all.split(size).map(|part| Record::Extension(Extension::Events(part))).chain([last]).collect()
 }
 
 /// Replaces a batch's events with those of a `Record::Events`, whose fields are `first`, `lengths` and
-/// `bytes`. Events below the sequence `from` are left out.
-pub(crate) fn fill(batch: &mut Batch, first: Sequence, lengths: &[u32], bytes: &[u8], from: Sequence) {
-    batch.begin(from.max(first));
-    let mut begin = 0;
+/// `bytes`.
+pub(crate) fn unpack_events(batch: &mut Batch, first: Sequence, lengths: &[u32], bytes: &[u8]) {
+    unpack_events_from(batch, first, lengths, bytes, first);
+}
+
+/// Like [`unpack_events`], but leaves out the events below the sequence `from`.
+pub(crate) fn unpack_events_from(
+    batch: &mut Batch,
+    first: Sequence,
+    lengths: &[u32],
+    bytes: &[u8],
+    from: Sequence,
+) {
+    let first_kept = from.max(first);
+    batch.begin(first_kept);
+    let mut offset = 0;
     for (sequence, length) in (first..).zip(lengths) {
-        let end = begin + *length as usize;
-        if sequence >= from {
-            batch.push(&bytes[begin..end]);
+        let next_offset = offset + *length as usize;
+        if sequence >= first_kept {
+            batch.push(&bytes[offset..next_offset]);
         }
-        begin = end;
+        offset = next_offset;
     }
 }
 
@@ -278,9 +305,9 @@ mod tests {
             panic!("another record");
         };
         let mut again = Batch::default();
-        fill(&mut again, first, &lengths, &bytes, 0);
+        unpack_events_from(&mut again, first, &lengths, &bytes, 0);
         assert_eq!(again, batch);
-        fill(&mut again, first, &lengths, &bytes, 10);
+        unpack_events_from(&mut again, first, &lengths, &bytes, 10);
         assert_eq!((again.first(), again.get(10), again.end()), (10, Some(&b"event 3"[..]), 507));
     }
 

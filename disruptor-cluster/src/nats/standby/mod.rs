@@ -10,7 +10,7 @@
 //! replica's *rank* in elections is the ballot of the last established term that it has caught up with.
 //!
 //! `self.copy` writes to the local stream. Its *checkpoint* has the term, the rank, and how far the replica
-//! is: `log` is the number of its last record, and `next` the sequence after its last event.
+//! is: the number of its `last_record`, and `next`, the sequence after its last event.
 //!
 //! An ack is a promise, so the events and the checkpoint's [`Promises`] are on the disk before it is sent.
 //!
@@ -39,8 +39,8 @@ use super::rpc::{Ack, Ask, Beat, Heartbeat, RETRY_DELAY, TermBeat};
 use super::stamp::Mark;
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
-use crate::replication::checkpoint::term::{Ballot, Term, majority};
-use read::READ_AHEAD;
+use crate::replication::checkpoint::term::{Ballot, Divergence, Term, majority};
+use read::MAX_CONCURRENT_READS;
 use takeover::Takeover;
 
 /// How often the checkpoint is stored.
@@ -62,45 +62,46 @@ struct Standby<'a> {
     leader_exit: Option<ExitWatch>,
     /// Records received directly from the leader. The standby subscribes only while it is caught up, because
     /// on a slow link these records would delay the older records that it needs.
-    recent: Option<Recent>,
+    record_cache: Option<Recent>,
     /// Whether to ask JetStream for the log's last record. This is needed when there may be records that no
     /// heartbeat has announced.
     must_check_log: bool,
     /// Whether the log doesn't continue this replica's history. If so, the replica can only catch up directly
     /// from a leader.
     is_detached: bool,
-    /// Whether to catch up from the leader now, and when that last failed.
-    joins: bool,
-    join_failed: Option<Instant>,
+    /// Whether a detached replica may catch up from the leader now. It must wait after a failed attempt or a
+    /// divergence.
+    may_catch_up: bool,
+    catch_up_failed_at: Option<Instant>,
     /// Whether the replica has caught up from the leader since it last checked the log.
-    has_just_joined: bool,
+    has_just_caught_up: bool,
     /// Whether the checkpoint's voters come from the log's end or from the leader's snapshot. The stored ones
     /// and those of earlier records may be outdated.
-    knows_voters: bool,
+    knows_current_voters: bool,
     diverged: Option<Diverged>,
     /// How many records to request at once. After an error, this restarts at one, because the link may be
-    /// slow.
-    read_ahead: usize,
+    /// slow. It grows by one with each round.
+    concurrent_reads: usize,
     /// The last record that is known to be written, with its checksum if a leader has announced it.
-    announced: Mark,
+    announced_record: Mark,
     /// The last heartbeat from a leader that this replica may follow.
-    beat: Option<Heard>,
+    last_beat: Option<Heard>,
     /// The sequence after the last event that the leader has announced.
-    announced_end: Sequence,
+    announced_events_end: Sequence,
     /// Whether a heartbeat has arrived since the last ack, and that ack's time and content.
-    owes_ack: bool,
+    has_unacked_beat: bool,
     acked_at: Instant,
-    acked: Ack,
+    last_ack: Ack,
     problem: Option<String>,
-    opened: Instant,
+    opened_at: Instant,
     /// When the checkpoint was stored, and what it promised.
     stored_at: Instant,
     stored_promises: Promises,
     /// Whether records have arrived since the checkpoint was stored.
-    is_unsaved: bool,
+    has_unstored_changes: bool,
     /// Whether the checkpoint must be stored before the next ack. An election compares checkpoints, so they
     /// must cover every note that the replica has confirmed.
-    must_store: bool,
+    must_store_before_ack: bool,
 }
 
 /// The fields of the checkpoint that must be synced to disk before they are reported to the leader.
@@ -128,7 +129,7 @@ struct Diverged {
 #[derive(Clone, Copy)]
 struct Heard {
     at: Instant,
-    term: Option<TermBeat>,
+    term_beat: Option<TermBeat>,
 }
 
 /// What a standby does after an attempt to read.
@@ -166,27 +167,27 @@ impl Node {
             leader_exit: None,
             node: self,
             log,
-            recent: None,
+            record_cache: None,
             must_check_log: true,
             is_detached: copy.checkpoint.needs_snapshot,
-            joins: true,
-            join_failed: None,
-            has_just_joined: false,
-            knows_voters: false,
+            may_catch_up: true,
+            catch_up_failed_at: None,
+            has_just_caught_up: false,
+            knows_current_voters: false,
             diverged: None,
-            read_ahead: READ_AHEAD,
-            announced: Mark::default(),
-            beat: None,
-            announced_end: 0,
-            owes_ack: false,
+            concurrent_reads: MAX_CONCURRENT_READS,
+            announced_record: Mark::default(),
+            last_beat: None,
+            announced_events_end: 0,
+            has_unacked_beat: false,
             acked_at: now,
-            acked: Ack::default(),
+            last_ack: Ack::default(),
             problem: None,
-            opened: now,
+            opened_at: now,
             stored_at: now,
             stored_promises: promises(copy.checkpoint),
-            is_unsaved: false,
-            must_store: false,
+            has_unstored_changes: false,
+            must_store_before_ack: false,
             copy,
         };
         let result = standby.run().await;
@@ -206,11 +207,12 @@ impl Standby<'_> {
     /// says which.
     async fn run(&mut self) -> Result<Next, Error> {
         let mut beats = self.node.rpc.subscribe_beats().await?;
-        // Publish how far this replica is, as the response to other replicas' election polls.
-        self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), !self.is_detached);
+        let events_end = self.copy.replica.next_sequence();
+        let is_attached = !self.is_detached;
+        self.node.publish_standing(self.copy.checkpoint, events_end, is_attached);
         loop {
             self.handle_beats(&mut beats).await;
-            if self.is_behind() {
+            if self.has_more_to_read() {
                 match self.attempt_read().await? {
                     AfterRead::Report => {}
                     AfterRead::Retry => continue,
@@ -222,12 +224,11 @@ impl Standby<'_> {
             if self.may_leave() {
                 return Ok(Next::Stop);
             }
-            // If the application has a lasting problem, this error makes the node reopen the stream.
-            self.check_host()?;
+            self.fail_if_host_stays_unfit()?;
             if self.decide_to_reopen() {
                 return Ok(Next::Open);
             }
-            if let Some(next) = self.handle_next(&mut beats).await? {
+            if let Some(next) = self.handle_next_input(&mut beats).await? {
                 return Ok(next);
             }
         }
@@ -235,15 +236,16 @@ impl Standby<'_> {
 
     /// Reads the next records or takes a step of catching up, and handles the errors that a standby survives.
     async fn attempt_read(&mut self) -> Result<AfterRead, Error> {
-        // Publish the status before reading, because the lag is measured against the last heartbeat. After
-        // the read and its sync, this replica may have all the events that this heartbeat announced. It would
-        // then show no lag, even with a slow disk.
+        // Publish the status before the read, so that a slow disk shows as lag. After the read, this replica
+        // may have every event that the last heartbeat has announced. The lag would then be 0, however long
+        // the disk took.
         self.publish_status();
         match self.read_next().await {
             Ok(None) => Ok(AfterRead::Report),
             Ok(Some(next)) => Ok(AfterRead::End(next)),
             Err(Error::Log) => {
-                // The log doesn't continue this replica's records, so it must catch up from the leader.
+                // The log doesn't continue this replica's records, so the replica must catch up from the
+                // leader.
                 self.detach();
                 Ok(AfterRead::Report)
             }
@@ -258,21 +260,21 @@ impl Standby<'_> {
     /// Decides whether to reopen the stream, because a full disk has room again, or because a repair is due.
     /// Both wait until this replica has caught up with a leader that serves.
     fn decide_to_reopen(&mut self) -> bool {
-        let has_caught_up = !self.is_behind() && self.term_beat().is_some_and(|beat| beat.is_serving);
+        let has_caught_up =
+            !self.has_more_to_read() && self.beat_of_accepted_term().is_some_and(|beat| beat.is_serving);
         if !has_caught_up {
             return false;
         }
-        // If the disk has room again, this call makes the node stop using its reserve of space. The open
-        // stream could still fill that reserve, which is why it must be reopened.
-        let has_room_again = self.node.check_room();
+        // With a full disk, the node may write into its reserve, the space that it normally leaves free.
+        // The open stream keeps that permission, so it must be reopened once there is room again.
+        let has_room_again = self.node.stop_using_reserve_if_room();
         has_room_again || self.node.healing.is_due_on_standby()
     }
 
-    /// Waits for a command, a heartbeat or the time to take over, and handles it. A command may be a request
-    /// to lead, so `ask_to_lead` follows each one. Returns `Next::Lead` if this node has won an election,
-    /// `Next::Stop` if it must stop, and `None` if it remains a standby.
-    async fn handle_next(&mut self, beats: &mut Subscriber) -> Result<Option<Next>, Error> {
-        let election_time = self.due();
+    /// Waits for a command, a heartbeat or the time to take over, and handles it. Returns `Next::Lead` if
+    /// this node has won an election, `Next::Stop` if it must stop, and `None` if it remains a standby.
+    async fn handle_next_input(&mut self, beats: &mut Subscriber) -> Result<Option<Next>, Error> {
+        let election_at = self.next_election_at();
         // Even if nothing happens, return after this time, so that `run` repeats its checks and the status.
         let next_check = Instant::now() + self.node.lease() / 5;
         tokio::select! {
@@ -281,10 +283,11 @@ impl Standby<'_> {
             // doesn't trigger an election.
             biased;
             command = self.node.commands.recv() => {
-                if self.node.handle_command(command) {
+                let must_stop = self.node.handle_command(command);
+                if must_stop {
                     return Ok(Some(Next::Stop));
                 }
-                self.ask_to_lead().await;
+                self.ask_for_handover_if_wanted().await;
             }
             beat = beats.next() => match beat {
                 Some(beat) => self.handle_beat(&beat).await,
@@ -293,8 +296,8 @@ impl Standby<'_> {
             // The leader's process may have exited before announcing its last records, so check the log.
             () = exit_changed(&mut self.leader_exit) => self.must_check_log = true,
             // Don't wait while there is something to read.
-            () = std::future::ready(()), if self.is_behind() => {}
-            () = tokio::time::sleep_until(election_time) => return self.attempt_takeover().await,
+            () = std::future::ready(()), if self.has_more_to_read() => {}
+            () = tokio::time::sleep_until(election_at) => return self.attempt_takeover().await,
             () = tokio::time::sleep_until(next_check) => {}
         }
         Ok(None)
@@ -317,10 +320,15 @@ impl Standby<'_> {
     /// `quorum` consistency. With `async`, a false alarm would lose acknowledged events, so the standby
     /// always waits for the lease to expire.
     fn watch_leader(&mut self) {
-        let leader = self.copy.checkpoint.leader.as_ref().map(|leader| leader.node.as_str());
-        let leader = leader.filter(|node| self.copy.is_quorum && *node != self.node.own_name());
-        if self.leader_exit.as_ref().map(|watch| watch.node.as_str()) != leader {
-            self.leader_exit = leader.map(|node| self.node.cluster.presence.watch(node));
+        let node_to_watch = match &self.copy.checkpoint.leader {
+            Some(leader) if self.copy.is_quorum && leader.node != self.node.own_name() => {
+                Some(leader.node.as_str())
+            }
+            _ => None,
+        };
+        let watched_node = self.leader_exit.as_ref().map(|watch| watch.node.as_str());
+        if watched_node != node_to_watch {
+            self.leader_exit = node_to_watch.map(|node| self.node.cluster.presence.watch(node));
         }
     }
 
@@ -329,10 +337,10 @@ impl Standby<'_> {
         self.leader_exit.as_ref().filter(|watch| watch.has_exited()).map(|watch| watch.node.as_str())
     }
 
-    /// Whether this node was told to leave the cluster, and may stop now. It waits until the leader has
-    /// removed it from the voters, unless it is the only voter or its deadline has passed.
+    /// Whether this node was told to leave the cluster, and may stop now. One of several voters must wait
+    /// until the leader has removed it from the voters, but no longer than until `deadline`.
     fn may_leave(&self) -> bool {
-        let Some(deadline) = self.node.leaves_until else { return false };
+        let Some(deadline) = self.node.leave_deadline else { return false };
         !self.may_be_needed_as_voter() || Instant::now() >= deadline
     }
 
@@ -340,19 +348,19 @@ impl Standby<'_> {
     fn may_be_needed_as_voter(&self) -> bool {
         let voters = self.copy.checkpoint.voters();
         let is_one_of_several = voters.len() > 1 && voters.has_name(self.node.own_name());
-        // Don't trust a list of voters that may be outdated. It may omit this node, although the current list
-        // has this replica, or the one that the node had on an earlier disk.
-        is_one_of_several || !self.knows_voters
+        // If `voters` is outdated, this node may be a voter without knowing it. Its vote may even date from
+        // an earlier disk.
+        is_one_of_several || !self.knows_current_voters
     }
 
     /// Fails if the host reports a problem although the stream has been open for two leases. The stream is
     /// then reopened, and offered to the host again. A node that is leaving skips this check.
-    fn check_host(&self) -> Result<(), Error> {
-        if self.node.leaves_until.is_some() {
+    fn fail_if_host_stays_unfit(&self) -> Result<(), Error> {
+        if self.node.leave_deadline.is_some() {
             return Ok(());
         }
         match self.node.host.problem() {
-            Some(reason) if self.opened.elapsed() >= self.node.lease() * 2 => Err(Error::Unfit { reason }),
+            Some(reason) if self.opened_at.elapsed() >= self.node.lease() * 2 => Err(Error::Unfit { reason }),
             _ => Ok(()),
         }
     }
@@ -371,46 +379,51 @@ impl Standby<'_> {
     /// got, restarts the election timeout, and repeats a pending request for a handover.
     async fn handle_beat(&mut self, message: &async_nats::Message) {
         let Some(Heartbeat { beat, term, divergence }) = self.node.rpc.read_beat(message) else { return };
-        // The leader may report a divergence: two replicas have acknowledged different events. If that is
-        // new, it goes into the checkpoint, which must then be stored.
-        self.must_store |= self.copy.checkpoint.remember(divergence.as_ref());
+        self.note_divergence(divergence.as_ref());
         // Acknowledge every heartbeat, even one from a former leader. The ack tells that node that a later
         // term has begun.
-        self.owes_ack = true;
+        self.has_unacked_beat = true;
         if !self.may_follow(beat, term) {
             return;
         }
         self.allow_catch_up(term);
         if self.restarts_election_timeout(term) {
-            self.takeover.wait_for_leader();
+            self.takeover.restart_timeout();
         }
         self.record_beat(beat, term);
-        self.ask_to_lead().await;
+        self.ask_for_handover_if_wanted().await;
+    }
+
+    /// Records in the checkpoint that two replicas have acknowledged different events, if that is news.
+    fn note_divergence(&mut self, divergence: Option<&Divergence>) {
+        let has_checkpoint_changed = self.copy.checkpoint.remember_divergence(divergence);
+        self.must_store_before_ack |= has_checkpoint_changed;
     }
 
     /// Whether a heartbeat comes from the term that this replica has accepted, or from a later one.
-    fn may_follow(&self, beat: Beat, term: Option<TermBeat>) -> bool {
+    fn may_follow(&self, beat: Beat, term_beat: Option<TermBeat>) -> bool {
         let checkpoint = &self.copy.checkpoint;
-        match term {
-            Some(it) => it.term == checkpoint.term_id() || it.ballot > checkpoint.ballot(),
-            // Earlier versions send no term.
-            None => beat.epoch >= checkpoint.epoch(),
-        }
+        // Earlier versions send no term, so only the epochs can be compared.
+        let Some(term_beat) = term_beat else { return beat.epoch >= checkpoint.epoch() };
+        let is_accepted_term = term_beat.term == checkpoint.term_id();
+        let is_later_term = term_beat.ballot > checkpoint.accepted_ballot();
+        is_accepted_term || is_later_term
     }
 
-    /// Lets this replica try again to catch up from the leader of `term`, unless the last attempt has only
-    /// just failed, or that leader's acknowledged events are known to differ.
-    fn allow_catch_up(&mut self, term: Option<TermBeat>) {
+    /// After a heartbeat, lets this replica try again to catch up from that leader. It must not try if the
+    /// leader's acknowledged events are known to differ from its own, or if the last attempt has just failed.
+    fn allow_catch_up(&mut self, term_beat: Option<TermBeat>) {
         // Earlier versions send no term, which counts as term 0.
-        let term_id = term.map_or(0, |it| it.term);
-        if self.diverged.is_some_and(|diverged| diverged.term == term_id) {
+        let leaders_term = term_beat.map_or(0, |beat| beat.term);
+        let differs_from_leader = self.diverged.is_some_and(|diverged| diverged.term == leaders_term);
+        if differs_from_leader {
             return;
         }
         // A divergence that was found in another term doesn't apply to this leader.
         self.diverged = None;
-        let has_just_failed = self.join_failed.is_some_and(|time| time.elapsed() < RETRY_DELAY);
+        let has_just_failed = self.catch_up_failed_at.is_some_and(|time| time.elapsed() < RETRY_DELAY);
         if !has_just_failed {
-            self.joins = true;
+            self.may_catch_up = true;
         }
     }
 
@@ -421,61 +434,64 @@ impl Standby<'_> {
         if !self.is_detached {
             return true;
         }
-        // A detached replica may still have to reject the new leader, and stand for election itself. So a
-        // heartbeat delays that election only once a majority, or this replica, has accepted its term.
-        beat.is_established || beat.term == self.copy.checkpoint.term_id()
+        // A detached replica can't follow the log. It may have to reject the sender's term, and stand for
+        // election itself. So only a term that is already accepted delays the election.
+        let is_accepted_by_majority = beat.is_established;
+        let is_accepted_by_this_replica = beat.term == self.copy.checkpoint.term_id();
+        is_accepted_by_majority || is_accepted_by_this_replica
     }
 
     /// Records that the leader was heard, and how far its log has got. Unless the replica is detached, this
     /// also clears its last problem, and requests a check of the log if the log seems to be rebuilt.
     fn record_beat(&mut self, beat: Beat, term: Option<TermBeat>) {
-        // A later record may already be known, for example from `check_log`, which asks JetStream directly.
-        if beat.log >= self.announced.number {
-            self.announced = Mark { number: beat.log, checksum: term.and_then(|it| it.checksum) };
+        // A later record may be known already, for example from asking JetStream directly.
+        if beat.last_record >= self.announced_record.number {
+            let checksum = term.and_then(|term| term.checksum);
+            self.announced_record = Mark { number: beat.last_record, checksum };
         }
-        self.beat = Some(Heard { at: Instant::now(), term });
-        self.announced_end = beat.next;
-        if !self.is_detached {
-            let checkpoint = &self.copy.checkpoint;
-            // A leader *rebuilds* a lost log from its own replica. That may have happened if a leader of a
-            // later epoch has fewer records than this replica, which is impossible within one log.
-            let log_may_be_rebuilt = beat.log < checkpoint.log && beat.epoch > checkpoint.epoch();
-            self.must_check_log |= log_may_be_rebuilt;
-            self.problem = None;
+        self.last_beat = Some(Heard { at: Instant::now(), term_beat: term });
+        self.announced_events_end = beat.next;
+        if self.is_detached {
+            return;
         }
+        // Within one log, a leader of a later epoch never has fewer records than this replica. If this leader
+        // has fewer, the log may have been lost, and rebuilt from the leader's replica.
+        let checkpoint = &self.copy.checkpoint;
+        let log_seems_rebuilt = beat.epoch > checkpoint.epoch() && beat.last_record < checkpoint.last_record;
+        self.must_check_log |= log_seems_rebuilt;
+        self.problem = None;
     }
 
-    /// Whether there is work for `read_next`: a check of the log, a step of catching up, or records to read.
-    fn is_behind(&self) -> bool {
+    /// Whether a check of the log, a step of catching up, or a read of records is due.
+    fn has_more_to_read(&self) -> bool {
         if self.must_check_log {
             return true;
         }
         if self.is_detached {
-            // A detached replica can only catch up from the leader. `joins` is false while that must wait,
-            // after a failed attempt or a divergence.
-            return self.joins;
+            // A detached replica can't read the log. It can only catch up from the leader.
+            return self.may_catch_up;
         }
-        self.announced.number > self.copy.checkpoint.log
+        self.announced_record.number > self.copy.checkpoint.last_record
     }
 
     /// Stops reading the log, because it doesn't continue this replica's history.
     fn detach(&mut self) {
         tracing::debug!(pipeline = self.node.name, "the log doesn't continue this replica's history");
         self.is_detached = true;
-        self.knows_voters = false;
+        self.knows_current_voters = false;
         self.must_check_log = false;
-        // Stop receiving the log's new records directly from the leader.
-        self.recent = None;
-        // Catch up from the leader instead, unless its acknowledged events are known to differ.
-        self.joins = self.diverged.is_none();
+        // Dropping the cache ends its subscription to the leader's new records.
+        self.record_cache = None;
+        // Catch up from the leader, unless its acknowledged events are known to differ from this replica's.
+        self.may_catch_up = self.diverged.is_none();
         // The log may have named this node as the winner of an election. That no longer counts.
         self.takeover.has_won = false;
     }
 
     /// Returns the term's fields from the last heartbeat, or `None` unless that heartbeat belongs to the term
     /// that this replica has accepted.
-    fn term_beat(&self) -> Option<TermBeat> {
-        self.beat?.term.filter(|beat| beat.term == self.copy.checkpoint.term_id())
+    fn beat_of_accepted_term(&self) -> Option<TermBeat> {
+        self.last_beat?.term_beat.filter(|beat| beat.term == self.copy.checkpoint.term_id())
     }
 
     /// Waits for the disk, and then reports this replica's progress to the leader, readers and operators.
@@ -484,47 +500,48 @@ impl Standby<'_> {
         self.report_progress().await?;
         // `prepare_ack` stores the checkpoint only if the ack depends on it. Other changes are stored here,
         // after the ack, and at most once in each interval.
-        let is_checkpoint_due = self.is_unsaved && self.stored_at.elapsed() >= CHECKPOINT_INTERVAL;
+        let is_checkpoint_due = self.has_unstored_changes && self.stored_at.elapsed() >= CHECKPOINT_INTERVAL;
         if is_checkpoint_due {
             self.store()?;
         }
         Ok(())
     }
 
-    /// Puts on the disk what the next ack promises to the leader.
+    /// Puts on the disk what the next ack reports to the leader: the events, and the checkpoint's `promises`.
     fn prepare_ack(&mut self) -> Result<(), Error> {
         self.copy.sync()?;
         if self.has_caught_up_with_term() {
-            // From now on, elections rank this replica by that term.
-            self.copy.checkpoint.set_ranked();
+            // From now on, elections compare this replica with others by that term.
+            self.copy.checkpoint.rank_by_last_term();
         }
-        if self.must_store || promises(self.copy.checkpoint) != self.stored_promises {
+        let have_promises_changed = promises(self.copy.checkpoint) != self.stored_promises;
+        if self.must_store_before_ack || have_promises_changed {
             self.store()?;
         }
         Ok(())
     }
 
-    /// Whether a majority has accepted this replica's term, and this replica follows the log and has every
-    /// event that the term's leader had when elected.
+    /// Whether this replica follows the log, and has every event that its term's leader had when elected.
+    /// A majority must also have accepted that term.
     fn has_caught_up_with_term(&self) -> bool {
         let checkpoint = &self.copy.checkpoint;
-        let is_accepted = self.term_beat().is_some_and(|beat| beat.is_established);
+        let majority_has_accepted = self.beat_of_accepted_term().is_some_and(|beat| beat.is_established);
         let has_events = checkpoint.term.as_ref().is_some_and(|term| checkpoint.next >= term.basis.end);
-        is_accepted && !self.is_detached && has_events
+        majority_has_accepted && !self.is_detached && has_events
     }
 
     /// Tells the other replicas, the readers, the host, the leader and operators how far this replica is.
     async fn report_progress(&mut self) -> Result<(), Error> {
         let is_attached = !self.is_detached;
-        // `show` updates this replica's response to the other replicas' election polls.
-        let standing = self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), is_attached);
+        let events_end = self.copy.replica.next_sequence();
+        let standing = self.node.publish_standing(self.copy.checkpoint, events_end, is_attached);
         self.release_to_readers()?;
-        let is_at_end_of_log = is_attached && !self.is_behind();
+        let is_at_end_of_log = is_attached && !self.has_more_to_read();
         if is_at_end_of_log && self.copy.checkpoint.leader.is_some() {
-            // The replica has every announced record, so its list of voters is current, and so are its notes
-            // and saved states. `set_restored` tells the host that it has those notes and states.
-            self.knows_voters = true;
-            self.node.set_restored();
+            // The replica has applied every announced record, so it has the current voters, and the notes and
+            // saved states that belong to its events.
+            self.knows_current_voters = true;
+            self.node.tell_host_restored();
         }
         self.acknowledge(standing.can_lead).await;
         self.publish_status();
@@ -535,29 +552,28 @@ impl Standby<'_> {
     /// most ten times in a lease.
     async fn acknowledge(&mut self, can_lead: bool) {
         let checkpoint = &self.copy.checkpoint;
-        // Report the end of this replica's events only if it has caught up with the term, and follows the
-        // log.
-        let reports_end = checkpoint.is_ranked() && !self.is_detached;
+        // The ack has `next` only if this replica has caught up with its term, and still follows the log.
+        let has_caught_up = checkpoint.is_ranked_by_last_term() && !self.is_detached;
         let ack = Ack {
             node: self.node.own_name().to_owned(),
-            ballot: checkpoint.ballot(),
+            ballot: checkpoint.accepted_ballot(),
             term: checkpoint.term_id(),
-            log: checkpoint.log,
-            next: reports_end.then_some(checkpoint.next),
+            last_record: checkpoint.last_record,
+            next: has_caught_up.then_some(checkpoint.next),
             can_lead,
-            is_leaving: self.node.leaves_until.is_some(),
+            is_leaving: self.node.leave_deadline.is_some(),
             diverges_at: self.diverged.map(|diverged| diverged.from),
             instance: Some(checkpoint.instance),
             is_incomplete: !self.node.host.is_complete(),
             divergence: checkpoint.divergence.clone(),
             uses_reserve: self.node.room.uses_reserve,
         };
-        let is_repeat_due = self.owes_ack && self.acked_at.elapsed() >= self.node.lease() / 10;
-        if ack != self.acked || is_repeat_due {
+        let is_repeat_due = self.has_unacked_beat && self.acked_at.elapsed() >= self.node.lease() / 10;
+        if ack != self.last_ack || is_repeat_due {
             self.node.rpc.ack(&ack).await;
             self.acked_at = Instant::now();
-            self.acked = ack;
-            self.owes_ack = false;
+            self.last_ack = ack;
+            self.has_unacked_beat = false;
         }
     }
 
@@ -567,16 +583,17 @@ impl Standby<'_> {
         if self.is_detached {
             return Ok(());
         }
-        // `committed_end` can decrease, for example when a new term begins. But the events that the local
-        // stream has already committed must stay visible. Under `quorum`, they end at `promised`.
-        let end = self.committed_end().max(self.copy.promised());
+        // The readable end can move back, for example when a new term begins. But acknowledged events must
+        // stay visible.
+        let acknowledged_end = self.copy.acknowledged_end();
+        let end = self.readable_end().max(acknowledged_end);
         Ok(self.copy.source.confirm(end)?)
     }
 
     /// Returns the sequence after the events that readers may see. Under `quorum`, those are the events that
     /// are known to be committed, which no failover can lose. Otherwise they are all events that were read
     /// from the log.
-    fn committed_end(&self) -> Sequence {
+    fn readable_end(&self) -> Sequence {
         let checkpoint = &self.copy.checkpoint;
         if !self.copy.is_quorum {
             return checkpoint.next;
@@ -588,7 +605,7 @@ impl Standby<'_> {
             // committed, even if the leader hasn't announced that.
             return checkpoint.next;
         }
-        let announced = self.term_beat().map_or(0, |beat| beat.committed);
+        let announced = self.beat_of_accepted_term().map_or(0, |beat| beat.committed);
         announced.min(checkpoint.next)
     }
 
@@ -598,18 +615,18 @@ impl Standby<'_> {
         let Some(leader) = &checkpoint.leader else { return false };
         // An `instance` identifies a replica's directory. A node with an emptied disk has a voter's name, but
         // another instance, and so no vote.
-        let both_vote = term.voters.has(&leader.node, Some(leader.instance))
-            && term.voters.has(self.node.own_name(), Some(checkpoint.instance));
+        let both_vote = term.voters.gives_vote_to(&leader.node, Some(leader.instance))
+            && term.voters.gives_vote_to(self.node.own_name(), Some(checkpoint.instance));
         let two_suffice = majority(term.voters.len()) <= 2;
-        // This replica counts only once the term is established and the replica has caught up with it.
-        let has_caught_up = checkpoint.is_ranked();
+        // This replica counts only once a majority has accepted `term`, and the replica has caught up.
+        let has_caught_up = checkpoint.is_ranked_by_last_term();
         let leader_is_another_node = !checkpoint.is_leader();
         both_vote && two_suffice && has_caught_up && leader_is_another_node
     }
 
     /// Asks the leader to hand over to this node, if a promotion was requested. The request is repeated with
     /// each heartbeat, because messages can be lost.
-    async fn ask_to_lead(&mut self) {
+    async fn ask_for_handover_if_wanted(&mut self) {
         if !self.is_detached && self.node.wants_to_lead() {
             self.node.rpc.notify(&Ask::Handover { to: self.node.own_name().to_owned() }).await;
         }
@@ -619,8 +636,8 @@ impl Standby<'_> {
     /// time, because the link may be slow. Returns whether the node should stop.
     async fn pause(&mut self, problem: &Error) -> bool {
         self.must_check_log = true;
-        self.read_ahead = 1;
-        self.recent = None;
+        self.concurrent_reads = 1;
+        self.record_cache = None;
         self.node.pause(problem).await
     }
 
@@ -632,13 +649,12 @@ impl Standby<'_> {
         self.copy.checkpoint.write(self.node.directory())?;
         self.stored_at = Instant::now();
         self.stored_promises = promises(self.copy.checkpoint);
-        self.is_unsaved = false;
-        self.must_store = false;
+        self.has_unstored_changes = false;
+        self.must_store_before_ack = false;
         Ok(())
     }
 
-    /// Returns the problem that the status shows. It is the first of these: the host's problem, a divergence
-    /// between replicas, the standby's own problem, and that this replica isn't a voter yet.
+    /// Returns the problem that the status shows. If there are several, the first one found here wins.
     fn describe_problem(&self) -> Option<String> {
         let checkpoint = &self.copy.checkpoint;
         if let Some(reason) = self.node.host.problem() {
@@ -650,27 +666,35 @@ impl Standby<'_> {
         if let Some(problem) = &self.problem {
             return Some(problem.clone());
         }
-        // `is_lost` means that this node's vote still belongs to its former replica, as after its disk was
-        // emptied. Report that, because a rolling restart must wait until this replica votes. Otherwise
-        // stopping the next node could leave no majority.
-        let voters = &checkpoint.term.as_ref()?.voters;
-        let awaits_vote = self.copy.is_quorum && voters.is_lost(self.node.own_name(), checkpoint.instance);
-        awaits_vote.then(|| "this new replica isn't a voter yet".to_owned())
+        let term = checkpoint.term.as_ref()?;
+        // After this node's disk was emptied, the node has a new replica with a new `instance`, but its vote
+        // still belongs to the old replica. Report that, so that a rolling restart waits until the new
+        // replica votes. Restarting the next node any sooner could leave no majority.
+        if self.copy.is_quorum
+            && term.voters.has_other_instance_for(self.node.own_name(), checkpoint.instance)
+        {
+            return Some("this new replica isn't a voter yet".to_owned());
+        }
+        None
     }
 
-    /// Returns when the last heartbeat arrived, if that was within a lease, and its leader serves in the term
-    /// that this replica has accepted. A leader of an earlier version sends no term, and counts as serving.
+    /// Returns when the last heartbeat arrived. Returns `None` if that was more than a lease ago, or if its
+    /// sender doesn't accept events in the term that this replica has accepted.
     fn serving_leader_heard_at(&self) -> Option<Instant> {
-        let Heard { at, term } = self.beat?;
+        let Heard { at, term_beat } = self.last_beat?;
         let is_recent = at.elapsed() <= self.node.lease();
-        let is_serving = term.is_none_or(|it| it.is_serving && it.term == self.copy.checkpoint.term_id());
-        (is_recent && is_serving).then_some(at)
+        let is_serving = match term_beat {
+            Some(beat) => beat.is_serving && beat.term == self.copy.checkpoint.term_id(),
+            // A leader of an earlier version sends no term, and counts as serving.
+            None => true,
+        };
+        if is_recent && is_serving { Some(at) } else { None }
     }
 
     /// Publishes this standby's leader, lag and problem. It counts as available only if it has no problem,
     /// and has heard within a lease from a leader that serves and still runs.
     fn publish_status(&mut self) {
-        let next = self.status_end();
+        let events_end = self.events_end_for_status();
         let mut problem = self.describe_problem();
         let heard_at = self.serving_leader_heard_at();
         if let Some(at) = heard_at {
@@ -684,21 +708,25 @@ impl Standby<'_> {
         let leader = if self.is_named_leader_outdated() { None } else { checkpoint.leader.as_ref() };
         let leader_runs = leader.is_some() && self.exited_leader().is_none();
         let is_available = problem.is_none() && heard_at.is_some() && leader_runs;
-        let lag = (self.announced_end - checkpoint.next).max(0) as u64;
+        let lag = (self.announced_events_end - checkpoint.next).max(0) as u64;
         self.node.publish_status(is_available, |status| {
-            (status.leader, status.url) = leader.map(|it| (it.node.clone(), it.url.clone())).unzip();
+            status.leader = leader.map(|leader| leader.node.clone());
+            status.url = leader.map(|leader| leader.url.clone());
             status.epoch = checkpoint.epoch();
-            status.next = next;
+            status.next = events_end;
             status.lag = lag;
             status.problem = problem;
         });
     }
 
-    /// Returns the sequence after the events that the status counts: those that were read from the log and,
-    /// under `quorum`, are known to be acknowledged.
-    fn status_end(&self) -> Sequence {
+    /// Returns the sequence after the last event that was read from the log. With `quorum` consistency, only
+    /// events that are known to be acknowledged count.
+    fn events_end_for_status(&self) -> Sequence {
         let read_end = self.copy.checkpoint.next;
-        if self.copy.is_quorum { self.copy.promised().min(read_end) } else { read_end }
+        if !self.copy.is_quorum {
+            return read_end;
+        }
+        self.copy.acknowledged_end().min(read_end)
     }
 
     /// Whether messages from NATS take so long that this standby doesn't know its lag.

@@ -40,7 +40,7 @@ const REJECTED_BID_DELAY: Duration = Duration::from_millis(50);
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// The number of lease periods without a leader during which a node defers to a replica with more events.
-const PATIENT_LEASES: u32 = 4;
+const DEFERRING_LEASES: u32 = 4;
 
 /// After this many lease periods without a leader, a node stands for election even if its host isn't ready.
 const NOT_READY_LEASES: u32 = 2;
@@ -49,16 +49,16 @@ const NOT_READY_LEASES: u32 = 2;
 #[derive(Debug)]
 pub(super) struct Takeover {
     /// The id of the term for which this node has last stood.
-    bid: Option<u64>,
+    last_bid_term: Option<u64>,
     pub(super) has_won: bool,
     /// Whether the last attempt failed because too few replicas responded, or this one lacks events.
-    pub(super) is_blocked: bool,
+    pub(super) was_attempt_blocked: bool,
     /// Whether this node is the designated leader. That is the case if the previous leader has handed over to
     /// it, or if it was the leader before a restart.
-    is_designated: bool,
+    is_designated_leader: bool,
     /// When the leader's last heartbeat arrived. Log records aren't used as a sign of life, because they may
     /// be read long after they were written.
-    heard: Instant,
+    leader_heard_at: Instant,
     /// The earliest time at which this node may stand for election.
     not_before: Instant,
     /// Whether this node has let other nodes stand for election first since the last heartbeat.
@@ -70,47 +70,47 @@ pub(super) struct Takeover {
 
 impl Takeover {
     pub(super) fn new(checkpoint: &NatsCheckpoint, own_name: &str) -> Self {
-        // A node that was the leader before it restarted is designated to lead again. Compare the node name
-        // too. A node that was started from a clone of the leader's disk has the same instance id, but a
-        // different name.
-        let is_designated =
-            checkpoint.is_leader() && checkpoint.leader.as_ref().is_some_and(|it| it.node == own_name);
-        Self { is_designated, ..Self::waiting(None) }
+        // A node that was the leader before it restarted is designated to lead again. `is_leader` is also
+        // true on a clone of the leader's disk, so compare the names too.
+        let has_leaders_name = checkpoint.leader.as_ref().is_some_and(|leader| leader.node == own_name);
+        let is_designated_leader = checkpoint.is_leader() && has_leaders_name;
+        Self { is_designated_leader, ..Self::waiting(None) }
     }
 
-    /// Returns the state of a standby that has just heard from a leader. `bid` is the id of the term for
-    /// which it has last stood.
-    fn waiting(bid: Option<u64>) -> Self {
+    /// Returns the state of a standby that has just heard from a leader. `last_bid_term` is the id of the
+    /// last term for which this node has bid in an election.
+    fn waiting(last_bid_term: Option<u64>) -> Self {
         Self {
-            bid,
+            last_bid_term,
             has_won: false,
-            is_blocked: false,
-            is_designated: false,
-            heard: Instant::now(),
+            was_attempt_blocked: false,
+            is_designated_leader: false,
+            leader_heard_at: Instant::now(),
             not_before: Instant::now(),
             has_given_way: false,
             has_rechecked_log: false,
         }
     }
 
-    /// Restarts the election timeout, because a leader is alive, and forgets the delays and failures of
-    /// earlier attempts to take over. The last bid, whether it has won, and a designation are kept.
-    pub(super) fn wait_for_leader(&mut self) {
-        *self = Self { is_designated: self.is_designated, has_won: self.has_won, ..Self::waiting(self.bid) };
+    /// Restarts the election timeout, because a leader is alive. This also forgets the delays and failures of
+    /// earlier attempts to take over: only the three fields named here keep their values.
+    pub(super) fn restart_timeout(&mut self) {
+        let Self { is_designated_leader, has_won, last_bid_term, .. } = *self;
+        *self = Self { is_designated_leader, has_won, ..Self::waiting(last_bid_term) };
     }
 
-    /// Notes that the replica has caught up from a snapshot. An earlier handover to this node is then
-    /// outdated, so the node no longer counts as the designated leader.
-    pub(super) fn note_snapshot(&mut self) {
-        self.is_designated = false;
+    /// Stops counting this node as the designated leader.
+    pub(super) fn end_designation(&mut self) {
+        self.is_designated_leader = false;
     }
 
     /// Updates the election state from a record that was just applied to `checkpoint`.
-    pub(super) fn note(&mut self, record: &Record, checkpoint: &mut NatsCheckpoint, own_name: &str) {
+    pub(super) fn note_record(&mut self, record: &Record, checkpoint: &mut NatsCheckpoint, own_name: &str) {
         match record {
             Record::Leader(leader) => self.note_leader(leader, checkpoint, own_name),
-            // A handover that names no node designates every node.
-            Record::Handover { to } => self.is_designated = to.as_ref().is_none_or(|to| to == own_name),
+            Record::Handover { to: Some(successor) } => self.is_designated_leader = successor == own_name,
+            // A handover that names no successor lets any node take over, so every node counts as designated.
+            Record::Handover { to: None } => self.is_designated_leader = true,
             Record::Events { .. } | Record::Progress(_) | Record::State(_) | Record::Extension(_) => {}
         }
     }
@@ -118,19 +118,18 @@ impl Takeover {
     /// Updates the election state from a record that names `leader`. The record was already applied to
     /// `checkpoint`, so the checkpoint's term is that leader's.
     fn note_leader(&mut self, leader: &Leader, checkpoint: &mut NatsCheckpoint, own_name: &str) {
-        // This node has won if the term is the one for which it has last stood. It learns that here if the
-        // response to its bid was lost.
-        self.has_won = self.bid == Some(checkpoint.term_id());
+        // The response to this node's bid may have been lost. The node has still won if the record's term is
+        // the one that it has bid for.
+        self.has_won = self.last_bid_term == Some(checkpoint.term_id());
         if self.has_won {
-            // This makes `checkpoint.is_leader()` true, even after a restart.
-            checkpoint.won = checkpoint.term_id();
+            checkpoint.last_won_term = checkpoint.term_id();
         }
-        // `has_won` isn't enough here: the record may belong to a term that this node won before a restart.
-        // `is_leader` covers that case, but is also true on a clone of the leader's disk, so compare names.
+        // Unlike `has_won`, `is_leader` also covers a win from before a restart. But `is_leader` is true on a
+        // clone of the leader's disk as well, so compare the names too.
         let is_this_node = checkpoint.is_leader() && leader.node == own_name;
-        self.is_designated = is_this_node;
+        self.is_designated_leader = is_this_node;
         if !is_this_node {
-            self.wait_for_leader();
+            self.restart_timeout();
         }
     }
 }
@@ -175,9 +174,9 @@ enum Decision {
 
 impl Standby<'_> {
     /// Returns when this node will stand for election, unless it hears from a leader first.
-    pub(super) fn due(&mut self) -> Instant {
+    pub(super) fn next_election_at(&mut self) -> Instant {
         let timeout = self.election_timeout();
-        self.takeover.not_before.max(self.takeover.heard + timeout)
+        self.takeover.not_before.max(self.takeover.leader_heard_at + timeout)
     }
 
     /// Returns how long this node waits for a heartbeat before it stands for election.
@@ -188,26 +187,25 @@ impl Standby<'_> {
         }
         // A designated node has no leader to wait for: either the leader has handed over, or this node was
         // the leader itself before it restarted.
-        let is_leader_known_gone = self.takeover.is_designated || self.exited_leader().is_some();
+        let is_leader_known_gone = self.takeover.is_designated_leader || self.exited_leader().is_some();
         // A node that would rebuild the log still waits, so that the other replicas have time to start.
         let would_rebuild_log = self.is_detached;
         if is_leader_known_gone && !would_rebuild_log {
             return Duration::ZERO;
         }
-        let is_chosen_by_operator = self.node.resolves();
-        if is_chosen_by_operator { Duration::ZERO } else { self.node.lease() }
+        if self.node.is_chosen_by_operator() { Duration::ZERO } else { self.node.lease() }
     }
 
     /// Whether an election has failed since the leader's last heartbeat, or that heartbeat is several leases
     /// old.
     pub(super) fn is_leader_gone(&self) -> bool {
-        self.takeover.is_blocked || self.takeover.heard.elapsed() >= self.node.lease() * PATIENT_LEASES
+        self.takeover.was_attempt_blocked
+            || self.takeover.leader_heard_at.elapsed() >= self.node.lease() * DEFERRING_LEASES
     }
 
     /// Stands for election, if this node is eligible. Returns whether it won.
     pub(super) async fn take_over(&mut self) -> Result<bool, Error> {
-        let is_chosen_by_operator = self.node.resolves();
-        if is_chosen_by_operator {
+        if self.node.is_chosen_by_operator() {
             self.take_over_by_force().await
         } else {
             self.take_over_if_elected().await
@@ -279,15 +277,15 @@ impl Standby<'_> {
     fn waits_for_ready_node(&self) -> bool {
         let has_several_voters = self.copy.checkpoint.voters().len() > 1;
         has_several_voters
-            && self.takeover.heard.elapsed() < self.node.lease() * NOT_READY_LEASES
+            && self.takeover.leader_heard_at.elapsed() < self.node.lease() * NOT_READY_LEASES
             && !self.node.is_ready()
     }
 
     /// Whether the log seems to be lost, but this node hasn't looked a second time yet. The first response
     /// may have come from a NATS server that was still catching up.
     fn doubts_loss_of_log(&self) -> bool {
-        // A detached replica suggests that NATS has lost the log. The exception is a replica that needs a
-        // snapshot, which is detached even if the log is intact.
+        // `is_detached` means that the log doesn't continue this replica's history, so NATS may have lost the
+        // log. But a replica that needs a snapshot is detached even if the log is intact.
         let seems_lost = self.is_detached && !self.copy.checkpoint.needs_snapshot;
         seems_lost && !self.takeover.has_rechecked_log
     }
@@ -296,7 +294,7 @@ impl Standby<'_> {
     /// leader's last heartbeat, and never as the designated leader or in the stream's first election.
     fn may_give_way(&self) -> bool {
         let is_first_election = self.copy.checkpoint.leader.is_none();
-        !self.takeover.is_designated && !self.takeover.has_given_way && !is_first_election
+        !self.takeover.is_designated_leader && !self.takeover.has_given_way && !is_first_election
     }
 
     /// Whether the NATS server that leads the log is known to run on this machine.
@@ -319,7 +317,7 @@ impl Standby<'_> {
             Obstacle::LacksEvents => {
                 self.takeover.not_before = Instant::now() + RETRY_DELAY;
                 self.must_check_log = true;
-                self.takeover.is_blocked = true;
+                self.takeover.was_attempt_blocked = true;
                 // The replica is empty, so the first event that it lacks is 0.
                 self.problem = Some(Error::Gap { next: 0 }.to_string());
             }
@@ -340,7 +338,8 @@ impl Standby<'_> {
     /// Gives the other nodes a head start in the election.
     fn give_way(&mut self) {
         let lease = self.node.lease();
-        // All standbys notice the leader's exit at nearly the same time, so a short head start is enough.
+        // If the leader's process has exited, all standbys notice that at nearly the same time, so a short
+        // head start is enough.
         let has_leader_exited = self.exited_leader().is_some();
         let delay = if has_leader_exited { HEAD_START.min(lease / 4) } else { lease / 4 };
         self.takeover.has_given_way = true;
@@ -359,13 +358,12 @@ impl Standby<'_> {
             self.read_last_record().await?
         } else {
             // An ordinary bid must follow the last record that this replica has applied.
-            LastRecord { number: self.copy.checkpoint.log, stamp: None }
+            LastRecord { number: self.copy.checkpoint.last_record, stamp: None }
         };
         let candidate = self.announce_candidate(is_rebuild);
         let lease = self.node.lease();
-        // Wait longer if the candidate needs many votes. With a quorum, it needs a majority. Without one, it
-        // needs all voters if it rebuilds the log.
-        let needs_many_votes = candidate.has_quorum() || is_rebuild;
+        // Wait longer if the candidate needs the votes of a majority, or of all voters, as a rebuild may.
+        let needs_many_votes = candidate.commits_by_majority() || is_rebuild;
         let timeout = if needs_many_votes { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
         self.end_poll(&responses);
@@ -379,10 +377,10 @@ impl Standby<'_> {
         if is_log_empty {
             return Ok(LastRecord { number, stamp: None });
         }
-        // `get_surely` asks the NATS server that leads the log, because the other servers may lag.
-        let stamp = match self.log.get_surely(number).await? {
+        // Ask the NATS server that leads the log, because the others may lag.
+        let stamp = match self.log.get_from_log_leader(number).await? {
             Entry::Record(stored) => Some(stored.stamp),
-            Entry::Next | Entry::Removed => None,
+            Entry::Unwritten | Entry::Removed => None,
         };
         Ok(LastRecord { number, stamp })
     }
@@ -390,26 +388,27 @@ impl Standby<'_> {
     /// Updates the response that this replica gives to the others' polls, and returns the replica as a
     /// candidate.
     fn announce_candidate(&mut self, is_rebuild: bool) -> Candidate {
-        // A rebuild is announced as a detached replica, even if it is forced and the log is intact.
-        // `new_term` later tells from this flag whether the term is a rebuild.
+        // `new_term` later recognizes a rebuild of the log by `is_attached` being false. So `is_attached`
+        // must be false for every rebuild, even if the log is intact and an operator forces the rebuild.
         let is_attached = !is_rebuild;
+        let events_end = self.copy.replica.next_sequence();
         Candidate {
-            own: self.node.show(self.copy.checkpoint, self.copy.replica.next_sequence(), is_attached),
+            own: self.node.publish_standing(self.copy.checkpoint, events_end, is_attached),
             voters: self.copy.checkpoint.voters(),
             needs_snapshot: self.copy.checkpoint.needs_snapshot,
             exited: self.exited_leader().map(str::to_owned),
             is_quorum: self.copy.is_quorum,
-            is_patient: self.is_patient(is_rebuild),
+            defers_to_better_rival: self.defers_to_better_rival(is_rebuild),
         }
     }
 
     /// Whether this node still lets a replica with more events take over first.
-    fn is_patient(&self, is_rebuild: bool) -> bool {
+    fn defers_to_better_rival(&self, is_rebuild: bool) -> bool {
         // The designated leader goes first, unless it has to rebuild the log.
-        if self.takeover.is_designated && !is_rebuild {
+        if self.takeover.is_designated_leader && !is_rebuild {
             return false;
         }
-        self.takeover.heard.elapsed() < self.node.lease() * PATIENT_LEASES
+        self.takeover.leader_heard_at.elapsed() < self.node.lease() * DEFERRING_LEASES
     }
 
     /// Remembers a divergence that the responses report, and schedules a check of the log. A divergence means
@@ -417,12 +416,11 @@ impl Standby<'_> {
     /// resolves it.
     fn end_poll(&mut self, responses: &[Standing]) {
         for response in responses {
-            let has_changed = self.copy.checkpoint.remember(response.divergence.as_ref());
-            self.must_store |= has_changed;
+            self.note_divergence(response.divergence.as_ref());
         }
         // Whether or not this node wins, read the log afterwards to find out who leads.
         self.must_check_log = true;
-        // If the log still seems lost at the next attempt, `doubts_loss_of_log` demands a new second look.
+        // If the log still seems lost, the next poll needs its own second look.
         self.takeover.has_rechecked_log = false;
     }
 
@@ -448,35 +446,36 @@ impl Standby<'_> {
         Decision::Withdraw { problem }
     }
 
-    /// Whether the log's last record shows that the stream may have moved on without this replica. This is
-    /// checked only before a rebuild, since only then are the record's headers read.
+    /// Whether the log's last record shows that the stream may have moved on without this replica.
     fn has_missed_progress(&self, poll: &PollResult) -> bool {
+        // The record's `stamp` (headers) is fetched only for a rebuild of the log. Otherwise it is `None`.
         let Some(stamp) = &poll.last_record.stamp else { return false };
         let is_unread = self.is_unread(stamp, poll.last_record.number);
-        poll.candidate.is_outrun(&poll.responses, stamp, is_unread)
+        poll.candidate.may_have_missed_progress(&poll.responses, stamp, is_unread)
     }
 
     /// Whether this replica has yet to read the log's record with this `stamp` and this `number`. Records are
     /// ordered by epoch first, and then by number. A record that this node has written itself never counts as
     /// unread.
     fn is_unread(&self, stamp: &Stamp, number: u64) -> bool {
-        let is_own_bid = stamp.term().is_some_and(|term| Some(term.id) == self.takeover.bid);
+        let is_own_bid = stamp.term().is_some_and(|term| Some(term.id) == self.takeover.last_bid_term);
         if is_own_bid {
             return false;
         }
+        let Some(record_epoch) = stamp.epoch else { return false };
         let checkpoint = &self.copy.checkpoint;
-        match stamp.epoch.cmp(&Some(checkpoint.epoch())) {
+        match record_epoch.cmp(&checkpoint.epoch()) {
             Ordering::Less => false,
             // The record is from the checkpoint's epoch. If this node is that epoch's leader, it has written
             // the record itself.
-            Ordering::Equal => number > checkpoint.log && !checkpoint.is_leader(),
+            Ordering::Equal => number > checkpoint.last_record && !checkpoint.is_leader(),
             Ordering::Greater => true,
         }
     }
 
     /// Ends an attempt without a bid, and delays the next one by a random time. The status shows `problem`.
     fn withdraw(&mut self, problem: Option<Error>) {
-        self.takeover.is_blocked = problem.is_some();
+        self.takeover.was_attempt_blocked = problem.is_some();
         self.problem = problem.map(|problem| problem.to_string());
         self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY.mul_f64(1.0 + fastrand::f64());
     }
@@ -484,16 +483,17 @@ impl Standby<'_> {
     /// Writes this node's claim to leadership, which succeeds only if the log still ends with the record
     /// `after`. Returns whether this node has won.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
-        // A designation lasts for only one bid.
-        self.takeover.is_designated = false;
-        // With `quorum` consistency, the stamp carries a `Commit`. `next` is the end of the acknowledged
-        // events. `has_majority` is false, because no majority can have caught up with a new term yet.
-        let commit = self.copy.is_quorum.then(|| Commit { next: self.copy.promised(), has_majority: false });
+        // A designated leader, such as the successor named in a handover, has priority for only one bid.
+        self.takeover.is_designated_leader = false;
+        // With `quorum` consistency, the record's `stamp` (headers) says where the acknowledged events end.
+        // `has_majority` is false, because no majority can have caught up with the new term yet.
+        let commit =
+            self.copy.is_quorum.then(|| Commit { next: self.copy.acknowledged_end(), has_majority: false });
         let record = self.leader_record(&term)?;
         tracing::debug!(pipeline = self.node.name, epoch = term.ballot.epoch, term.is_rebuild, "taking over");
         // Remember the bid before sending it. If the response is lost, this node can still recognize its own
         // record in the log.
-        self.takeover.bid = Some(term.id);
+        self.takeover.last_bid_term = Some(term.id);
         let message = Encoder::default().record(&record);
         let stamp = Stamp::new(&message, term.ballot.epoch, self.copy.checkpoint.checksum, Some(&term))
             .of_generation(term.ballot.generation)
@@ -513,16 +513,21 @@ impl Standby<'_> {
     fn leader_record(&self, term: &Term) -> Result<Record, Error> {
         let settings = self.node.cluster.settings();
         let checkpoint = &self.copy.checkpoint;
-        // `next` is the first sequence of the new term. After a rebuild, that is the end of this replica's
-        // events (`basis.end`). Otherwise the term continues after the log's last event, and skips any events
-        // that retention has removed before they reached the log.
-        let next_to_log = checkpoint.next.max(self.copy.stream.first_sequence()?);
+        let oldest_retained_event = self.copy.stream.first_sequence()?;
+        let next = if term.is_rebuild {
+            // The rebuilt log continues after this replica's last event.
+            term.basis.end
+        } else {
+            // The log continues after its own last event. If retention has already removed the events that
+            // would come next, they are skipped.
+            checkpoint.next.max(oldest_retained_event)
+        };
         Ok(Record::Leader(Leader {
             epoch: term.ballot.epoch,
             node: settings.node.clone(),
             instance: checkpoint.instance,
             url: settings.url.clone(),
-            next: if term.is_rebuild { term.basis.end } else { next_to_log },
+            next,
         }))
     }
 
@@ -544,13 +549,14 @@ impl Standby<'_> {
     /// precedes the bid.
     fn begin_own_term(&mut self, term: &Term, after: u64, record: &Record, stamp: &Stamp) {
         let checkpoint = &mut *self.copy.checkpoint;
-        // `advance_past` below accepts the term too, but only after `checkpoint.log` has changed. Accept it
-        // first, because `accept` remembers that number, the last record that this replica has really
-        // applied, and later elections rank the replica by it. `advance_past` then sets the new leader.
-        checkpoint.accept(checkpoint.leader.clone(), Some(term.clone()));
+        // Keep the old leader for now. `advance_past` sets the new one below.
+        let old_leader = checkpoint.leader.clone();
+        // Call `accept` before changing `last_record`. `accept` may save that number for comparing replicas
+        // in later elections, so it must be the last record that this replica has really applied.
+        checkpoint.accept(old_leader, Some(term.clone()));
         // In a rebuild, the replica hasn't read the log up to `after`, so jump there.
-        checkpoint.log = after;
-        checkpoint.won = term.id;
+        checkpoint.last_record = after;
+        checkpoint.last_won_term = term.id;
         // Snapshots come from the leader, so the leader itself doesn't wait for one.
         checkpoint.needs_snapshot = false;
         checkpoint.advance_past(record, stamp);
@@ -570,24 +576,26 @@ impl PollResult {
         self.new_term(ballot, self.candidate.next_voters(&self.responses))
     }
 
-    /// Returns the term of a candidate that an operator has chosen. It begins a new generation, which
-    /// outranks the earlier terms, and the candidate is its only voter.
+    /// Returns the term for a candidate that an operator has chosen. The term has a new `generation`, and so
+    /// outranks the earlier terms. The candidate is the only voter.
     fn forced_term(&self) -> Term {
         let own = &self.candidate.own;
         let epoch = self.next_epoch();
-        self.new_term(Ballot { generation: epoch, epoch }, Roster::default().with(&own.node, own.instance))
+        let voters = Roster::default().with(&own.node, own.instance);
+        self.new_term(Ballot { generation: epoch, epoch }, voters)
     }
 
-    /// Returns a term with a new id. The term records the candidate's history and last record as its basis.
-    /// It rebuilds the log if the candidate is detached, or an operator has chosen it.
+    /// Returns a term with a new id. Its `basis` and `basis_record` say how far the candidate's replica had
+    /// got at the time of the election.
     fn new_term(&self, ballot: Ballot, voters: Roster) -> Term {
         let own = &self.candidate.own;
         Term {
             ballot,
             id: random_id(),
             basis: own.history,
-            basis_record: own.record,
+            basis_record: own.ranked_record,
             voters,
+            // A candidate that means to rebuild the log always reports itself as detached.
             is_rebuild: !own.is_attached,
         }
     }
@@ -596,7 +604,8 @@ impl PollResult {
     fn next_epoch(&self) -> u64 {
         let mut latest: u64 = 0;
         for standing in self.responses.iter().chain([&self.candidate.own]) {
-            // A generation is numbered with the epoch in which it began, so it counts as an epoch.
+            // `generation` is an epoch too: the one in which an operator last chose the authoritative
+            // replica.
             latest = latest.max(standing.epoch).max(standing.ballot.generation);
             if let Some(divergence) = &standing.divergence {
                 latest = latest.max(divergence.ballot.epoch);

@@ -29,15 +29,15 @@ pub(crate) enum Step<'a> {
 
 /// Returns the next step of the replica `own`, given the `others` that have responded to its survey.
 ///
-/// `cluster` is the id of this node's cluster, to which a pipeline's leader must belong. Once an election
-/// `is_overdue`, the replica stands even if it isn't the best candidate.
+/// `cluster` is the id of this node's cluster, to which a pipeline's leader must belong. A replica that
+/// `ignores_other_candidates` stands even if it isn't the best candidate, or another one stands already.
 pub(crate) fn decide<'a>(
     key: &Key,
     own: &Standing,
     members: &Members,
     others: &'a [Standing],
     cluster: Option<u64>,
-    is_overdue: bool,
+    ignores_other_candidates: bool,
 ) -> Step<'a> {
     let cluster_leader = latest_leader_of_cluster(key, others, cluster);
     let Some(history) = own.history else { return decide_without_history(cluster_leader, others) };
@@ -48,12 +48,13 @@ pub(crate) fn decide<'a>(
     if let Some(leader) = latest_leader_of_history(others, history) {
         return Step::Follow(leader);
     }
-    // This history has no leader, so a `cluster_leader` can only lead another one. If this replica has
-    // applied no entry, its history has never really begun, and the replica gives it up.
-    if !own.has_applied && cluster_leader.is_some() {
+    // Nobody leads this replica's history. If the replica has applied no entry, that history has never really
+    // begun, so the replica gives it up in favour of a history that has a leader.
+    let has_leader_in_other_history = cluster_leader.is_some();
+    if !own.has_applied && has_leader_in_other_history {
         return Step::Forget;
     }
-    decide_election(key, own, history, members, others, is_overdue)
+    decide_election(key, own, history, members, others, ignores_other_candidates)
 }
 
 /// Returns the leader of the group `key`. If several of the `others` claim to lead, the latest history wins,
@@ -64,9 +65,10 @@ fn latest_leader_of_cluster<'a>(
     others: &'a [Standing],
     cluster: Option<u64>,
 ) -> Option<&'a Standing> {
-    let is_acceptable = |history: History| *key == Key::REGISTRY || Some(history.cluster) == cluster;
-    let leaders = others.iter().filter(|it| it.is_leader && it.history.is_some_and(is_acceptable));
-    leaders.max_by_key(|it| (it.history, it.vote))
+    let is_registry = *key == Key::REGISTRY;
+    let is_acceptable = |history: History| is_registry || cluster == Some(history.cluster);
+    let leaders = others.iter().filter(|other| other.is_leader && other.history.is_some_and(is_acceptable));
+    leaders.max_by_key(|leader| (leader.history, leader.vote))
 }
 
 /// Returns the leader of this history that has the latest vote.
@@ -86,20 +88,21 @@ fn decide_without_history<'a>(leader: Option<&'a Standing>, others: &[Standing])
     }
 }
 
-/// Decides whether the replica `own`, whose `history` has no leader, stands, waits or is stuck.
+/// Decides whether the replica `own` starts an election (`Stand`), given that its `history` has no leader.
 fn decide_election(
     key: &Key,
     own: &Standing,
     history: History,
     members: &Members,
     others: &[Standing],
-    is_overdue: bool,
+    ignores_other_candidates: bool,
 ) -> Step<'static> {
     let eligible = others.iter().chain([own]).filter(|it| is_eligible(it, history));
     if !are_majority(members, eligible.clone()) {
         return Step::Stuck;
     }
-    // Only a voter may stand. A candidate votes for itself, so its disk must not be in doubt either.
+    // A candidate votes for itself. So it must be a voter, and its disk must not be *in doubt*, that is, a
+    // copy that may have forgotten votes.
     if !own.is_voter || own.is_in_doubt {
         return Step::Wait;
     }
@@ -108,21 +111,19 @@ fn decide_election(
     if !are_majority(members, leaderless.clone()) {
         return Step::Wait;
     }
-    // An overdue election no longer waits for rivals or for a better candidate.
-    if is_overdue {
+    if ignores_other_candidates {
         return Step::Stand;
     }
-    // Wait if another replica is a candidate already, such as the successor in a handover, because a new
-    // election would depose it. That successor may still report that it follows, so search `eligible` and not
-    // only `leaderless`.
-    let mut rivals = eligible.filter(|it| it.replica != own.replica);
-    if rivals.any(|it| is_candidate(it, own)) {
+    // Wait if another replica is a candidate already, because a new election would depose that candidate.
+    // Search all of `eligible`, and not only `leaderless`: in a handover, the successor may be a candidate
+    // and still report `is_following`.
+    let mut eligible_others = eligible.filter(|it| it.replica != own.replica);
+    if eligible_others.any(|it| is_candidate(it, own)) {
         return Step::Wait;
     }
-    // The best candidate has the latest log entry. In a tie, one that is ready to serve wins, and then `rank`
-    // decides, a pseudo-random number that all nodes compute alike.
-    let best =
-        leaderless.filter(|it| it.is_voter).max_by_key(|it| (it.last, it.is_ready, key.rank(it.member.disk)));
+    // The best candidate has the latest log entry. In a tie, one that is ready to serve wins.
+    let voters = leaderless.filter(|it| it.is_voter);
+    let best = voters.max_by_key(|it| (it.last, it.is_ready, key.tie_breaker(it.member.disk)));
     if best.is_some_and(|best| best.replica == own.replica) { Step::Stand } else { Step::Wait }
 }
 
@@ -167,9 +168,9 @@ mod tests {
         Standing { replica, history, last, has_applied: true, is_voter: true, ..Standing::default() }
     }
 
-    fn step<'a>(own: &Standing, others: &'a [Standing], is_overdue: bool) -> Step<'a> {
+    fn step<'a>(own: &Standing, others: &'a [Standing], ignores_other_candidates: bool) -> Step<'a> {
         let members = Members::of_voters((1..=3).map(|id| (id, Member::default())).collect());
-        decide(&Key::new("orders", 1), own, &members, others, Some(7), is_overdue)
+        decide(&Key::new("orders", 1), own, &members, others, Some(7), ignores_other_candidates)
     }
 
     #[test]

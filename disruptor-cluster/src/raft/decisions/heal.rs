@@ -48,15 +48,16 @@ pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -
     }
 }
 
-/// Returns what would repair a gap in the journal of events: cutting the journal off at the gap if Raft's log
-/// can bring those events back, and otherwise filling the gap.
+/// Returns what would repair a gap in the journal of events. If Raft's log can bring the lost events back,
+/// the journal is `Cut` off at the gap. Otherwise `Patch(end)` fills the gap up to `end` from another
+/// replica.
 fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
     // Before the first entry is applied, the stream may have events that were never in the log, such as those
     // from before it was replicated. The log couldn't bring them back, so don't cut.
     if checkpoint.applied.last.is_none() {
         return Need::Patch(lost.events.end);
     }
-    // The checkpoint counts on the journal for the events below this sequence. Raft's log has the rest.
+    // Raft's log can bring back the events from this sequence on. Earlier ones must come from a journal.
     let log_start = checkpoint.applied.next;
     if lost.events.start >= log_start {
         Need::Cut
@@ -71,13 +72,15 @@ fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
 
 /// Returns what would repair a gap in the journal of dead letters.
 fn need_for_dead_letters(lost: &Lost) -> Need {
-    let has_lost_last_letters = lost.is_at_end && !lost.events.is_empty();
+    // In this journal, the "events" are the letters.
+    let lost_letters = &lost.events;
+    let has_lost_last_letters = lost.is_at_end && !lost_letters.is_empty();
     if has_lost_last_letters {
         // Each replica numbers its own letters, so a patch must come from a replica with the same numbers.
         // Such a replica is found by comparing the letter after the gap, and here no letter follows the gap.
         return Need::LastResort;
     }
-    Need::Patch(lost.events.end)
+    Need::Patch(lost_letters.end)
 }
 
 /// Whether a damaged replica with the history `own` may give up its data and its vote. It may if the `others`
@@ -104,8 +107,12 @@ pub(super) fn has_majority(leader: &Standing, replicas: &[Standing]) -> bool {
 /// Whether both batches have the dead letter with this number, with the same payload. The times aren't
 /// compared, because each replica gives a dead letter its own time.
 pub(crate) fn is_same_letter(own: &Batch, theirs: &Batch, number: Sequence) -> bool {
-    let payload = |batch: &Batch| Some(Event::decode(number, batch.get(number)?)?.payload().to_vec());
-    payload(own).is_some_and(|own| Some(own) == payload(theirs))
+    let payload_in = |batch: &Batch| {
+        let letter = Event::decode(number, batch.get(number)?)?;
+        Some(letter.payload().to_vec())
+    };
+    let Some(own_payload) = payload_in(own) else { return false };
+    payload_in(theirs) == Some(own_payload)
 }
 
 #[cfg(test)]

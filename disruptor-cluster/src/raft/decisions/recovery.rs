@@ -16,8 +16,9 @@ pub(crate) fn is_led(all: &[Standing]) -> bool {
     led.len() == 1
 }
 
-/// Whether the group has a leader, and most of its voters are among `all`. A leader needs a few seconds to
-/// notice that its majority is lost, and claims to lead until then.
+/// Whether exactly one history of the group has a leader, and a majority of that leader's voters is among
+/// `all`. `is_led` alone isn't enough, because a leader that has lost its majority still claims to lead for a
+/// few seconds.
 pub(crate) fn is_led_with_majority(all: &[Standing]) -> bool {
     is_led(all) && all.iter().any(|it| it.is_leader && has_majority(it, all))
 }
@@ -29,8 +30,8 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     if replica.generation() == latest {
         return true;
     }
-    // A replica that has lost its checkpoint, and has no mark of a recovery, doesn't know its generation. If
-    // the latest is the first one, the replica still counts, because it can't belong to an earlier one.
+    // A replica can forget its generation by losing its checkpoint. Such a replica still counts if the latest
+    // generation is 0, because there is no earlier generation to which it could belong.
     let has_forgotten_generation = replica.past == Past::Nothing;
     let is_first_generation = latest == Some(0);
     has_forgotten_generation && is_first_generation
@@ -40,7 +41,7 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
 /// Raft log, and no replica has events from elsewhere.
 pub(crate) fn is_migrating(all: &[Standing]) -> bool {
     let is_from_nats = |it: &Standing| matches!(it.past, Past::Nats(_));
-    let has_log = all.iter().any(|it| it.lineage().is_some() || it.last.is_some());
+    let has_log = all.iter().any(|it| it.known_history().is_some() || it.last.is_some());
     let has_other_events = all.iter().any(|it| !is_from_nats(it) && it.end > 0);
     all.iter().any(is_from_nats) && !has_log && !has_other_events
 }
@@ -48,21 +49,21 @@ pub(crate) fn is_migrating(all: &[Standing]) -> bool {
 /// Returns the replica that has lost the least, among those of the latest generation.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     if is_migrating(all) {
-        // Choose by the rank in `Past::Nats`, because the replica with the highest rank has everything that
-        // was acknowledged. The longest replica may be a deposed leader, whose last events were never
-        // committed.
+        // The group is moving from NATS, so `past` holds each replica's rank in the elections on NATS. The
+        // replica with the highest rank has everything that was acknowledged. The number of events alone
+        // can't decide: a deposed leader may have extra events that were never committed.
         return all.iter().max_by_key(|it| it.past);
     }
     let candidates = || all.iter().filter(|it| is_of_latest_generation(it, all));
     let max_committed = candidates().map(|it| it.committed).max()?;
     candidates().max_by_key(|it| {
         (
-            // First, it should have every event that any candidate has committed. The logs alone can't
-            // decide, because a replica without a log may have more committed events than any log.
+            // First, prefer a replica that has every event that any candidate has committed. Comparing logs
+            // isn't enough: a replica without a log may have more committed events than any log.
             it.end >= max_committed,
-            // Then the log with the later last entry wins, even against a longer one, as in an election.
+            // Next, as in an election, prefer the log with the later last entry, even over a longer log.
             it.last,
-            // Ties go to the events whose origin ranks higher, then to more events, and then to a replica
+            // Break ties by where the events come from, then by their number, and then in favour of a replica
             // that has joined a group.
             it.past,
             it.end,

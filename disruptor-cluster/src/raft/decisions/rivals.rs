@@ -18,10 +18,10 @@ pub(crate) struct Rival {
     pub(crate) prevails: bool,
 }
 
-/// Returns the rival with the most voters among the `others`, if there is one. A rival is a replica of
-/// another cluster, or the leader of another history of the same generation. `own` is this replica, and `key`
-/// its group.
-pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
+/// Looks among `others` for a *rival*: a replica whose Raft log competes with that of this replica, `own`.
+/// The rival belongs to another cluster, or leads another history of the same generation. If there are
+/// several, this returns the one whose group has the most voters.
+pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
     // `is_in_doubt` says that a replica's disk may be an outdated copy. Such a replica doesn't count.
     let rivals = others.iter().filter(|other| !other.is_in_doubt && is_rival(other, history));
@@ -29,7 +29,8 @@ pub(crate) fn find(key: &Key, own: &Standing, others: &[Standing]) -> Option<Riv
     Some(Rival { alert: alert_about(largest, key, history), prevails: prevails_over(largest, own) })
 }
 
-/// Whether `rival` wins over `own`, so that the side of `own` must accept no events.
+/// Whether the Raft log of `rival` wins over that of `own`. The log with more voters wins. If `own` loses,
+/// its side must accept no events.
 fn prevails_over(rival: &Standing, own: &Standing) -> bool {
     if rival.voters == own.voters {
         // In a tie, this side stops only if it is too small to survive the loss of a server. Otherwise a
@@ -73,9 +74,11 @@ fn is_rival(other: &Standing, own: History) -> bool {
 }
 
 /// Whether `other` has replaced `own` as the leader without `own` knowing: both claim to lead the same
-/// history, and `other` was elected later. A leader without new entries sends nothing. So if it was paused
-/// during the election, it may learn of its successor only by asking the other replicas.
-pub(crate) fn has_replaced(other: &Standing, own: &Standing) -> bool {
+/// history, and `other` was elected later.
+///
+/// This happens if `own` was paused during the election. An idle leader sends nothing, so no reply tells it
+/// of its successor, and it must ask the other replicas.
+pub(crate) fn has_replaced_as_leader(other: &Standing, own: &Standing) -> bool {
     own.is_leader && other.is_leader && other.history == own.history && other.vote > own.vote
 }
 
@@ -92,7 +95,8 @@ mod tests {
             has_applied: true,
             ..Standing::default()
         };
-        let stops = |own, other| find(&Key::REGISTRY, &side(1, 1, 1, own), &[other]).map(|it| it.prevails);
+        let stops =
+            |own, other| find_rival(&Key::REGISTRY, &side(1, 1, 1, own), &[other]).map(|it| it.prevails);
         assert_eq!([stops(1, side(2, 0, 2, 3)), stops(1, side(1, 1, 2, 1))], [Some(true); 2]);
         assert_eq!([stops(3, side(2, 0, 2, 1)), stops(3, side(2, 0, 2, 3))], [Some(false); 2]);
         assert_eq!([stops(1, side(1, 1, 1, 3)), stops(1, side(1, 0, 2, 3))], [None; 2]);

@@ -67,8 +67,8 @@ impl Facts<'_> {
         self.present.iter().filter(|(_, it)| !it.leaves).map(|(id, it)| (*id, it))
     }
 
-    /// Returns the next change, if one is needed. In this order, a leader finishes a joint change, adds new
-    /// replicas as learners, changes the voters, and removes the learners that are of no use.
+    /// Returns the next change of the group's members, if one is needed. In this order, a leader finishes a
+    /// half-done change, adds new replicas as learners, changes the voters, and removes useless learners.
     pub(crate) fn plan(&self) -> Option<ChangeMembers<ReplicaId, Member>> {
         let [voters] = &self.members.voters[..] else {
             // There are two sets of voters, the old and the new, so an earlier leader has left its change
@@ -101,8 +101,9 @@ impl Facts<'_> {
         let asks_to_leave = |id: &ReplicaId| self.present.get(id).is_some_and(|it| it.leaves);
         let mut wanted = voters.clone();
         wanted.retain(|id| !asks_to_leave(id));
-        // `remove_absent` counts the added voter, so one change can replace a gone server with a new one.
-        self.add_voter(&mut wanted);
+        // Add before removing. Whether an absent voter may go depends on the number of voters, so this order
+        // lets a single change replace an absent server with a new one.
+        self.promote_one_learner(&mut wanted);
         self.remove_absent(&mut wanted);
         assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
         wanted
@@ -118,8 +119,8 @@ impl Facts<'_> {
         learners.filter(|id| self.is_useless(*id)).collect()
     }
 
-    /// Whether a learner should be removed. A present one is removed if it has asked to leave. An absent one
-    /// is removed if another replica runs on its server now, or if it is gone.
+    /// Whether a learner should be removed. A present learner is removed if it has asked to leave. An absent
+    /// one is removed if another replica runs on its server now, or after `MAX_ABSENCE` (it is then `gone`).
     fn is_useless(&self, learner: ReplicaId) -> bool {
         if let Some(present) = self.present.get(&learner) {
             return present.leaves;
@@ -130,7 +131,7 @@ impl Facts<'_> {
     }
 
     /// Promotes at most one learner, by adding it to `voters`.
-    fn add_voter(&self, voters: &mut BTreeSet<ReplicaId>) {
+    fn promote_one_learner(&self, voters: &mut BTreeSet<ReplicaId>) {
         let Some((id, learner)) = self.staying().find(|(_, it)| self.may_promote(it, voters)) else { return };
         // A server that has lost its data returns as a replica with a new id. Remove the absent voter that
         // the server had before, if any, so that the server has only one vote.
@@ -150,10 +151,13 @@ impl Facts<'_> {
             return false;
         }
         let replaces_absent_voter = voters.iter().any(|voter| self.members.all[voter].is_same_server(server));
-        // Replacing a voter keeps the number of voters, so it is always allowed. A new server must wait if an
-        // absent voter is about to be removed. That removal needs an even number of voters, and adding the
-        // server first would make the number odd.
-        replaces_absent_voter || !self.awaits_removal(voters)
+        if replaces_absent_voter {
+            // The number of voters stays the same.
+            return true;
+        }
+        // The list of pipelines removes an absent server only while its number of voters is even. If such a
+        // removal is pending, an additional voter would block it.
+        !self.has_absent_voter_to_remove(voters)
     }
 
     /// Whether one of `voters` is present, and runs on this server.
@@ -161,10 +165,10 @@ impl Facts<'_> {
         voters.iter().filter_map(|id| self.present.get(id)).any(|voter| voter.member.is_same_server(server))
     }
 
-    /// Whether a voter is absent, and will be removed if it stays so. That is the case only in the list of
-    /// pipelines, with an even number of voters above three.
-    fn awaits_removal(&self, voters: &BTreeSet<ReplicaId>) -> bool {
-        self.has_spare(voters) && voters.iter().any(|id| !self.present.contains_key(id))
+    /// Whether a voter is absent, and will be removed unless it returns. That requires a spare voter, which
+    /// only the group that replicates the list of pipelines can have.
+    fn has_absent_voter_to_remove(&self, voters: &BTreeSet<ReplicaId>) -> bool {
+        self.has_spare_voter(voters) && voters.iter().any(|id| !self.present.contains_key(id))
     }
 
     /// Removes the voters that have long been absent, where that is allowed.
@@ -178,16 +182,17 @@ impl Facts<'_> {
 
     /// Whether the absent voter on this server may be removed from `voters`.
     fn may_remove_absent(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
-        // If the server has a present voter too, the absent one is a second vote, which only an earlier
-        // release could have given it. It can always go.
+        // If the server also has a present voter, it has two votes, so the absent voter can always go. Only
+        // an earlier release could have given a server two votes.
         if self.has_present_voter_on(server, voters) {
             return true;
         }
         match self.role {
-            GroupRole::List => self.has_spare(voters),
-            // A pipeline drops a server only after the list of pipelines has. `None` means that the list's
-            // members are changing, or that the list isn't open, so wait.
+            // The *list group*, which replicates the list of pipelines, decides for the whole cluster.
+            GroupRole::List => self.has_spare_voter(voters),
+            // The list group is changing its members, or isn't open on this node, so wait.
             GroupRole::Pipeline(None) => false,
+            // A pipeline's group drops a server only after the list group has dropped that server.
             GroupRole::Pipeline(Some(list)) => {
                 let is_dropped_by_list = !list.has_voter_on(server);
                 // Keep at least three voters, or as many as the list has if that is fewer.
@@ -197,9 +202,9 @@ impl Facts<'_> {
         }
     }
 
-    /// Whether this group is the list of pipelines, and has an even number of voters above three. It then
-    /// survives as many failures with one voter less.
-    fn has_spare(&self, voters: &BTreeSet<ReplicaId>) -> bool {
+    /// Whether this group replicates the list of pipelines, and has a spare voter. With an even number of
+    /// voters above three, one is spare: three voters survive as many failures as four do.
+    fn has_spare_voter(&self, voters: &BTreeSet<ReplicaId>) -> bool {
         matches!(self.role, GroupRole::List) && voters.len() > MIN_VOTERS && voters.len().is_multiple_of(2)
     }
 }

@@ -25,9 +25,9 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Returns the history of the replica's log. A replica that hasn't joined a history returns the one from
-    /// which its events come, if that is known.
-    pub(crate) fn lineage(&self) -> Option<History> {
+    /// Returns the id (`History`) of the replica's Raft log. If the replica hasn't joined a log, this returns
+    /// the id of the earlier log from which its events come, if that is known.
+    pub(crate) fn known_history(&self) -> Option<History> {
         self.history.or(self.past.history())
     }
 
@@ -37,8 +37,9 @@ impl Checkpoint {
     }
 
     /// Returns the checkpoint with which this replica starts over, with a new id and an empty log. The
-    /// replica keeps its events, so `past` still says where they come from.
-    pub(crate) fn renewed(&self) -> Self {
+    /// replica keeps its directories and its events. So the checkpoint keeps the fields that identify the
+    /// directories (`disk` and `births`), and the origin of the events (`past`).
+    pub(crate) fn reset_with_new_id(&self) -> Self {
         let Self { disk, births, past, .. } = *self;
         Self { replica: fastrand::u64(1..), disk, births, past, ..Self::default() }
     }

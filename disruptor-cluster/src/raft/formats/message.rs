@@ -178,28 +178,30 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// Returns the history of the replica's log. A replica that hasn't joined a history returns the one from
-    /// which its events come, if that is known.
-    pub(crate) fn lineage(&self) -> Option<History> {
+    /// Returns the id (`History`) of the replica's Raft log. If the replica hasn't joined a log, this returns
+    /// the id of the earlier log from which its events come, if that is known.
+    pub(crate) fn known_history(&self) -> Option<History> {
         self.history.or(self.past.history())
     }
 
     pub(crate) fn generation(&self) -> Option<u64> {
-        self.lineage().map(|history| history.generation)
+        self.known_history().map(|history| history.generation)
     }
 
-    /// Whether this replica and the `best` one come from NATS, and this one may have acknowledged events that
-    /// the best one lacks.
+    /// Whether this replica may have acknowledged events that `best` lacks. `best` is the replica that ranks
+    /// highest. This is false unless both replicas were replicated through NATS before.
     pub(crate) fn may_exceed_on_nats(&self, best: &Self) -> bool {
         match (self.past, best.past) {
-            (Past::Nats(own), Past::Nats(highest)) => self.replica != best.replica && own.may_exceed(highest),
+            (Past::Nats(own_rank), Past::Nats(best_rank)) => {
+                self.replica != best.replica && own_rank.may_exceed(best_rank)
+            }
             _ => false,
         }
     }
 
     /// Whether the stream has contents that a new Raft log must begin with. `past` alone can't tell: a
     /// replica that has lost its checkpoint has `Past::Nothing`, but still has its events.
-    pub(crate) fn has_past(&self) -> bool {
+    pub(crate) fn has_contents(&self) -> bool {
         self.past != Past::Nothing || self.committed > 0
     }
 }

@@ -56,7 +56,7 @@ impl Key {
     /// Returns a pseudo-random number for the node with this data directory, which breaks ties between
     /// candidates for leader. All nodes compute the same number. It differs between groups, which spreads
     /// their leaders over the nodes.
-    pub(crate) fn rank(&self, disk: DiskId) -> u64 {
+    pub(crate) fn tie_breaker(&self, disk: DiskId) -> u64 {
         fastrand::Rng::with_seed(disk ^ self.id ^ u64::from(crc32c::crc32c(self.name.as_bytes()))).u64(..)
     }
 }
@@ -176,9 +176,12 @@ impl Members {
     /// Whether the replicas for which `counts` holds are a majority of the voters. While the voters change,
     /// they must be a majority of both sets.
     pub(crate) fn is_majority(&self, counts: impl Fn(ReplicaId) -> bool) -> bool {
-        let is_enough =
-            |voters: &BTreeSet<_>| 2 * voters.iter().filter(|id| counts(**id)).count() > voters.len();
-        !self.voters.is_empty() && self.voters.iter().all(is_enough)
+        let has_majority_in = |voter_set: &BTreeSet<ReplicaId>| {
+            let counted = voter_set.iter().filter(|id| counts(**id)).count();
+            2 * counted > voter_set.len()
+        };
+        let voter_sets = &self.voters;
+        !voter_sets.is_empty() && voter_sets.iter().all(has_majority_in)
     }
 }
 

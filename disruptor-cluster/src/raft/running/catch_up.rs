@@ -18,18 +18,19 @@ use crate::raft::transport::origin::Origin;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Finishes an interrupted catch-up by copying the leader's stream, unless the leader sends a snapshot
-    /// first. Returns once the replica is complete, or has been ordered to start again with an empty stream.
+    /// Finishes a *catch-up*, a copy of the leader's stream, that was interrupted. The leader usually
+    /// restarts the copy by sending a snapshot. If no snapshot comes, this function makes the copy. Returns
+    /// once the catch-up has ended, or the replica has been ordered to reopen with an empty stream.
     pub(crate) async fn finish_catch_up(self: Arc<Self>) {
-        while self.machine.state().is_partial {
+        while self.machine.state().is_mid_catch_up {
             tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
-            // Whatever fails here, the next turn tries again.
+            // After any failure, the next pass of the loop tries again.
             let Ok(leader) = self.leader() else { continue };
-            // Connect to the leader's replica, from which the stream is copied. `history` is the id of this
-            // replica's Raft log, which each request for the copy must name.
-            let Ok(origin) = self.origin(leader.member.disk, self.history()).await else { continue };
-            // A snapshot may have arrived during the waits above, so check only now. The loop ends once that
-            // snapshot has completed the replica.
+            let Ok(origin) = self.connect_for_copy(leader.member.disk, self.history()).await else {
+                continue;
+            };
+            // A snapshot may have arrived during the waits above. Then don't copy, but keep looping until the
+            // snapshot has ended the catch-up.
             if self.has_got_snapshot() {
                 continue;
             }
@@ -39,31 +40,31 @@ impl Replica {
         }
     }
 
-    /// Tries once to complete the replica with a copy of the leader's stream. Returns `Break` if it has
-    /// instead ordered the replica to start again with an empty stream.
+    /// Tries once to finish the catch-up by copying the leader's stream, `origin`. Returns `Break` if this
+    /// replica's stream can't be continued, and the replica has been ordered to reopen with an empty one.
     async fn install_copy(&self, origin: &Origin) -> ControlFlow<()> {
         tracing::debug!(group = self.key.name, "finishing a catch-up without a snapshot");
-        // Set `installing`, so that the replica refuses snapshots during the copy. The sequence in it is for
-        // reporting the lag. It starts as this stream's end, and `copy_to` replaces it with the leader's end.
-        self.machine.state().installing = Some(self.machine.stream.committed());
+        // While `copying_up_to` is set, the replica refuses snapshots. The value is only a placeholder, until
+        // `copy_to` learns where the leader's events end.
+        self.machine.state().copying_up_to = Some(self.machine.stream.committed());
         let is_copied = origin.copy_to(&self.machine).await.is_ok();
         if is_copied {
-            // Sync the copy and clear `is_partial`, on a thread that may wait for the disk. If this fails,
-            // the replica stays partial, and the caller tries again.
+            // Sync the copy and end the catch-up, on a thread that may wait for the disk. If this fails, the
+            // catch-up stays unfinished, and the caller tries again.
             let _ = self.machine.unblock(Shared::end_catch_up).await;
         }
         let mut state = self.machine.state();
-        state.installing = None;
-        // The copy has set `restart_at` if the leader's events begin after the end of this stream. That gap
-        // can't be filled, so this stream is moved aside, and an empty one begins at `first`.
-        let Some(first) = state.restart_at else { return ControlFlow::Continue(()) };
-        self.order(Order::Reopen(Repair::Restart(first)));
+        state.copying_up_to = None;
+        // The copy may have found that the leader's events begin after the end of this stream. That gap can't
+        // be filled, so this stream is moved aside, and an empty one begins.
+        let Some(first_sequence) = state.must_replace_stream_at else { return ControlFlow::Continue(()) };
+        self.order(Order::Reopen(Repair::ReplaceStream(first_sequence)));
         ControlFlow::Break(())
     }
 
     /// Whether a snapshot from the leader is being installed, or has completed the replica.
     fn has_got_snapshot(&self) -> bool {
         let state = self.machine.state();
-        state.installing.is_some() || !state.is_partial
+        state.copying_up_to.is_some() || !state.is_mid_catch_up
     }
 }

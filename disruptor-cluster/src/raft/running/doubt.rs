@@ -17,23 +17,22 @@ impl Node {
     /// Decides whether this node keeps its votes, after its data directory has turned out to be a copy. A
     /// copy may be outdated, and so may have forgotten votes or entries.
     ///
-    /// The node loses its votes if the others have a leader. It keeps them if the others have no leader and
-    /// every voter vouches for its disk, as happens when all disks were moved at once. A voter vouches if
-    /// it has had a connection with this node, and had seen no later state of this node's disk.
+    /// If the other nodes have a leader, this node loses its votes. If they have none, it keeps its votes
+    /// once every voter *vouches* for its disk, as happens when all disks were moved at once. A voter vouches
+    /// as soon as it connects, unless it remembers a later state of this node's disk.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
         let Endpoint { identity, peers, .. } = &*self.endpoint;
         let disk = identity.id();
         let mut vouched_since = None;
         while identity.is_in_doubt() {
             sleep(POLL_INTERVAL).await;
-            // The registry is the replicated list of pipelines. `survey` asks all connected nodes about their
-            // replicas of it.
+            // The registry is the replicated list of pipelines.
             let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
             let has_other_leader = registry.survey().await.iter().any(|it| it.is_leader);
             if has_other_leader {
                 // The cluster works without this node, so give up the votes: a disk with a new id is no voter
                 // in any group.
-                identity.renew(disk);
+                identity.replace_disk_id(disk);
                 return;
             }
             let connected = peers.all();

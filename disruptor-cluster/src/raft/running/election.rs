@@ -55,8 +55,8 @@ impl Replica {
             return true;
         }
         let vote = self.vote();
-        // A vote is won once a majority has granted it. `earlier` may be won too, by the leader that was
-        // lost.
+        // `is_won` means that a majority has granted the vote. That alone isn't enough, because `earlier` may
+        // be the winning vote of the leader that this replica has lost.
         vote.is_won && vote != earlier
     }
 }
@@ -81,16 +81,15 @@ enum ReturningLeader {
 struct Search<'a> {
     node: &'a Node,
     replica: &'a Replica,
-    /// The delays between surveys.
-    surveys: Backoff,
+    survey_backoff: Backoff,
     /// How long to wait for the result of an election, in addition to the time for its writes.
-    elections: Backoff,
+    election_backoff: Backoff,
     /// Since when a majority could have elected a leader, and no candidate has got this replica's vote.
     electable_since: Instant,
     stood_at: Option<Instant>,
     /// How long messages queue on busy nodes.
     round_trip: Duration,
-    peers: watch::Receiver<BTreeMap<String, Arc<Peer>>>,
+    connected_peers: watch::Receiver<BTreeMap<String, Arc<Peer>>>,
 }
 
 impl<'a> Search<'a> {
@@ -100,12 +99,12 @@ impl<'a> Search<'a> {
         Self {
             node,
             replica,
-            surveys: Backoff::new(SEARCH_DELAY, MAX_SEARCH_DELAY.max(node.turns.idle_interval())),
-            elections: ELECTION_BACKOFF,
+            survey_backoff: Backoff::new(SEARCH_DELAY, MAX_SEARCH_DELAY.max(node.turns.idle_interval())),
+            election_backoff: ELECTION_BACKOFF,
             electable_since: Instant::now(),
             stood_at: None,
             round_trip: Duration::ZERO,
-            peers: node.endpoint.peers.connected.subscribe(),
+            connected_peers: node.endpoint.peers.connected.subscribe(),
         }
     }
 
@@ -113,11 +112,12 @@ impl<'a> Search<'a> {
     /// the replica leads, or has had a leader and lost it.
     async fn run(&mut self) {
         let replica = self.replica;
-        // The first survey prompts the other replicas to look for a leader too.
+        // The first survey also prompts the other replicas to look for a leader.
         let mut is_first = true;
         loop {
-            // `await_news` must wake only for a change of the peers that this survey may have missed.
-            self.peers.mark_unchanged();
+            // This survey covers the peers that are connected now, so only a later change of the peers should
+            // end the wait for the next survey.
+            self.connected_peers.mark_unchanged();
             let vote = replica.vote();
             let asked_at = Instant::now();
             let others = replica.endpoint.survey(&replica.key, replica.history(), is_first).await;
@@ -125,8 +125,8 @@ impl<'a> Search<'a> {
             let own = replica.standing();
             let members = replica.members();
             if own.is_leader {
-                // A leader follows nobody. `None` clears the problem that the search has reported, if any.
-                return replica.set_following(Following::Nobody(None));
+                // Clear the problem that the search has reported, if any.
+                return replica.set_following(Following::Nobody { reason: None });
             }
             // The survey is outdated if the replica has voted meanwhile.
             if own.vote != vote {
@@ -134,11 +134,13 @@ impl<'a> Search<'a> {
             }
             self.update_round_trip(asked_at.elapsed());
             let election_time = self.election_time(&own, &others);
-            let step = self.choose(&own, &members, &others, election_time);
+            let step = self.choose_step(&own, &members, &others, election_time);
             tracing::debug!(node = own.member.name, group = replica.key.name, ?step, "no leader is known");
             match self.take_step(&step, &own, &members, &others).await {
                 StepResult::HadLeader => return,
-                StepResult::NoLeader { problem } => replica.set_following(Following::Nobody(problem)),
+                StepResult::NoLeader { problem } => {
+                    replica.set_following(Following::Nobody { reason: problem });
+                }
             }
             self.stand_or_wait(step, &own, election_time).await;
         }
@@ -160,7 +162,7 @@ impl<'a> Search<'a> {
             return StepResult::NoLeader { problem: Some(IN_DOUBT.to_owned()) };
         }
         match *step {
-            // `follow` lasts for as long as the replica follows that leader. `false` means that the replica
+            // This lasts for as long as the replica follows that leader. `false` means that the replica
             // wasn't following it at the end, for example because the leader never replied.
             Step::Follow(leader) => match Box::pin(replica.follow(leader)).await {
                 Ok(true) => StepResult::HadLeader,
@@ -168,9 +170,8 @@ impl<'a> Search<'a> {
                 Err(error) => StepResult::NoLeader { problem: Some(error.to_string()) },
             },
             Step::Forget => {
-                // The replica must give up its log, because its history has been replaced, or has never
-                // begun. The order `SUPERSEDED` reopens the replica with an empty log and cancels this
-                // task, so the search never continues.
+                // The replica's history has been replaced, or has never begun. This order reopens it with an
+                // empty log, which cancels this task.
                 replica.order(SUPERSEDED);
                 std::future::pending().await
             }
@@ -185,20 +186,21 @@ impl<'a> Search<'a> {
                 // Too few voters respond, so no leader can be elected. Restart the time after which an
                 // election counts as overdue.
                 self.electable_since = Instant::now();
-                StepResult::NoLeader { problem: Some(replica.describe_absence(members, others)) }
+                StepResult::NoLeader { problem: Some(replica.describe_unavailability(members, others)) }
             }
             Step::Stand | Step::Wait => StepResult::NoLeader { problem: None },
         }
     }
 
-    /// Stands for election if that is the step, and waits until the next survey is due.
+    /// Starts an election if `step` is `Stand`. In any case, then waits until the next survey of the other
+    /// replicas is due. `own` is this replica's state at the last survey.
     async fn stand_or_wait(&mut self, step: Step<'_>, own: &Standing, election_time: Duration) {
         let replica = self.replica;
-        // openraft grants no votes while the last leader's lease lasts, so end that lease if there is no
-        // leader. Do so even if this replica reaches too few voters (`Stuck`), because another candidate may
-        // need its vote.
+        // openraft grants no votes while the last leader's lease lasts, so end that lease if the survey has
+        // found no leader. That includes `Stuck`: this replica reaches too few voters to be elected, but
+        // another candidate may need its vote.
         let has_found_no_leader = matches!(step, Step::Stand | Step::Wait | Step::Stuck);
-        // If the vote has changed since the survey, leave the lease alone. It may be that of a new leader.
+        // If the vote has changed since the survey, the lease may belong to a new leader, so leave it alone.
         if has_found_no_leader && replica.vote() == own.vote {
             replica.end_lease().await;
         }
@@ -210,7 +212,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Sets `round_trip` to the time that a survey took, but to at least half of its previous value.
+    /// Updates the estimate `round_trip` with the time that a survey took. The estimate rises at once, but
+    /// falls by at most half per survey.
     fn update_round_trip(&mut self, survey_time: Duration) {
         // A survey waits one lease for a silent node. That time says nothing about the nodes that respond.
         let has_timed_out = survey_time >= self.node.endpoint.settings.lease;
@@ -225,9 +228,10 @@ impl<'a> Search<'a> {
         WRITES_PER_ELECTION * (slowest + self.round_trip)
     }
 
-    /// Returns the step that `decide` suggests. It replaces `Stand` with `Wait` while this replica's last
-    /// election may still be running, or while another replica is expected to resume its leadership.
-    fn choose<'s>(
+    /// Returns the step that `decide` suggests, except that starting an election (`Stand`) becomes `Wait` in
+    /// two cases: this replica's last election may still be running, or another replica is expected to resume
+    /// its leadership.
+    fn choose_step<'s>(
         &self,
         own: &Standing,
         members: &Members,
@@ -236,31 +240,31 @@ impl<'a> Search<'a> {
     ) -> Step<'s> {
         let Self { node, replica, .. } = *self;
         let returning = self.returning_leader(own);
-        // Normally only the best candidate stands. Once the election is overdue, this replica stands even if
-        // it isn't the best. A returning leader does so at once.
-        let is_overdue = returning == ReturningLeader::ThisReplica
+        // Normally only the best candidate stands. But this replica ignores the other candidates if it is
+        // expected to resume its own leadership, or if the election is overdue.
+        let ignores_other_candidates = returning == ReturningLeader::ThisReplica
             || self.electable_since.elapsed() >= node.endpoint.settings.lease + election_time;
-        match decide(&replica.key, own, members, others, node.cluster_id(), is_overdue) {
+        match decide(&replica.key, own, members, others, node.cluster_id(), ignores_other_candidates) {
             Step::Stand if self.is_still_electing(election_time) => Step::Wait,
             Step::Stand if returning == ReturningLeader::Another => Step::Wait,
             step => step,
         }
     }
 
-    /// Returns which replica is expected to lead again, after it has reopened for a change of settings. The
-    /// other replicas leave the election to it.
+    /// Returns which replica, if any, is a *returning* leader: one that has stepped down only to reopen with
+    /// new settings. The other replicas leave the next election to that leader.
     fn returning_leader(&self, own: &Standing) -> ReturningLeader {
-        match self.node.returns.awaited(&self.node.endpoint, &self.replica.key) {
+        match self.node.returning_leaders.awaited(&self.node.endpoint, &self.replica.key) {
             None => ReturningLeader::Nobody,
-            // A later term has begun since it led, so nobody waits for it any more.
+            // A later term has begun since `leader` stepped down, so nobody waits for its return any more.
             Some(leader) if leader.term < own.vote.term => ReturningLeader::Nobody,
             Some(leader) if leader.disk == own.member.disk => ReturningLeader::ThisReplica,
             Some(_) => ReturningLeader::Another,
         }
     }
 
-    /// Whether this replica's last election may still be running. The nodes may have turned out slower than
-    /// they seemed when the replica stood.
+    /// Whether the last election in which this replica stood may still be running. `election_time` is the
+    /// latest estimate of an election's duration, which may have grown since the replica stood.
     fn is_still_electing(&self, election_time: Duration) -> bool {
         self.stood_at.is_some_and(|at| at.elapsed() < election_time)
     }
@@ -272,12 +276,12 @@ impl<'a> Search<'a> {
         tracing::info!(node = own.member.name, group = replica.key.name, term, "standing");
         self.stood_at = Some(Instant::now());
         let elected = replica.wait_until(|| replica.has_leader_since(own.vote));
-        let _ = timeout(self.elections.next_delay() + election_time, elected).await;
+        let _ = timeout(self.election_backoff.next_delay() + election_time, elected).await;
     }
 
-    /// Waits until the next survey is due: a leader is elected, another replica begins to search, the
-    /// connected peers change, this replica becomes ready, or the backoff has passed. `own` is the replica's
-    /// standing at the last survey.
+    /// Waits until the next survey is due: a leader is elected, a survey is requested, the connected peers
+    /// change, this replica becomes ready, or the backoff has passed. `own` is the replica's standing at the
+    /// last survey.
     async fn await_news(&mut self, own: &Standing) {
         let replica = self.replica;
         let vote = own.vote;
@@ -285,14 +289,14 @@ impl<'a> Search<'a> {
         tokio::select! {
             biased;
             () = replica.wait_until(|| replica.has_leader_since(vote)) => {}
-            () = replica.has_company.notified() => {}
-            _ = self.peers.changed() => self.surveys.reset(),
-            // Readiness may make this replica the best candidate, for which the others then wait.
+            () = replica.survey_request.notified() => {}
+            _ = self.connected_peers.changed() => self.survey_backoff.reset(),
+            // Once ready, this replica may be the best candidate, and the others would wait for it to stand.
             _ = reports.wait_for(|report| report.is_ready), if !own.is_ready => {}
-            () = sleep(self.surveys.next_delay()) => {}
+            () = sleep(self.survey_backoff.next_delay()) => {}
         }
-        // If the replica has voted meanwhile, its candidate may be about to win. Give that candidate time
-        // before `choose` counts an election as overdue.
+        // If the replica has voted meanwhile, the candidate that got its vote may be about to win. Give that
+        // candidate time: an election counts as overdue only some time after `electable_since`.
         if replica.vote() != vote {
             self.electable_since = Instant::now();
         }

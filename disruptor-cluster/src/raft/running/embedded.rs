@@ -44,47 +44,47 @@ pub(crate) struct Embedded {
     /// `None` only while this is dropped.
     node: Option<Arc<Node>>,
     /// The handle of this node's replica of the list. `None` after `leave`.
-    list: Mutex<Option<Replication>>,
+    list_replica: Mutex<Option<Replication>>,
     thread: Mutex<Option<Thread>>,
 }
 
 /// The thread that runs the node.
 struct Thread {
     /// Dropping this stops the thread.
-    stop: oneshot::Sender<()>,
+    stop_sender: oneshot::Sender<()>,
     /// The thread drops its sender when it ends.
-    has_ended: mpsc::Receiver<()>,
+    end_receiver: mpsc::Receiver<()>,
 }
 
 impl Thread {
     /// Starts a thread that runs the node's tasks until it is stopped, and then closes the node.
     fn spawn(runtime: Runtime, node: Arc<Node>) -> Result<Self, Error> {
-        let (stop, stopped) = oneshot::channel();
-        let (running, has_ended) = mpsc::channel();
+        let (stop_sender, stop_receiver) = oneshot::channel();
+        let (end_sender, end_receiver) = mpsc::channel();
         let run = move || {
             runtime.block_on(async {
-                // The node's tasks run during this wait, which ends when `stop` is dropped.
-                let _ = stopped.await;
+                // The node's tasks run during this wait, which ends when `stop_sender` is dropped.
+                let _ = stop_receiver.await;
                 node.close(CLOSE_TIMEOUT).await;
             });
             runtime.shutdown_timeout(Duration::from_secs(1));
             drop(node);
-            // This tells `has_ended` that the thread is done.
-            drop(running);
+            // This tells `end_receiver` that the thread is done.
+            drop(end_sender);
         };
         std::thread::Builder::new().name("raft".to_owned()).spawn(run).map_err(Error::Thread)?;
-        Ok(Self { stop, has_ended })
+        Ok(Self { stop_sender, end_receiver })
     }
 
     /// Stops the thread, and waits for it to end, so that the node's address and directory are free again.
     fn stop_and_wait(self) {
-        let Self { stop, has_ended } = self;
-        drop(stop);
+        let Self { stop_sender, end_receiver } = self;
+        drop(stop_sender);
         // If one of the node's own jobs calls this, don't wait. The thread waits for its jobs before it ends,
         // so the two would wait for each other.
         let is_called_by_job = std::thread::current().name() == Some(JOB_THREAD_NAME);
         if !is_called_by_job {
-            let _ = has_ended.recv_timeout(2 * CLOSE_TIMEOUT);
+            let _ = end_receiver.recv_timeout(2 * CLOSE_TIMEOUT);
         }
     }
 }
@@ -142,7 +142,7 @@ impl Embedded {
             settings: common,
             runtime: handle,
             node: Some(node),
-            list: Mutex::new(Some(list)),
+            list_replica: Mutex::new(Some(list)),
             thread: Mutex::new(Some(thread)),
         })
     }
@@ -184,8 +184,9 @@ impl Embedded {
         self.node().note_reconciled(list.generation);
     }
 
-    /// Stores a listing, unless the name's entry has changed since `slot` was read. Returns whether the name
-    /// has this listing afterwards.
+    /// Stores `listing` under `name` in the list of pipelines. `slot` is the entry for `name` as the caller
+    /// has read it, and nothing is stored if that entry has changed since. Returns whether the entry holds
+    /// `listing` afterwards.
     pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
         self.block_on(self.node().put_listing(name, listing, slot))
             .map_err(unavailable("declare the pipeline"))
@@ -198,31 +199,39 @@ impl Embedded {
 
     /// Waits up to `limit` for the list to change. Returns whether it has changed since the last call.
     pub(crate) fn wait_for_list(&self, limit: Duration) -> bool {
-        self.block_on(async { timeout(limit, self.node().wait_for_list()).await.is_ok() })
+        self.block_on(async { timeout(limit, self.node().wait_for_list_change()).await.is_ok() })
     }
 
-    /// Returns what an operator must fix, in this order: a second Raft log for the list that has a leader too
-    /// (`rival`), a reason why other nodes can't connect to this one (`obstacle`), and peers with another
-    /// protocol, another cluster or an unknown host name (`refusals`).
+    /// Returns the problems that an operator must fix.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let list = self.node().replica(&Key::REGISTRY).ok();
-        let rival = list.and_then(|list| lock(&list.rival).clone()).map(|rival| rival.alert);
-        rival
-            .into_iter()
-            .chain(self.node().endpoint.world.obstacle())
-            .chain(self.node().endpoint.peers.refusals())
-            .collect()
+        let mut warnings = Vec::new();
+        // Warn if a second, conflicting Raft log (a *rival*) exists for the list of pipelines.
+        let rival = match self.node().replica(&Key::REGISTRY) {
+            Ok(list) => lock(&list.rival).clone(),
+            Err(_) => None,
+        };
+        if let Some(rival) = rival {
+            warnings.push(rival.alert);
+        }
+        // Warn if other nodes can't connect to this one.
+        if let Some(obstacle) = self.node().endpoint.world.obstacle() {
+            warnings.push(obstacle);
+        }
+        // Warn about each peer that has another protocol or cluster, or whose host name doesn't resolve.
+        warnings.extend(self.node().endpoint.peers.refusals());
+        warnings
     }
 
     pub(crate) fn list_details(&self) -> Option<Details> {
-        lock(&self.list).as_ref().map(Replication::details)
+        lock(&self.list_replica).as_ref().map(Replication::details)
     }
 
-    /// Returns a `Scrub` for the stream that stores the list of pipelines, or `None` while its replica is
-    /// closed. Also begins a check of the files beside that stream.
+    /// Prepares a check of the list of pipelines for damage, in two parts. The list's replica checks its own
+    /// files, such as its checkpoint, in the background. The returned `Scrub` lets the caller check the
+    /// list's stream. Returns `None` while the replica is closed.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
-        if let Some(list) = &*lock(&self.list) {
-            // This only asks the replica to check the files beside the stream, and returns at once.
+        if let Some(list) = &*lock(&self.list_replica) {
+            // This only asks the replica for its part of the check, and returns at once.
             list.scrub();
         }
         self.node().registry.scrub()
@@ -233,8 +242,8 @@ impl Embedded {
         self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
     }
 
-    /// Like `check_leave`, but on success this node stays marked as leaving, so that other nodes that want to
-    /// leave don't count on its vote.
+    /// Marks this node as leaving, so that other nodes that want to leave don't count on its vote. Fails, and
+    /// takes the mark back, if this node is still joining or if a group would have no majority without it.
     pub(crate) fn begin_leave(&self) -> Result<(), Error> {
         self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
     }
@@ -260,7 +269,7 @@ impl Embedded {
     }
 
     pub(crate) fn is_connected(&self, node: &str) -> bool {
-        self.node().endpoint.peers.named(node).is_some()
+        self.node().endpoint.peers.connected_by_name(node).is_some()
     }
 
     pub(crate) fn connected_nodes(&self) -> Vec<String> {
@@ -275,7 +284,7 @@ impl Embedded {
         request: Vec<u8>,
         limit: Duration,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let Some(peer) = self.node().endpoint.peers.named(node) else { return Ok(None) };
+        let Some(peer) = self.node().endpoint.peers.connected_by_name(node) else { return Ok(None) };
         // `number` pairs the request with its reply on the shared connection.
         let (number, reply) = peer.link.begin_call();
         peer.link.send_large(number, &Request::Relay(request.into()));
@@ -314,17 +323,18 @@ impl Embedded {
     /// Gives up the vote on the list of pipelines. Returns false if that takes longer than `limit`. Only the
     /// first call does this, and later calls return true at once.
     pub(crate) fn leave(&self, limit: Duration) -> bool {
-        let list = lock(&self.list).take();
-        list.is_none_or(|list| list.leave(limit))
+        let list = lock(&self.list_replica).take();
+        let Some(list) = list else { return true };
+        list.leave(limit)
     }
 }
 
 impl Drop for Embedded {
     fn drop(&mut self) {
         let thread = lock(&self.thread).take();
-        let list = lock(&self.list).take();
-        // Dropping the handle tells the replica of the list of pipelines to stop.
-        drop(list);
+        let list_replica = lock(&self.list_replica).take();
+        // Dropping the handle tells the replica to stop.
+        drop(list_replica);
         self.node = None;
         if let Some(thread) = thread {
             thread.stop_and_wait();

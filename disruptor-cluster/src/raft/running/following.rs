@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::replica::{Following, Order, Replica};
 use crate::raft::formats::message::{Call, Reply, Report, Standing, View};
-use crate::raft::formats::types::Id;
+use crate::raft::formats::types::{History, Id};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::peers::Peer;
 
@@ -41,11 +41,10 @@ enum WatchEvent {
 
 impl Replica {
     /// Joins the leader's history if this replica has none, and watches the leader until it is gone or
-    /// replaced. Returns true if this replica was following that leader when the watch ended. It wasn't if,
-    /// for example, the leader never replied, or turned out to be a former leader.
+    /// replaced. Returns whether this replica was following that leader when the watch ended. For example,
+    /// the result is false if the leader never replied, or turned out to be a former leader.
     pub(super) async fn follow(&self, leader: &Standing) -> io::Result<bool> {
-        // A peer is looked up by the id of its data directory, `disk`. This fails if it isn't connected.
-        let Ok(peer) = self.endpoint.peers.get(leader.member.disk) else { return Ok(false) };
+        let Ok(peer) = self.endpoint.peers.connected_by_disk(leader.member.disk) else { return Ok(false) };
         self.join_history(&peer, leader).await?;
         Ok(self.watch_leader(&peer, leader).await)
     }
@@ -57,24 +56,10 @@ impl Replica {
         if self.history().is_some() {
             return Ok(());
         }
-        // `self.past` says from which history this replica's events come.
-        let crosses_recovery = history.generation > 0 && self.past.history() != Some(history);
-        // Salvaged events are those that this replica has only in a former Raft log. A recovery may have
-        // dropped them, although this replica has acknowledged them. The application may even have stored
-        // their results, such as a service's outputs. So across a recovery, compare them with the leader's.
-        // Within one history that is needless: the leader has them too, or they were never committed.
-        let salvaged = if crosses_recovery { self.salvaged } else { None };
-        let has_events = self.machine.stream.committed() > 0 || salvaged.is_some();
-        // The stream's events, in contrast, are compared even within one history. This replica may be a
-        // restored copy of the group's only voter, and may have accepted other events since the restore.
-        let can_join = !has_events || {
-            let leaders_stream = self.origin(peer.member.disk, leader.history).await?;
-            leaders_stream.continues(&self.machine, salvaged).await?
-        };
-        if !can_join {
+        if !self.can_keep_events(peer, history).await? {
             tracing::debug!(group = self.key.name, "the leader's events don't continue this stream");
             let first_sequence = 0;
-            self.order(Order::Reopen(Repair::Restart(first_sequence)));
+            self.order(Order::Reopen(Repair::ReplaceStream(first_sequence)));
             // Reopening ends this replica's run, and this task with it.
             return std::future::pending().await;
         }
@@ -82,19 +67,41 @@ impl Replica {
         Ok(())
     }
 
+    /// Whether this replica can keep its events when it joins the leader's `history`. It can if it has none,
+    /// or if the leader's events continue them.
+    async fn can_keep_events(&self, leader: &Peer, history: History) -> io::Result<bool> {
+        // *Salvaged* events are those that this replica has only in a former Raft log, and not in its stream.
+        // They matter only if an operator's recovery has begun `history` after that log. The recovery may
+        // have dropped them, although this replica has acknowledged them and the application may have stored
+        // their results. Without a recovery, the leader has them too, or they were never committed.
+        let is_from_same_history = self.past.history() == Some(history);
+        let crosses_recovery = history.generation > 0 && !is_from_same_history;
+        let salvaged_to_compare = if crosses_recovery { self.salvaged_end } else { None };
+        // The stream's events are always compared, because they can differ from the leader's even without a
+        // recovery. For example, this replica may have been restored from a copy of the group's only voter,
+        // and then have accepted other events than that voter did.
+        let has_events_to_compare = self.machine.stream.committed() > 0 || salvaged_to_compare.is_some();
+        if !has_events_to_compare {
+            return Ok(true);
+        }
+        let leaders_stream = self.connect_for_copy(leader.member.disk, Some(history)).await?;
+        leaders_stream.continues(&self.machine, salvaged_to_compare).await
+    }
+
     /// Asks the leader for each change of its `View`, and stores the replies in `self.following`. The watch
-    /// ends when the leader is gone or replaced, or this replica leads. Returns whether this replica was
-    /// following the leader until then. That is false if the leader hasn't replied since the watch began or a
-    /// commit became overdue, or if its last reply came when a successor was already known.
+    /// ends when the leader is gone or replaced, or this replica leads.
+    ///
+    /// Returns whether this replica was following the leader when the watch ended. That requires a current
+    /// reply (`known_view`), from a leader that wasn't known to be replaced when it replied.
     async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
-        // This future keeps the end of the leader's events up to date in `self.following`. It is created
-        // outside the loop, so that its call stays open from one `watch_once` to the next.
-        let mut tracking = pin!(self.track_end(peer));
+        // `end_tracking` keeps asking where the leader's events end. It is created outside the loop, so that
+        // its request stays open from one pass to the next.
+        let mut end_tracking = pin!(self.track_leaders_end(peer));
         // The view in the leader's last reply. `None` before the first reply, and after an overdue commit.
         let mut known_view = None;
         let was_following = loop {
-            let event = self.watch_once(peer, leader, known_view, &mut reports, tracking.as_mut()).await;
+            let event = self.watch_once(peer, leader, known_view, &mut reports, end_tracking.as_mut()).await;
             match event {
                 WatchEvent::Replied(view, end) => {
                     known_view = Some(view);
@@ -105,7 +112,7 @@ impl Replica {
                         view,
                         end,
                     });
-                    // The reply may come from a leader that doesn't know yet that it has been replaced.
+                    // A replaced leader still replies until it learns of its successor. Don't follow it.
                     if self.knows_successor_of(leader) {
                         break false;
                     }
@@ -115,6 +122,7 @@ impl Replica {
                 // Send the next call without a view, as a new follower would. The leader then announces its
                 // last commit again.
                 WatchEvent::CommitOverdue => known_view = None,
+                // The replica was following only if it has a current reply from the leader.
                 WatchEvent::Ended => break known_view.is_some(),
             }
         };
@@ -123,25 +131,27 @@ impl Replica {
             // needn't wait for the lease to run out.
             self.end_lease().await;
         }
-        self.set_following(Following::Nobody(None));
+        self.set_following(Following::Nobody { reason: None });
         was_following
     }
 
     /// Sends this replica's report to the leader, which replies once its view differs from `known_view`.
-    /// Returns that reply, or whatever else ends the wait first. Meanwhile, this keeps `tracking` running.
+    /// Returns that reply, or whatever else ends the wait first. `end_tracking` never completes, and is
+    /// polled here only to keep it running.
     async fn watch_once(
         &self,
         peer: &Peer,
         leader: &Standing,
         known_view: Option<View>,
         reports: &mut watch::Receiver<Report>,
-        tracking: Pin<&mut impl Future<Output = Infallible>>,
+        end_tracking: Pin<&mut impl Future<Output = Infallible>>,
     ) -> WatchEvent {
         let report = reports.borrow_and_update().clone();
         let has_replied = known_view.is_some();
-        // A successor is a leader that has won a later election. It ends the wait only if there is a
-        // `known_view`. Otherwise `watch_leader` checks for a successor once the reply has come.
-        let has_ended = || (self.knows_successor_of(leader) && has_replied) || self.leading().is_some();
+        // Stop waiting if this replica learns that the leader has been replaced. But always wait for the
+        // leader's first reply, after which `watch_leader` makes the same check.
+        let is_replaced = || self.knows_successor_of(leader) && has_replied;
+        let has_ended = || is_replaced() || self.leading().is_some();
         tokio::select! {
             biased;
             reply = self.call(peer, Call::Watch(report, known_view)) => match reply {
@@ -150,7 +160,7 @@ impl Replica {
             },
             () = self.wait_until(has_ended) => WatchEvent::Ended,
             _ = reports.changed() => WatchEvent::ReportChanged,
-            never = tracking => match never {},
+            never = end_tracking => match never {},
             () = self.wait_for_overdue_commit(), if has_replied => WatchEvent::CommitOverdue,
         }
     }
@@ -170,14 +180,15 @@ impl Replica {
         });
     }
 
-    /// Ends the last leader's lease, during which openraft grants no votes. To do so, this pretends that the
-    /// leader hands the leadership over to itself. Nothing else changes, so if the leader is alive after all,
-    /// its next append renews the lease.
+    /// Ends the last leader's lease, during which openraft grants no votes. The trick is to tell the local
+    /// openraft that the leader is handing over, with that same leader as the target. This only ends the
+    /// lease. If the leader is alive after all, its next append renews the lease.
     pub(super) async fn end_lease(&self) {
         let vote = self.vote();
         // There is a lease to end only if another replica has won the election.
         if vote.is_won && vote.leader != self.id {
-            // Only the target of a handover waits for this entry, and this replica isn't the target.
+            // The target of a handover waits until it has the entry `last_log_id`. This replica isn't the
+            // target, so the request needn't name an entry.
             let last_log_id = None;
             let request = TransferLeaderRequest::new(vote.into(), vote.leader, last_log_id);
             // This fails only if openraft has stopped, which ends this replica's run anyway.
@@ -185,8 +196,9 @@ impl Replica {
         }
     }
 
-    /// Returns once this replica expects a commit, and none has come for `COMMIT_TIMEOUT`. A leader announces
-    /// each commit only once, so a broken connection or a restart can lose the last announcement.
+    /// Returns once this replica has expected a commit for `COMMIT_TIMEOUT`, and none has come. The leader's
+    /// message about the commit may have been lost to a broken connection or a restart, and a leader
+    /// announces each commit only once.
     async fn wait_for_overdue_commit(&self) {
         let log = &self.machine.log;
         loop {
@@ -214,7 +226,7 @@ impl Replica {
 
     /// Keeps asking the leader where its events end, and stores that in `self.following`. The leader replies
     /// only when this replica lags. Never returns.
-    async fn track_end(&self, leader: &Peer) -> Infallible {
+    async fn track_leaders_end(&self, leader: &Peer) -> Infallible {
         while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
             self.following.send_modify(|following| {
                 if let Following::Leader { end, .. } = following {

@@ -20,7 +20,7 @@ use crate::raft::formats::edit::Founding;
 use crate::raft::formats::message::{Past, Standing};
 use crate::raft::formats::types::{History, Key, Member, ReplicaId};
 use crate::raft::storage::store::{Repair, Seed};
-use crate::raft::transport::link::lost;
+use crate::raft::transport::link::not_connected;
 
 /// A node that could found a cluster alone first gives the nodes of an existing one time to dial it.
 const DIAL_TIME: Duration = Duration::from_secs(1);
@@ -36,17 +36,16 @@ pub(super) fn undecidable(key: &Key) -> io::Error {
 
 /// Returns the history with which this node founds the list of pipelines.
 ///
-/// A list that begins again after damage keeps its cluster id, if that is known. With another id, no new
-/// replica would follow the existing pipelines.
+/// A list that is founded again after damage keeps its cluster id, if that is known. The existing pipelines
+/// need that, because a new replica follows a pipeline's leader only if their cluster ids match.
 async fn history_of_list(node: &Node, own: &Standing) -> io::Result<History> {
-    // `lineage` is the history to which this replica belongs or has belonged.
-    if let Some(former) = own.lineage() {
-        // The new history differs from the former only in its random `fork`. With a higher generation, it
-        // would supersede the list of a server that is absent now.
+    if let Some(former) = own.known_history() {
+        // Keep the generation too, because a higher one would supersede the list on any server that is absent
+        // now. The history is still a new one, since `History::begin` adds a random number.
         return Ok(History::begin(former.cluster, former.generation));
     }
     // The former history is unknown, but the list's own records may still name the cluster.
-    let known_cluster = if own.has_past() { node.listed_cluster().await? } else { None };
+    let known_cluster = if own.has_contents() { node.listed_cluster_id().await? } else { None };
     let cluster = known_cluster.unwrap_or_else(|| fastrand::u64(..));
     let generation = 0;
     Ok(History::begin(cluster, generation))
@@ -70,7 +69,8 @@ impl Replica {
         }
     }
 
-    /// Founds the list of pipelines, if that is up to this replica.
+    /// Begins the Raft log for the cluster's list of pipelines, if that is up to this replica. `others` are
+    /// the replicas that have responded, and `waited` is how long this replica has searched for a leader.
     async fn found_list(
         &self,
         node: &Node,
@@ -83,32 +83,32 @@ impl Replica {
         let settings = &self.endpoint.settings;
         let named_others: Vec<_> =
             others.iter().filter(|it| settings.peers.contains_key(&it.member.name)).cloned().collect();
-        // `settings.peers` includes this node, and so does `expected`.
-        let expected = settings.bootstrap_expect.unwrap_or(settings.peers.len());
+        // This count includes this node, as `settings.peers` does.
+        let expected_nodes = settings.bootstrap_expect.unwrap_or(settings.peers.len());
 
         // A node that could found a cluster alone first gives an existing cluster time to dial it.
-        if expected == 1 && self.turns.started.elapsed() < DIAL_TIME {
+        if expected_nodes == 1 && self.turns.started.elapsed() < DIAL_TIME {
             self.survey_again_after_dial_time().await;
             return Ok(());
         }
 
-        // An empty list needs all of the expected nodes as founders.
-        let needed = expected;
-        let census = self.census(expected, needed, waited);
+        // If all replicas are empty, all of the expected nodes must be among the first voters.
+        let min_founders = expected_nodes;
+        let census = self.census(expected_nodes, min_founders, waited);
         let Some(voters) = self.choose_founders(own, &named_others, census)? else { return Ok(()) };
         let history = history_of_list(node, own).await?;
-        self.begin(&Founding { history, voters }, own, &named_others).await
+        self.begin_log_if_chosen(&Founding { history, voters }, own, &named_others).await
     }
 
     /// Waits until `DIAL_TIME` is over, and then makes the search for a leader repeat its survey at once.
     async fn survey_again_after_dial_time(&self) {
         tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
-        // The search waits for this notification between two surveys.
-        self.has_company.notify_one();
+        self.survey_request.notify_one();
     }
 
-    /// Founds a pipeline's group, with the founders that the list of pipelines names. If the list names none
-    /// yet, this first chooses the founders, and records them in the list.
+    /// Begins the Raft log of a pipeline's group, if that is up to this replica. The group's first voters,
+    /// its *founders*, are recorded in the cluster's list of pipelines. If the list has no founders for the
+    /// group yet, this first chooses and records them.
     async fn found_pipeline(
         &self,
         node: &Node,
@@ -118,8 +118,8 @@ impl Replica {
     ) -> io::Result<()> {
         // Bring this node's copy of the list up to date, because it may lack the group's founders.
         if let Err(error) = node.refresh_list().await {
-            // During a migration from NATS, the list doesn't exist until all servers have moved to Raft. The
-            // error then gets a hint.
+            // During a migration from NATS, the list doesn't exist until all servers have moved to Raft. In
+            // that case, add a hint to the error.
             let is_migrating = matches!(own.past, Past::Nats(_)) && node.cluster_id().is_none();
             if !is_migrating {
                 return Err(error);
@@ -128,7 +128,7 @@ impl Replica {
             return Err(io::Error::other(format!("{error}; {fix}")));
         }
         if let Some(founding) = node.registry.founding(&self.key) {
-            return self.begin(&founding, own, others).await;
+            return self.begin_log_if_chosen(&founding, own, others).await;
         }
         let list_voters = node.replica(&Key::REGISTRY)?.members().voting().count();
         // If all replicas are empty, a majority of the list's voters is enough to found the group.
@@ -136,20 +136,21 @@ impl Replica {
         let census = self.census(list_voters, majority, waited);
         let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
         let generation = founding_generation(own, others);
-        let history = History::begin(node.cluster_id().ok_or_else(lost)?, generation);
-        // Only a group's first founding counts, so the list may return one that another node has recorded.
+        let history = History::begin(node.cluster_id().ok_or_else(not_connected)?, generation);
+        // If another node has recorded its choice first, that choice counts, and is returned here.
         let founding = node.record_founding(&self.key, Founding { history, voters }).await?;
-        self.begin(&founding, own, others).await
+        self.begin_log_if_chosen(&founding, own, others).await
     }
 
-    /// Collects the numbers from which `choose_founders` decides. `all` is the number of nodes, and `needed`
-    /// is how many of them an empty group needs as founders. All counts include this node.
-    fn census(&self, all: usize, needed: usize, waited: Duration) -> Census {
+    /// Collects the numbers from which `choose_founders` decides. All counts include this node. `waited` is
+    /// how long this replica has searched for a leader.
+    fn census(&self, all_nodes: usize, min_founders: usize, waited: Duration) -> Census {
+        let connected_others = self.endpoint.peers.all().len();
         Census {
-            all,
-            needed,
-            connected: self.endpoint.peers.all().len() + 1,
-            named: self.endpoint.settings.peers.len(),
+            all_nodes,
+            min_founders,
+            connected: connected_others + 1,
+            named_in_settings: self.endpoint.settings.peers.len(),
             expects_events: self.expects_events,
             waited,
         }
@@ -171,9 +172,11 @@ impl Replica {
             Step::Wait => return Ok(None),
             // Too few nodes have responded. For a pipeline, report that only after `PATIENCE`, because the
             // other nodes need time to open their replicas.
-            Step::Lacks(_) if census.waited < PATIENCE && self.key != Key::REGISTRY => return Ok(None),
-            Step::Lacks(count) => {
-                return Err(io::Error::other(self.describe_lack(count, census, own, others)));
+            Step::LacksResponses(_) if census.waited < PATIENCE && self.key != Key::REGISTRY => {
+                return Ok(None);
+            }
+            Step::LacksResponses(missing) => {
+                return Err(io::Error::other(self.why_not_founded(missing, census, own, others)));
             }
             Step::Undecidable => {
                 return Err(undecidable(&self.key));
@@ -182,13 +185,15 @@ impl Replica {
         Ok(Some(founders.iter().map(|it| (it.replica, it.member.clone())).collect()))
     }
 
-    /// Returns why the group can't begin. `count` is how many more nodes must respond, and may be 0.
-    fn describe_lack(&self, count: usize, census: Census, own: &Standing, others: &[Standing]) -> String {
-        if count == 0 {
-            // All have responded, and none has the events that the pipeline is known to have had.
+    /// Returns a message for the operator that says why the group can't be founded. `missing` is how many
+    /// more nodes must respond.
+    fn why_not_founded(&self, missing: usize, census: Census, own: &Standing, others: &[Standing]) -> String {
+        if missing == 0 {
+            // No response is missing, so the founding is blocked for another reason: the pipeline is known to
+            // have had events, and no node has them.
             return "no server has the pipeline's events; run `disruptor cluster recover`".to_owned();
         }
-        let Census { needed, named, .. } = census;
+        let Census { min_founders: needed, named_in_settings: named, .. } = census;
         if self.key == Key::REGISTRY && needed > named {
             return format!(
                 "`bootstrap_expect` is {needed}, but `peers` names only {named} servers; lower it, or add \
@@ -197,7 +202,7 @@ impl Replica {
         }
         let silent = self.names_without_response(own, others).join(", ");
         self.endpoint.with_causes(format!(
-            "it begins once {count} more of the servers {silent} respond, because one of them may have its \
+            "it begins once {missing} more of the servers {silent} respond, because one of them may have its \
              data"
         ))
     }
@@ -209,22 +214,29 @@ impl Replica {
         names.filter(|&name| !has_responded(name)).collect()
     }
 
-    /// Begins the log, if this replica has the highest rank among the founders that respond. A rank is a
-    /// pseudo-random tie-breaker on which all nodes agree. Fails if neither this replica nor any of `others`
-    /// is a founder.
-    async fn begin(&self, founding: &Founding, own: &Standing, others: &[Standing]) -> io::Result<()> {
+    /// Begins the log, if this replica is chosen to do so. Among the *founders* (`founding.voters`) that have
+    /// responded, the one with the highest tie-breaker is chosen. Fails if neither this replica nor any of
+    /// `others` is a founder.
+    async fn begin_log_if_chosen(
+        &self,
+        founding: &Founding,
+        own: &Standing,
+        others: &[Standing],
+    ) -> io::Result<()> {
         let is_founder = founding.voters.contains_key(&self.id);
-        let best_other_rank = self.best_founder_rank(founding, others);
-        if !is_founder && best_other_rank.is_none() {
-            return Err(io::Error::other(self.describe_absence(&self.members(), others)));
+        let highest_of_others = self.highest_founder_tie_breaker(founding, others);
+        let has_other_founder = highest_of_others.is_some();
+        if !is_founder && !has_other_founder {
+            return Err(io::Error::other(self.describe_unavailability(&self.members(), others)));
         }
         // Only one founder begins the log, so that the votes of the first election aren't split.
-        let is_outranked = best_other_rank.is_some_and(|rank| rank > self.key.rank(own.member.disk));
-        if !is_founder || is_outranked {
+        let loses_tie =
+            highest_of_others.is_some_and(|theirs| theirs > self.key.tie_breaker(own.member.disk));
+        if !is_founder || loses_tie {
             return Ok(());
         }
         tracing::info!(node = own.member.name, group = self.key.name, ?founding, "founding");
-        if own.has_past() {
+        if own.has_contents() {
             // The new log must begin with the contents of this replica's stream. This call never returns.
             self.reopen_as_only_voter(founding.history, own).await;
         } else {
@@ -233,16 +245,17 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the highest rank of the founders among `replicas`, or `None` if none of them is a founder.
-    fn best_founder_rank(&self, founding: &Founding, replicas: &[Standing]) -> Option<u64> {
+    /// Returns the highest tie-breaker of the founders among `replicas`, or `None` if there is no founder.
+    fn highest_founder_tie_breaker(&self, founding: &Founding, replicas: &[Standing]) -> Option<u64> {
         let founders = replicas.iter().filter(|it| founding.voters.contains_key(&it.replica));
-        founders.map(|founder| self.key.rank(founder.member.disk)).max()
+        founders.map(|founder| self.key.tie_breaker(founder.member.disk)).max()
     }
 
-    /// Orders this replica to reopen as the only voter of `history`, which then begins with the contents
-    /// of its stream. This never returns.
+    /// Orders this replica to reopen as the only voter of the new Raft log `history`. That log begins with
+    /// the contents of the replica's stream. This function never returns.
     async fn reopen_as_only_voter(&self, history: History, own: &Standing) {
-        // Raft's terms continue after the stream's last epoch on NATS, which is 0 if it was never there.
+        // NATS replication numbers its leaders by epochs. If the stream comes from NATS, Raft's terms
+        // continue after its last epoch. Otherwise `nats_epoch` is 0.
         let seed = Seed { history, term: own.past.nats_epoch(), deadline: None };
         self.order(Order::Reopen(Repair::Seed(seed)));
         // The order ends the replica's current run, so the caller must not continue.
@@ -251,7 +264,7 @@ impl Replica {
 
     /// Begins the log with the founders as its voters, and waits up to `PATIENCE` for a leader's election.
     async fn begin_empty_log(&self, founding: &Founding) {
-        // The log takes this history unless it has one. The history reaches the disk with the first entry.
+        // A log without a history adopts `founding.history`, and writes it to disk with the first entry.
         let log_history = self.machine.log.adopt_with_first_entry(founding.history);
         if log_history != founding.history {
             // The log already has another history, and keeps it.

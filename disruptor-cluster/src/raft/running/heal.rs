@@ -32,7 +32,7 @@ use super::replica::{Order, Replica};
 use crate::raft::decisions::heal::{Lost, Need, decide, is_dispensable, is_same_letter};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::{Reply, Request, Wanted};
-use crate::raft::storage::damage::Diagnosis;
+use crate::raft::storage::damage::{Diagnosis, TooDamaged};
 use crate::raft::storage::site::Site;
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::endpoint::Endpoint;
@@ -49,11 +49,11 @@ const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duratio
 
 /// Damage that waits for its repair.
 #[derive(Clone, Debug)]
-pub(crate) struct Case {
+pub(crate) struct Unhealed {
     pub(crate) damage: Damage,
     /// Whether the stream opens in spite of it.
-    pub(crate) opens: bool,
-    pub(crate) since: Instant,
+    pub(crate) stream_opens: bool,
+    pub(crate) found_at: Instant,
 }
 
 enum Cure {
@@ -100,17 +100,17 @@ pub(crate) struct Healer {
 impl Healer {
     /// Repairs the closed replica. Returns a log message that says what was done, or `None` if nothing was
     /// needed. Fails if no repair is possible now.
-    pub(crate) async fn heal(&self, case: &Case) -> io::Result<Option<String>> {
-        let diagnosis = self.diagnose(case).await?;
-        let Some(cure) = self.find_cure(case, &diagnosis).await else {
+    pub(crate) async fn heal(&self, unhealed: &Unhealed) -> io::Result<Option<String>> {
+        let diagnosis = self.diagnose(unhealed).await?;
+        let Some(cure) = self.find_cure(unhealed, &diagnosis).await else {
             return Err(io::Error::other("no other server has an intact copy now"));
         };
         let done = match cure {
             Cure::Nothing => return Ok(None),
             Cure::Cut(gap) => {
                 let start = gap.events().start;
-                // A cut removes everything from the gap on, and Raft's log then brings those events back. So
-                // it is a patch whose gap reaches the journal's end, and which fills in no events.
+                // Remove all events from `start` on. Raft's log later brings them back. `patch` fetches
+                // nothing here, because it fills the gap only up to `start`.
                 self.patch(&diagnosis, gap.extended_to_end(), start, &[]).await?;
                 format!("gets the events from {start} on again; it keeps the old ones as *.cut")
             }
@@ -121,32 +121,32 @@ impl Healer {
                 "has copied its directory from another server".to_owned()
             }
             Cure::GiveUp { is_recovery } => {
-                self.site.unblock(move |it| it.give_up(&diagnosis, is_recovery)).await?
+                self.site.unblock(move |site| site.give_up(&diagnosis, is_recovery)).await?
             }
         };
-        Ok(Some(format!("{} was damaged, so this replica {done}", case.damage.path.display())))
+        Ok(Some(format!("{} was damaged, so this replica {done}", unhealed.damage.path.display())))
     }
 
     /// Waits, while a damaged replica is open, until a repair is possible. Then orders the replica to close
     /// and open again. The repair happens in between, while the replica is closed.
-    pub(crate) async fn await_cure(self, case: Case, replica: Arc<Replica>) {
+    pub(crate) async fn await_cure(self, unhealed: Unhealed, replica: Arc<Replica>) {
         let mut attempts = Attempts { replica: &replica, backoff: SEARCH_BACKOFF, started: Instant::now() };
-        // If the checkpoint is gone, there is no diagnosis, and no cure to wait for. Reopening then creates a
-        // new checkpoint.
-        if let Some(diagnosis) = self.await_diagnosis(&case, &mut attempts).await {
-            while self.find_cure(&case, &diagnosis).await.is_none() {
+        // `None` means that the checkpoint is gone. There is then no repair to wait for, because reopening
+        // creates a new checkpoint.
+        if let Some(diagnosis) = self.await_diagnosis(&unhealed, &mut attempts).await {
+            while self.find_cure(&unhealed, &diagnosis).await.is_none() {
                 attempts.wait().await;
             }
         }
-        // The order names no repair, because `heal` runs before the replica opens, and finds the cure again.
+        // The order needn't name the repair: `heal` runs before the replica opens, and finds it again.
         replica.order(Order::Reopen(Repair::Nothing));
     }
 
     /// Tries to diagnose the damage until that succeeds. Returns `None` if the checkpoint is gone.
-    async fn await_diagnosis(&self, case: &Case, attempts: &mut Attempts<'_>) -> Option<Diagnosis> {
+    async fn await_diagnosis(&self, unhealed: &Unhealed, attempts: &mut Attempts<'_>) -> Option<Diagnosis> {
         loop {
             attempts.wait().await;
-            match self.diagnose(case).await {
+            match self.diagnose(unhealed).await {
                 Ok(diagnosis) => return Some(diagnosis),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
                 Err(_) => {}
@@ -154,48 +154,56 @@ impl Healer {
         }
     }
 
-    async fn diagnose(&self, case: &Case) -> io::Result<Diagnosis> {
-        let damage = case.damage.clone();
+    async fn diagnose(&self, unhealed: &Unhealed) -> io::Result<Diagnosis> {
+        let damage = unhealed.damage.clone();
         self.site.unblock(move |site| site.diagnose(&damage)).await
     }
 
     /// Returns a repair that is possible now, if there is one, and changes nothing. It prefers a repair that
     /// loses nothing.
-    async fn find_cure(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
+    async fn find_cure(&self, unhealed: &Unhealed, diagnosis: &Diagnosis) -> Option<Cure> {
         let need = need_of(diagnosis);
         tracing::debug!(group = self.site.key.name, part = ?diagnosis.part, ?need, "looking for a cure");
         let may_have_lossless_cure = need != Need::LastResort;
-        if let Some(cure) = self.find_lossless_cure(case, diagnosis, need).await {
+        if let Some(cure) = self.find_lossless_cure(unhealed, diagnosis, need).await {
             return Some(cure);
         }
-        // No lossless cure is possible now. But a peer may soon write the missing data to its files, and can
-        // then supply it, so wait a little before the last resort. Don't wait if the checkpoint is blank,
-        // because the replica has then applied no entry.
-        let is_worth_waiting = may_have_lossless_cure && !diagnosis.checkpoint.is_blank();
-        if is_worth_waiting && case.since.elapsed() < PATIENCE {
+        // The last resort drops the damaged data, so first give the peers time to write the missing data to
+        // their files. They can then supply it.
+        let is_new_replica = diagnosis.checkpoint.is_blank();
+        let is_worth_waiting = may_have_lossless_cure && !is_new_replica;
+        if is_worth_waiting && unhealed.found_at.elapsed() < PATIENCE {
             return None;
         }
-        // `may_be_torn` is set only for a file that the stream keeps in two copies. The stream uses the other
-        // copy, so such damage never needs the last resort.
-        if case.damage.may_be_torn {
+        // With `may_be_torn`, the damaged file is one of two copies, and the stream uses the other one. So
+        // the last resort isn't needed.
+        if unhealed.damage.may_be_torn {
             return None;
         }
-        self.find_last_resort(case, diagnosis).await
+        self.find_last_resort(unhealed, diagnosis).await
     }
 
     /// Returns the repair that meets `need` and loses nothing, if it is possible now.
-    async fn find_lossless_cure(&self, case: &Case, diagnosis: &Diagnosis, need: Need) -> Option<Cure> {
+    async fn find_lossless_cure(
+        &self,
+        unhealed: &Unhealed,
+        diagnosis: &Diagnosis,
+        need: Need,
+    ) -> Option<Cure> {
         match need {
-            // The diagnosis has found no gap. That settles the case only if the stream opens.
-            Need::Nothing => case.opens.then_some(Cure::Nothing),
+            // Nothing is missing from the journal. That counts as intact only if the stream also opens.
+            Need::Nothing if unhealed.stream_opens => Some(Cure::Nothing),
+            Need::Nothing | Need::LastResort => None,
             Need::Cut => known_gap(diagnosis).map(Cure::Cut),
             Need::Patch(end) => self.find_patch(diagnosis, end).await,
-            Need::Files(name) => match self.fetch_files(&diagnosis.checkpoint, &name).await {
-                Some(files) => Some(Cure::Files(name, files)),
-                // No peer has sent the consumer's files. But they need no repair if only a read had failed.
-                None => self.is_readable_again(case, name).await.then_some(Cure::Nothing),
-            },
-            Need::LastResort => None,
+            Need::Files(consumer) => {
+                if let Some(files) = self.fetch_files(&diagnosis.checkpoint, &consumer).await {
+                    return Some(Cure::Files(consumer, files));
+                }
+                // No peer has sent the consumer's files. But if the damage was only a temporary read error,
+                // this replica's own files need no repair.
+                if self.is_readable_again(unhealed, consumer).await { Some(Cure::Nothing) } else { None }
+            }
         }
     }
 
@@ -203,30 +211,31 @@ impl Healer {
     async fn find_patch(&self, diagnosis: &Diagnosis, end: Sequence) -> Option<Cure> {
         let gap = known_gap(diagnosis)?;
         let missing = gap.events().start..end;
-        // A gap may lack no events. The file must still be patched, but that needs no donors.
+        // The damage may have destroyed no event. The file must still be patched, but no peer is needed.
         let donors =
             if missing.is_empty() { Vec::new() } else { self.find_donors(diagnosis, missing).await? };
         Some(Cure::Patch { gap, end, donors })
     }
 
     /// Returns `Cure::GiveUp`, which drops the damaged data, if that is allowed now.
-    async fn find_last_resort(&self, case: &Case, diagnosis: &Diagnosis) -> Option<Cure> {
+    async fn find_last_resort(&self, unhealed: &Unhealed, diagnosis: &Diagnosis) -> Option<Cure> {
         let Diagnosis { part, checkpoint, .. } = diagnosis;
         // Ask the other replicas for their state, without making them search for a leader.
         let prompts_leader_search = false;
         let others = self.endpoint.survey(&self.site.key, checkpoint.history, prompts_leader_search).await;
-        // Giving up needs no operator if this replica is new, and so has applied nothing. Nor does it if the
-        // others can do without this replica's vote: they have a ready leader, with a majority of voters.
-        if checkpoint.is_blank() || is_dispensable(checkpoint.lineage(), &others) {
+        // Two kinds of replica may give up without permission: a new one, which has applied nothing, and a
+        // *dispensable* one, without which the `others` still have a ready leader and a majority.
+        let is_new_replica = checkpoint.is_blank();
+        if is_new_replica || is_dispensable(checkpoint.known_history(), &others) {
             return Some(Cure::GiveUp { is_recovery: false });
         }
-        // Otherwise an operator must have permitted the loss. `is_recovery` stands for that permission.
-        if !self.site.may_give_up() {
+        // Any other replica needs an operator's permission, which a recovery or `cluster resolve` gives.
+        if !self.site.may_drop_damage() {
             return None;
         }
-        // Even with that permission, keep a damaged journal of events if the stream still opens. It serves
-        // the events after its gap, and giving up would remove those.
-        if case.opens && *part == Part::Events {
+        // Even with that permission, keep a damaged journal of events if the stream still opens. The stream
+        // can serve the events after the damage, and giving up would remove them.
+        if unhealed.stream_opens && *part == Part::Events {
             return None;
         }
         Some(Cure::GiveUp { is_recovery: true })
@@ -236,9 +245,9 @@ impl Healer {
     /// because only a peer with the same history may supply the data. Fails if the checkpoint knows no
     /// history.
     async fn ask(&self, peer: &Peer, checkpoint: &Checkpoint, wanted: Wanted) -> io::Result<Reply> {
-        let history = checkpoint.lineage().ok_or_else(unexpected)?;
+        let history = checkpoint.known_history().ok_or_else(unexpected)?;
         let request = Request::Salvage(self.site.key.clone(), history, wanted);
-        let reply = async { self.endpoint.bulk(peer).await?.call(&request).raw().await };
+        let reply = async { self.endpoint.bulk_link(peer).await?.call(&request).raw().await };
         let reply = timeout(FETCH_TIMEOUT, reply).await??;
         self.endpoint.world.unblock(move || decode_reply(&reply)).await
     }
@@ -254,7 +263,7 @@ impl Healer {
         }
     }
 
-    /// Like `fetch_events`, from the first of the peers that has the sequence `from`.
+    /// Returns a page that includes the sequence `from`, from the first of the peers that has one.
     async fn fetch_from_any(
         &self,
         peers: &[Arc<Peer>],
@@ -273,18 +282,19 @@ impl Healer {
     /// last log entry that this replica has applied, and a peer sends the files only if it has applied that
     /// entry too. Returns `None` if no peer sends the files, or if this replica has applied no entry.
     async fn fetch_files(&self, checkpoint: &Checkpoint, consumer: &str) -> Option<ConsumerFiles> {
-        let wanted = Wanted::Consumer(consumer.to_owned(), checkpoint.applied.last?);
+        let last_applied = checkpoint.applied.last?;
+        let wanted = Wanted::Consumer(consumer.to_owned(), last_applied);
         for peer in self.endpoint.peers.all() {
             if let Ok(Reply::Files(files)) = self.ask(&peer, checkpoint, wanted.clone()).await {
-                return Some(files.into_iter().map(|(name, it)| (name, it.into())).collect());
+                return Some(files.into_iter().map(|(name, contents)| (name, contents.into())).collect());
             }
         }
         None
     }
 
     /// Whether a consumer's damage was a read error that has passed, and its files are intact.
-    async fn is_readable_again(&self, case: &Case, consumer: String) -> bool {
-        if !case.damage.is_read_error {
+    async fn is_readable_again(&self, unhealed: &Unhealed, consumer: String) -> bool {
+        if !unhealed.damage.is_read_error {
             return false;
         }
         self.site.unblock(move |site| ConsumerFiles::read(&site.directory, &consumer).is_ok()).await
@@ -299,8 +309,8 @@ impl Healer {
         let mut has_first = false;
         let mut has_last = false;
         for peer in self.endpoint.peers.all() {
-            // Each replica numbers its own dead letters. Trust a peer's numbers only if the peer and this
-            // replica have the same letter at `end`, right after the gap.
+            // The gap may be in the journal of dead letters, which each replica numbers by itself. Then trust
+            // a peer's numbers only if it has the same letter as this replica at `end`, right after the gap.
             if diagnosis.part == Part::DeadLetters && !self.has_same_letter(&peer, diagnosis, end).await {
                 continue;
             }
@@ -325,22 +335,21 @@ impl Healer {
         diagnosis.part.journal(&self.site.directory).expect("only a journal has a gap")
     }
 
-    /// Fills a gap up to `end` with what the peers have. Returns what was done, as the rest of a log message
+    /// Fills a gap up to `end` with what the donors have. Returns what was done, as the rest of a log message
     /// after "this replica".
     async fn patch(
         &self,
         diagnosis: &Diagnosis,
         gap: Gap,
         end: Sequence,
-        peers: &[Arc<Peer>],
+        donors: &[Arc<Peer>],
     ) -> io::Result<String> {
         let start = gap.events().start;
         let journal = self.journal(diagnosis);
         let mut patch = self.site.unblock(move |_| repair::begin_patch(&journal, gap)).await?;
         while patch.next_sequence() < end {
-            let fetched = self.fetch_from_any(peers, diagnosis, patch.next_sequence()).await;
-            // If no peer has the next event, go on with an empty batch. `add_events` then fails with an error
-            // that names the missing event.
+            let fetched = self.fetch_from_any(donors, diagnosis, patch.next_sequence()).await;
+            // If no donor has the next event, an empty batch makes `add_events` fail, and name that event.
             let batch = fetched.unwrap_or_default();
             // The blocking job takes the patch, and hands it back.
             let add = move |_: &Site| repair::add_events(&mut patch, &batch, end).map(|()| patch);
@@ -353,9 +362,11 @@ impl Healer {
 
 /// Returns what would repair the damage.
 fn need_of(diagnosis: &Diagnosis) -> Need {
-    // An error means that too little of the journal is left to tell where its gap is.
-    let Ok(gap) = &diagnosis.gap else { return Need::LastResort };
-    let lost = gap.as_ref().map(|gap| Lost { events: gap.events(), is_at_end: gap.is_at_end() });
+    let lost = match &diagnosis.gap {
+        Ok(Some(gap)) => Some(Lost { events: gap.events(), is_at_end: gap.is_at_end() }),
+        Ok(None) => None,
+        Err(TooDamaged) => return Need::LastResort,
+    };
     decide(&diagnosis.part, lost, &diagnosis.checkpoint)
 }
 

@@ -16,8 +16,8 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
     /// Repeats a call to the leader of the group `key` until it succeeds, and returns the sequence in the
-    /// reply. `call` builds the request for each attempt, which must be harmless to repeat. Fails after
-    /// `LEADER_TIMEOUT`.
+    /// reply. Fails after `LEADER_TIMEOUT`. `call` builds the request anew for each attempt. The request must
+    /// be harmless to repeat.
     pub(crate) async fn call_leader(&self, key: &Key, call: impl Fn() -> Call) -> io::Result<Sequence> {
         // This error is returned if not even the first attempt ends before the timeout.
         let mut last_error = io::Error::other("its leader doesn't reach a majority");
@@ -32,7 +32,7 @@ impl Node {
             }
         };
         // After a timeout, the last attempt's error says more than the timeout itself.
-        tokio::time::timeout(LEADER_TIMEOUT, attempts).await.or(Err(last_error))
+        tokio::time::timeout(LEADER_TIMEOUT, attempts).await.map_err(|_elapsed| last_error)
     }
 
     async fn call_leader_once(&self, key: &Key, call: &impl Fn() -> Call) -> io::Result<Reply> {

@@ -13,35 +13,31 @@ use tokio::time::{Instant, timeout};
 use super::replica::{LEADER_TIMEOUT, Replica};
 
 impl Replica {
-    /// Extends the time in which this leader's stages may cause outside effects, and returns its end. A
-    /// majority must have accepted a message that this leader sent at the time `sent`.
+    /// Extends `lease_end`, and returns it. Until then, the pipeline's stages on this leader may cause
+    /// outside effects, such as calling a webhook. A majority must have accepted a message that this leader
+    /// sent at the time `sent`.
     ///
-    /// Followers wait for a whole `lease` of silence before they elect another leader. The extension is only
-    /// half of that, which leaves a stage time to finish its next step.
+    /// Followers elect another leader after `settings.lease` of silence. This grants only half of that time,
+    /// so that a stage has the other half to finish its next step.
     pub(crate) fn renew_lease(&self, sent: Instant) -> Instant {
         let mut end = lock(&self.lease_end);
         *end = (*end).max(sent + self.endpoint.settings.lease / 2);
         *end
     }
 
-    /// Ends the time in which this leader's stages may act, so that the next
-    /// [`confirm_lead`](Self::confirm_lead) asks a majority.
-    ///
-    /// Each follower keeps a long-lived request open to its leader, and this is called when such a request
-    /// ends. The connection may have broken, and followers then elect another leader without waiting for the
-    /// `lease`.
+    /// Ends this leader's lease: the time in which it may act without asking a majority whether it still
+    /// leads. The next [`confirm_lead`](Self::confirm_lead) therefore asks a majority.
     pub(super) fn give_up_lease(&self) {
         *lock(&self.lease_end) = Instant::now();
     }
 
-    /// Returns the time until which this replica may act as the leader. If that time has passed, it first
-    /// asks a majority to confirm its leadership, and fails if none does. Each commit of events extends the
-    /// time, so only an idle or a former leader has to ask.
+    /// Returns `lease_end`, the time until which this replica may act as the leader. If that time has passed,
+    /// this renews it by asking a majority, and fails if no majority confirms the leadership. Each commit of
+    /// events renews `lease_end` too, so only an idle or a former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
         let mut lease_end = *lock(&self.lease_end);
-        // Ask at most twice. If the process is paused right after the majority's reply, the renewed lease
-        // can be over already, and the second iteration then asks again. The second renewal is returned
-        // without that check.
+        // If the process is paused right after the majority's reply, even the renewed `lease_end` can be in
+        // the past. So check it again, and ask a second time if necessary. There is no third check.
         for _ in 0..2 {
             if self.leading().is_none() {
                 return Err(io::Error::other("this server no longer leads the pipeline"));
@@ -51,7 +47,7 @@ impl Replica {
                 break;
             }
             self.ask_majority().await?;
-            // Count from before the request. The followers heard from this leader no earlier than that.
+            // Count from `now`, which was read before the request: the followers got the request after that.
             lease_end = self.renew_lease(now);
         }
         Ok(lease_end)

@@ -60,8 +60,9 @@ impl OtherVoters<'_> {
 }
 
 impl Replica {
-    /// Whether this replica is a member and isn't in doubt, and no earlier replica of its server is still a
-    /// voter. A server gets a new replica when it has lost its data, for example.
+    /// Whether this replica is a member, and no earlier replica of its server is still a voter. A server gets
+    /// a new replica when it has lost its data, for example. Returns false while this replica is *in doubt*,
+    /// which means that its disk may be an outdated copy.
     fn has_joined(&self) -> bool {
         let members = self.members();
         let own = self.endpoint.member();
@@ -71,7 +72,7 @@ impl Replica {
 
     /// Fails if this replica votes, and the group would have no majority without it and the servers that are
     /// `leaving`.
-    async fn check_leave(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
+    async fn check_majority_stays(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
         let members = self.members();
         let standings = self.survey().await;
         let others = self.other_voters(&members, &standings, leaving);
@@ -94,7 +95,8 @@ impl Replica {
     ) -> OtherVoters<'a> {
         let mut others = OtherVoters::default();
         for (id, voter) in members.voting().filter(|(id, _)| *id != self.id) {
-            // A server whose replica is closed, new or in doubt has no vote, even though it is connected.
+            // Being connected isn't enough. The server's replica must be open, must still have the voter's
+            // `id`, and must not be in doubt, which means that its disk may be an outdated copy.
             let can_vote = standings.iter().any(|it| it.replica == id && !it.is_in_doubt);
             if !can_vote {
                 others.absent.push(voter.name.as_str());
@@ -112,12 +114,11 @@ impl Node {
     /// Marks this node as leaving, so that other nodes that want to leave no longer count on its vote, and
     /// then runs [`check_leave`](Self::check_leave). If the check fails, the mark is taken back.
     pub(crate) async fn begin_leave(&self) -> io::Result<()> {
-        // This node answers `IsLeaving` with yes while `leaves` is above 0. It is a count and not a flag, so
-        // that a refused attempt doesn't clear the mark of another attempt.
-        *lock(&self.leaves) += 1;
+        // The mark is a count and not a flag, so that a refused attempt doesn't clear another attempt's mark.
+        *lock(&self.leave_attempts) += 1;
         let checked = self.check_leave().await;
         if checked.is_err() {
-            *lock(&self.leaves) -= 1;
+            *lock(&self.leave_attempts) -= 1;
         }
         checked
     }
@@ -125,8 +126,8 @@ impl Node {
     /// Waits until this node's replica of the list of pipelines has joined its group. The wait also ends if
     /// this node has left, and so has no such replica.
     async fn wait_until_joined(&self) {
-        // Only the list's group is checked. Once the list has removed this server's earlier replica from its
-        // voters, the pipelines' groups remove theirs too.
+        // A pipeline's group needn't be checked. Once the list's group has removed this server's earlier
+        // replica from its voters, each pipeline's group does the same.
         let has_joined = || self.replica(&Key::REGISTRY).is_ok_and(|list| list.has_joined());
         // `site` fails if this node has no replica of the list, not even a closed one.
         let has_left = || self.site(&Key::REGISTRY).is_err();
@@ -142,8 +143,8 @@ impl Node {
         timeout(LEADER_TIMEOUT, self.wait_until_joined()).await.map_err(|_| io::Error::other(NOT_JOINED))?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
-            let leaving = self.find_leaving().await;
-            let Err(no_majority) = self.check_groups(&leaving).await else { return Ok(()) };
+            let leaving = self.find_leaving_peers().await;
+            let Err(no_majority) = self.check_all_majorities_stay(&leaving).await else { return Ok(()) };
             // If another server may be leaving too, don't retry. A retry could pass once that server has
             // left, and then both servers would go.
             if !leaving.is_empty() {
@@ -159,15 +160,15 @@ impl Node {
     }
 
     /// Fails if a group would have no majority without this node and those that are `leaving`.
-    async fn check_groups(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
+    async fn check_all_majorities_stay(&self, leaving: &BTreeSet<DiskId>) -> io::Result<()> {
         let replicas = self.replicas.all();
-        let check = |replica: Arc<Replica>| async move { replica.check_leave(leaving).await };
+        let check = |replica: Arc<Replica>| async move { replica.check_majority_stays(leaving).await };
         futures_util::stream::iter(replicas).map(Ok).try_for_each_concurrent(MAX_SURVEYS, check).await
     }
 
     /// Returns the peers that are leaving. A peer that doesn't respond is included, because it may be
     /// leaving.
-    async fn find_leaving(&self) -> BTreeSet<DiskId> {
+    async fn find_leaving_peers(&self) -> BTreeSet<DiskId> {
         // An async closure here crashes rustc 1.95 in incremental builds.
         let disk_if_leaving = |peer: Arc<Peer>| async move {
             if says_it_stays(&peer).await { None } else { Some(peer.member.disk) }
@@ -181,7 +182,7 @@ impl Node {
 async fn says_it_stays(peer: &Peer) -> bool {
     let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
     let Ok(Ok(reply)) = reply else { return false };
-    // An error reply means that the peer stays: only a leaving peer accepts `IsLeaving`. An earlier release
-    // refuses the request too, and so counts as staying.
+    // A leaving peer accepts `IsLeaving`, and a staying peer refuses it. `decode_reply` turns a refusal into
+    // an error. A peer on an earlier release refuses the request too, and so counts as staying.
     decode_reply(&reply).is_err()
 }

@@ -1,8 +1,8 @@
 //! Reads and edits the list of pipelines. Each call goes through the list's leader, so it is linearizable.
 //!
 //! The list is a replicated stream of *edits*, whose Raft group has the key `Key::REGISTRY`. Each node
-//! applies the edits in its replica to a *copy* in memory, a `Folded`. A *call* is a request to the list's
-//! leader, and `Call::ReadIndex` only asks for the sequence after the last committed edit.
+//! applies the edits in its replica to a `LocalCopy` in memory. A *call* is a request to the list's leader,
+//! and `Call::ReadIndex` only asks for the sequence after the last committed edit.
 //!
 //! A *listing* is a pipeline's id and definition. A *slot* is the list's entry for one name. A *tombstone*
 //! has the name and id of a deleted pipeline. A *founding* says how a Raft group begins, such as with which
@@ -16,7 +16,7 @@ use disruptor_engine::{Sequence, lock};
 use tokio::sync::watch;
 
 use super::node::Node;
-use super::registry::{Folded, MAX_EDIT_BYTES};
+use super::registry::{LocalCopy, MAX_EDIT_BYTES};
 use super::replica::LEADER_TIMEOUT;
 use crate::listing::{List, Listing, Slot};
 use crate::raft::formats::edit::{Edit, Founding};
@@ -27,10 +27,24 @@ use crate::raft::storage::wal::closed;
 /// How often a call looks whether this node's replica of the list has opened.
 const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Clones the list. With `only`, the clone has just the slot of that name, and all tombstones.
+fn clone_list(list: &List, only: Option<&str>) -> List {
+    let Some(name) = only else { return list.clone() };
+    let mut excerpt = List { tombstones: list.tombstones.clone(), ..List::default() };
+    if let Some(slot) = list.slots.get(name) {
+        excerpt.slots.insert(name.to_owned(), slot.clone());
+    }
+    excerpt
+}
+
 impl Node {
     /// Makes a call to the leader of the list of pipelines, which replies with a sequence. Returns what
     /// `read` finds in this node's copy of the list, once that copy includes all edits below the sequence.
-    async fn call_and_read<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Folded) -> T) -> io::Result<T> {
+    async fn call_and_read<T>(
+        &self,
+        call: impl Fn() -> Call,
+        read: impl Fn(&LocalCopy) -> T,
+    ) -> io::Result<T> {
         let end = self.call_leader(&Key::REGISTRY, call).await?;
         tokio::time::timeout(LEADER_TIMEOUT, self.read_list_copy(end, read))
             .await
@@ -38,17 +52,17 @@ impl Node {
     }
 
     /// Waits until this node's copy of the list includes all edits below `end`, and runs `read` on it.
-    async fn read_list_copy<T>(&self, end: Sequence, read: impl Fn(&Folded) -> T) -> io::Result<T> {
+    async fn read_list_copy<T>(&self, end: Sequence, read: impl Fn(&LocalCopy) -> T) -> io::Result<T> {
         loop {
             {
                 // Check and read under one lock, because the copy is emptied whenever the replica closes.
-                let copy = lock(&self.registry.folded);
+                let copy = lock(&self.registry.copy);
                 if copy.next >= end {
                     return Ok(read(&copy));
                 }
             }
             self.wait_for_list_edits(end).await;
-            self.update_list_copy(end).await?;
+            self.update_list_copy().await?;
         }
     }
 
@@ -65,19 +79,19 @@ impl Node {
     /// Watches the sequence after the last edit in this node's replica of the list. Fails unless the replica
     /// is open.
     fn watch_list_end(&self) -> io::Result<watch::Receiver<Sequence>> {
-        self.replica(&Key::REGISTRY).map(|it| it.machine.next.subscribe())
+        self.replica(&Key::REGISTRY).map(|it| it.machine.applied_end.subscribe())
     }
 
-    /// Applies the committed edits to this node's copy of the list. Returns true if the replica is open, and
-    /// the copy then includes all edits below `end`.
-    async fn update_list_copy(&self, end: Sequence) -> io::Result<bool> {
+    /// Applies the committed edits to this node's copy of the list. Returns the sequence after the last
+    /// applied edit, or `None` if the replica is closed.
+    pub(super) async fn update_list_copy(&self) -> io::Result<Option<Sequence>> {
         let registry = Arc::clone(&self.registry);
-        // `fold` applies the edits. It may wait for the disk, so it runs as a blocking job.
-        self.endpoint.world.unblock(move || registry.fold(end)).await
+        // The update may wait for the disk, so it runs as a blocking job.
+        self.endpoint.world.unblock(move || registry.update_copy()).await
     }
 
     /// Publishes an edit, and reads the list once it includes that edit.
-    async fn edit<T>(&self, edit: &Edit, read: impl Fn(&Folded) -> T) -> io::Result<T> {
+    async fn edit_and_read<T>(&self, edit: &Edit, read: impl Fn(&LocalCopy) -> T) -> io::Result<T> {
         let edit = bytes::Bytes::from(serde_json::to_vec(edit)?);
         // Check the size before sending. The leader would refuse an oversized edit too, but only after the
         // threads of both nodes have copied it.
@@ -96,84 +110,80 @@ impl Node {
         self.call_and_read(|| Call::ReadIndex, |_| ()).await
     }
 
-    /// Returns the cluster's id according to this node's list. The list has the id only in the foundings of
-    /// its pipelines, so the result is `None` before the first founding. This needs no leader.
-    pub(crate) async fn listed_cluster(&self) -> io::Result<Option<u64>> {
-        // The update applies every edit that the replica has. It returns false if the replica is closed, or
-        // has fewer edits than required. So with none required, the result says whether the replica is open.
-        let required_edits = 0;
-        // An error counts as open: the list is unreadable, but the copy has the edits before the damage.
-        let is_open = self.update_list_copy(required_edits).await.unwrap_or(true);
-        if !is_open {
+    /// Returns the cluster's id according to this node's list of pipelines. This needs no leader. The list
+    /// has the id only in `foundings`, which record how each pipeline's Raft group began. So the result is
+    /// `None` until the first such record exists.
+    pub(crate) async fn listed_cluster_id(&self) -> io::Result<Option<u64>> {
+        // Ignore an error of the update, because the copy still has the edits before the unreadable one.
+        let is_closed = matches!(self.update_list_copy().await, Ok(None));
+        if is_closed {
             return Err(io::Error::other("this server's replica of the list isn't open yet"));
         }
-        // A founding's `history` is the id of its Raft log, and includes the cluster's id.
-        Ok(lock(&self.registry.folded).foundings.values().next().map(|it| it.history.cluster))
+        Ok(lock(&self.registry.copy).foundings.values().next().map(|founding| founding.history.cluster))
     }
 
-    /// Returns the current list. With `only`, it has just the slot of that name, and all tombstones.
+    /// Returns the current list of pipelines. With `only`, the list has just the entry for that name, and the
+    /// records of all deleted pipelines.
     pub(crate) async fn list(&self, only: Option<&str>) -> io::Result<List> {
-        let read = |folded: &Folded| match only {
-            None => folded.list.clone(),
-            Some(name) => {
-                let slots =
-                    folded.list.slots.get_key_value(name).map(|(name, slot)| (name.clone(), slot.clone()));
-                List {
-                    slots: slots.into_iter().collect(),
-                    tombstones: folded.list.tombstones.clone(),
-                    ..List::default()
-                }
-            }
-        };
+        let read = |copy: &LocalCopy| clone_list(&copy.list, only);
         loop {
-            let generation = self.list_generation();
+            let generation_before = self.list_generation();
             let mut list = self.call_and_read(|| Call::ReadIndex, read).await?;
-            // If the replica has joined another generation during the read, the result may be from either.
-            if let Some(generation) = generation.filter(|before| Some(*before) == self.list_generation()) {
+            // The generation counts the list's recoveries. Accept `list` only if the generation was the same
+            // before and after the read. Otherwise it is unclear which generation was read, so read again.
+            if let Some(generation) = generation_before
+                && self.list_generation() == Some(generation)
+            {
                 list.generation = generation;
+                // The application stores its own copy of the list. After a recovery, `list` overrides that
+                // copy, until the application reports that its copy agrees with the new generation.
                 list.is_authoritative = generation > self.reconciled.generation();
                 return Ok(list);
             }
         }
     }
 
-    /// Returns how many recoveries precede the edits in this node's replica of the list, or `None` if the
-    /// replica is closed.
+    /// Returns the generation of this node's replica of the list of pipelines, or `None` if the replica is
+    /// closed. Each recovery of the list begins a new generation.
     fn list_generation(&self) -> Option<u64> {
         let replica = self.replica(&Key::REGISTRY).ok()?;
+        // The generation is part of the `history`, the id of a Raft log. A replica that has started over with
+        // an empty log has no such id. But it keeps its edits, so use the id of the log that they came from.
         let history = replica.history().or(replica.past.history());
         Some(history.map_or(0, |history| history.generation))
     }
 
-    /// Records that the application's stored copy agrees with a list of this generation. This waits for the
-    /// disk.
+    /// Records that the application's own copy of the list of pipelines agrees with the replicated list of
+    /// this generation. This waits for the disk.
     pub(crate) fn note_reconciled(&self, generation: u64) {
-        // After an error, the list stays authoritative for this node, and the application tries again.
+        // An error is only logged. The replicated list then keeps overriding the application's copy, and the
+        // application tries again.
         if let Err(error) = self.reconciled.advance_to(generation) {
             tracing::warn!(%error, "cannot store the generation of the list of pipelines");
         }
     }
 
-    /// Stores a listing, unless the name's entry has changed since `slot` was read. Returns whether the name
-    /// has this listing afterwards.
+    /// Stores a pipeline's `listing` under `name`. `slot` is the list's entry for `name` as the caller has
+    /// read it. If that entry has changed since, the edit is ignored.
     ///
-    /// The result is read from the list, because a retried call may publish the edit twice. The second edit
-    /// is then ignored, although the listing is stored.
+    /// Returns whether the list has `listing` under `name` afterwards, and not whether the edit was applied.
+    /// A retry may publish the edit twice, and the second one is ignored although the first has succeeded.
     pub(crate) async fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> io::Result<bool> {
         let edit = Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: slot.revision };
-        self.edit(&edit, |folded| folded.list.slots.get(name).and_then(Slot::listing) == Some(listing)).await
+        let has_listing = |list: &List| list.slots.get(name).and_then(Slot::listing) == Some(listing);
+        self.edit_and_read(&edit, |copy| has_listing(&copy.list)).await
     }
 
     /// Records that the pipeline with this name and id is deleted.
     pub(crate) async fn put_tombstone(&self, name: &str, id: u64) -> io::Result<()> {
-        self.edit(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
+        self.edit_and_read(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
     }
 
-    /// Records in the list of pipelines how a group begins. Only the first founding of a group counts, so
-    /// this returns the first one, which may not be `founding`.
+    /// Adds `founding`, which says how `group` begins, to the list of pipelines. If the list already has a
+    /// founding for `group`, that one stays. Returns the founding that the list has afterwards.
     pub(crate) async fn record_founding(&self, group: &Key, founding: Founding) -> io::Result<Founding> {
         let edit = Edit::Found { group: group.clone(), founding };
-        self.edit(&edit, |folded| folded.foundings.get(group).cloned()).await?.ok_or_else(closed)
+        self.edit_and_read(&edit, |copy| copy.foundings.get(group).cloned()).await?.ok_or_else(closed)
     }
 
     /// Asks the list's leader to remove the voter with this name. Returns false if the cluster has no such
@@ -189,11 +199,12 @@ impl Node {
 
     /// Waits until the list has changed since the last call. If the list is closed or can't be read, this
     /// never returns, so the caller needs a timeout.
-    pub(crate) async fn wait_for_list(&self) {
+    pub(crate) async fn wait_for_list_change(&self) {
         loop {
             let copy_end = {
-                let mut copy = lock(&self.registry.folded);
-                if std::mem::take(&mut copy.has_changed) {
+                let mut copy = lock(&self.registry.copy);
+                if copy.has_changed {
+                    copy.has_changed = false;
                     return;
                 }
                 copy.next
@@ -215,6 +226,6 @@ impl Node {
         if !has_new_edit {
             return false;
         }
-        self.update_list_copy(copy_end + 1).await.unwrap_or(false)
+        matches!(self.update_list_copy().await, Ok(Some(new_end)) if new_end > copy_end)
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `turns`, `returns`, `registry` | the groups' timers, the leaders that restart, and the folded list |
+//! | `turns`, `returns`, `registry` | the groups' timers, the leaders that restart, and the list's copy |
 //! | `replica`, `node` | the state of one run of a replica, and what the groups share |
 //! | `proposals`, `lease` | what a leader proposes, and whether its stages may act |
 //! | `voters`, `rivals`, `watches` | how a leader changes the members, and looks after the other replicas |

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 
 use super::registry::Registry;
 use super::replica::Replica;
-use super::returns::Returns;
+use super::returns::ReturningLeaders;
 use super::turns::Turns;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::settings::RaftSettings;
@@ -32,9 +32,9 @@ pub(crate) struct Node {
     pub(crate) storage: Arc<Storage>,
     pub(crate) turns: Arc<Turns>,
     pub(crate) config: Arc<Config>,
-    pub(crate) returns: Returns,
+    pub(crate) returning_leaders: ReturningLeaders,
     /// The number of this node's attempts to leave the cluster that have begun, and weren't refused.
-    pub(crate) leaves: Mutex<usize>,
+    pub(crate) leave_attempts: Mutex<usize>,
     pub(crate) replicas: Arc<Replicas>,
     /// Where each replica is stored, including the replicas that aren't open.
     pub(crate) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
@@ -100,8 +100,8 @@ impl Node {
             storage: Arc::new(storage),
             turns: Arc::new(Turns::new()),
             config: Arc::new(config),
-            returns: Returns::default(),
-            leaves: Mutex::default(),
+            returning_leaders: ReturningLeaders::default(),
+            leave_attempts: Mutex::default(),
             replicas,
             sites: Mutex::default(),
             registry: Arc::default(),
@@ -132,22 +132,11 @@ impl Node {
     /// A deleted group can still be open: while the list has no leader, the application doesn't hear of the
     /// deletion.
     pub(crate) async fn undeleted_groups(&self) -> Vec<Key> {
-        self.apply_committed_edits().await;
+        // If the list is closed or unreadable, the copy merely stays behind.
+        drop(self.update_list_copy().await);
         let mut groups: Vec<_> = lock(&self.sites).keys().cloned().collect();
-        // `folded` is this node's copy of the list. It has a tombstone for each deleted pipeline.
-        let folded = lock(&self.registry.folded);
-        groups.retain(|key| !folded.list.tombstones.contains(&(key.name.clone(), key.id)));
+        let copy = lock(&self.registry.copy);
+        groups.retain(|key| !copy.list.tombstones.contains(&(key.name.clone(), key.id)));
         groups
-    }
-
-    /// Applies the committed edits to `registry.folded`, which is this node's copy of the list of pipelines.
-    async fn apply_committed_edits(&self) {
-        let registry = Arc::clone(&self.registry);
-        // `fold` always applies all committed edits. Its argument only sets how many there must be for it to
-        // return true.
-        let required_edits = 0;
-        // `fold` may read the disk, so `unblock` runs it off the async thread. Ignore the result: if the list
-        // is closed or unreadable, the copy merely stays behind.
-        drop(self.endpoint.world.unblock(move || registry.fold(required_edits)).await);
     }
 }

@@ -50,7 +50,7 @@ type Flight = oneshot::Receiver<ClientWriteResult<Types>>;
 /// A batch in flight.
 struct BatchFlight {
     flight: Flight,
-    proposed: Instant,
+    proposed_at: Instant,
 }
 
 /// A change of the consumers in flight.
@@ -59,16 +59,16 @@ struct ChangeFlight {
     bytes: usize,
 }
 
-/// Shows whether the consumers may have done something.
+/// Numbers that rise with each change, and so show whether the consumers may have done something.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Versions {
+struct Counters {
     saved_notes: u64,
     consumers: u64,
     /// New events give the consumers something to do.
     committed: Sequence,
 }
 
-impl Versions {
+impl Counters {
     /// Whether there is something new to propose. New events alone don't count.
     fn has_changes_since(self, previous: Self) -> bool {
         self.saved_notes != previous.saved_notes || self.consumers != previous.consumers
@@ -95,7 +95,7 @@ async fn wait_for_commit(flight: &mut Flight) -> io::Result<()> {
 /// Returns the time at which that batch was proposed. `flights` must not be empty.
 async fn pop_when_committed(flights: &mut VecDeque<BatchFlight>) -> io::Result<Instant> {
     wait_for_commit(&mut flights[0].flight).await?;
-    Ok(flights.pop_front().expect("it has landed").proposed)
+    Ok(flights.pop_front().expect("it has landed").proposed_at)
 }
 
 /// Waits for the commits of the oldest changes, until less than `MAX_IN_FLIGHT_BYTES` are in flight.
@@ -129,7 +129,8 @@ impl Replica {
     async fn propose(&self, vote: Ballot, change: Change) -> io::Result<Flight> {
         let (responder, flight) = ProgressResponder::complete_only();
         let write = self.raft.write(change).with_leader(Vote::from(vote).leader_id).responder(responder);
-        write.await.map(|()| flight).map_err(io::Error::other)
+        write.await.map_err(io::Error::other)?;
+        Ok(flight)
     }
 
     /// Proposes the stream's events and its consumers' changes, until the stream is closed and everything is
@@ -147,10 +148,14 @@ impl Replica {
         // This fires once, when the stream is closed and its last batch is committed. `propose_consumers`
         // then makes its last round.
         let events_ended = Notify::new();
-        let events = async { self.propose_events(vote).await.map(|()| events_ended.notify_one()) };
-        futures_util::future::try_join(events, self.propose_consumers(vote, notes, &events_ended))
-            .await
-            .map(drop)
+        let proposing_events = async {
+            self.propose_events(vote).await?;
+            events_ended.notify_one();
+            io::Result::Ok(())
+        };
+        let proposing_consumers = self.propose_consumers(vote, notes, &events_ended);
+        futures_util::future::try_join(proposing_events, proposing_consumers).await?;
+        Ok(())
     }
 
     /// Proposes the stream's batches, until the stream is closed and all of them are committed.
@@ -158,13 +163,14 @@ impl Replica {
         let mut flights = VecDeque::<BatchFlight>::new();
         self.propose_until_closed(vote, &mut flights).await?;
         while !flights.is_empty() {
-            let proposed = pop_when_committed(&mut flights).await?;
-            self.finish_batch(proposed).await;
+            let proposed_at = pop_when_committed(&mut flights).await?;
+            self.finish_batch(proposed_at).await;
         }
         Ok(())
     }
 
-    /// Proposes the stream's batches, until the stream is closed. Uncommitted ones stay in `flights`.
+    /// Proposes the stream's batches, until the stream is closed. `flights` holds the batches that are
+    /// proposed but not committed yet, and may still have some when this returns.
     async fn propose_until_closed(
         &self,
         vote: Ballot,
@@ -177,8 +183,8 @@ impl Replica {
             tokio::select! {
                 biased;
                 committed = pop_when_committed(&mut *flights), if has_flights => {
-                    let proposed = committed?;
-                    self.finish_batch(proposed).await;
+                    let proposed_at = committed?;
+                    self.finish_batch(proposed_at).await;
                 }
                 taken = self.machine.stream.take(), if has_room => {
                     let Some(batches) = taken else { return Ok(()) };
@@ -187,26 +193,28 @@ impl Replica {
                         // After a small batch, take no more until it is committed. Most of a small batch's
                         // cost is fixed, so it is cheaper to let the next batch grow meanwhile.
                         max_flights = if change.bytes() < BULK_BYTES { 1 } else { MAX_IN_FLIGHT_BATCHES };
-                        let proposed = Instant::now();
+                        let proposed_at = Instant::now();
                         let flight = self.propose(vote, change).await?;
-                        flights.push_back(BatchFlight { flight, proposed });
+                        flights.push_back(BatchFlight { flight, proposed_at });
                     }
                 }
             }
         }
     }
 
-    /// Does what follows a batch's commit. It renews the leader's lease, during which its stages may cause
-    /// outside effects. If too many committed events are only in memory, it also waits for the journal.
-    async fn finish_batch(&self, proposed: Instant) {
+    /// After a batch's commit, renews the lease: the time in which this leader may act without asking a
+    /// majority. Then waits for the journal, if too many committed events are only in memory.
+    async fn finish_batch(&self, proposed_at: Instant) {
         // The commit shows that a majority still followed this leader when it proposed the batch.
-        self.renew_lease(proposed);
-        self.machine.wait_for_journal().await;
+        self.renew_lease(proposed_at);
+        self.machine.wait_if_journal_lags().await;
     }
 
-    /// Proposes the consumers' changes in rounds. After a round's commit, it confirms the round's notes as
-    /// replicated, which wakes the callers that wait for them. When `events_ended` fires, it makes one last
-    /// round and returns.
+    /// Proposes the consumers' changes in rounds. When `events_ended` fires, this makes one last round and
+    /// returns.
+    ///
+    /// The changes include *notes*, the small values from `Stream::save_note`. After a round's commit,
+    /// `notes.confirm` wakes the callers that wait for their notes to be replicated.
     async fn propose_consumers(
         &self,
         vote: Ballot,
@@ -215,13 +223,13 @@ impl Replica {
     ) -> io::Result<()> {
         // The backlog skips the dead letters that are in the log already.
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
-        let mut previous: Option<Versions> = None;
+        let mut previous: Option<Counters> = None;
         let mut interval = PROGRESS_INTERVAL;
         let mut round = Round::Regular;
         loop {
-            // Read the versions before the changes are gathered, so that only notes that this round has
-            // proposed are confirmed.
-            let current = self.current_versions(&notes);
+            // Read the counters before `propose_backlog` gathers the changes. Otherwise `notes.confirm` could
+            // confirm a note that was saved too late for this round.
+            let current = self.read_counters(&notes);
             let has_changes = previous.is_none_or(|previous| current.has_changes_since(previous));
             if has_changes {
                 backlog = self.propose_backlog(vote, backlog).await?;
@@ -231,8 +239,8 @@ impl Replica {
             if round == Round::Last {
                 return Ok(());
             }
-            // Rounds become rarer while nothing happens. New events count as activity here, though not in
-            // `has_changes`, because the consumers will soon handle them.
+            // Rounds become rarer while nothing happens. New events don't count for `has_changes`, but they
+            // do count here, because the consumers will soon handle them.
             let is_idle = previous == Some(current);
             interval = if is_idle { self.lengthen_interval(interval) } else { PROGRESS_INTERVAL };
             round = self.wait_for_round(interval, &notes, current.saved_notes, events_ended).await;
@@ -240,8 +248,8 @@ impl Replica {
         }
     }
 
-    fn current_versions(&self, notes: &NoteWatch) -> Versions {
-        Versions {
+    fn read_counters(&self, notes: &NoteWatch) -> Counters {
+        Counters {
             saved_notes: notes.saved(),
             consumers: self.machine.stream.consumers_version(),
             committed: self.machine.stream.committed(),
@@ -253,23 +261,23 @@ impl Replica {
         (2 * interval).min(self.turns.idle_interval())
     }
 
-    /// Waits until the next round is due, and returns its kind. A round is due after about `interval`, or
-    /// sooner if a note is saved or `events_ended` fires. `known_saves` is how many times notes had been
-    /// saved when the previous round began.
+    /// Waits until the consumers' changes should be proposed again: after about `interval`, or as soon as
+    /// `Stream::save_note` has saved another value. Returns `Round::Last` at once if `events_ended` fires.
     async fn wait_for_round(
         &self,
         interval: Duration,
         notes: &NoteWatch,
-        known_saves: u64,
+        saved_notes_at_last_round: u64,
         events_ended: &Notify,
     ) -> Round {
         tokio::select! {
             biased;
             () = events_ended.notified() => return Round::Last,
-            () = notes.wait(known_saves) => {}
-            // Any activity in the log cuts a lengthened interval short.
+            () = notes.wait(saved_notes_at_last_round) => {}
+            // While the stream is idle, `interval` grows beyond `PROGRESS_INTERVAL`. Any activity in Raft's
+            // log ends such a long wait.
             () = self.machine.log.activity().proposals.notified(), if interval > PROGRESS_INTERVAL => {}
-            () = tokio::time::sleep_until(self.turns.next(interval)) => {}
+            () = tokio::time::sleep_until(self.turns.next_turn_at(interval)) => {}
         }
         Round::Regular
     }
@@ -292,34 +300,34 @@ impl Replica {
         Ok(backlog)
     }
 
-    /// Reads the consumers' new changes into an empty backlog, or the next page of dead letters into an
-    /// unfinished one. The reading runs on another thread, because it may wait for the disk.
+    /// Fills the queue of changes to propose. An empty backlog gets the consumers' new changes. Any other
+    /// gets the next page of dead letters. This reads on another thread, because the disk may block.
     async fn fill_backlog(&self, mut backlog: Backlog) -> io::Result<Backlog> {
         let filling = self.machine.unblock(|machine| {
-            // `gather` leaves out a state that is too large for the log's retention. That matters only on
-            // NATS: Raft's log takes states of any size.
+            // `gather` can leave out a consumer's state that exceeds this limit. Only replication by NATS
+            // needs that. Raft takes states of any size.
             let log_retention_bytes = u64::MAX;
             let filled = machine.read(|source| match backlog.is_empty() {
                 true => backlog.gather(source, PART_BYTES, log_retention_bytes),
-                false => backlog.refill(source, PART_BYTES),
+                false => backlog.refill_dead_letters(source, PART_BYTES),
             });
             filled.map(|()| backlog)
         });
         filling.await
     }
 
-    /// Proposes the updates that are queued in the backlog, a few at a time, and adds them to `flights`.
+    /// Proposes the updates that are queued in the backlog, and adds each to `flights`, the proposals that
+    /// await their commit. Whenever `flights` holds too many bytes, this first waits for the oldest commits.
     async fn propose_queued(
         &self,
         vote: Ballot,
         backlog: &mut Backlog,
         flights: &mut VecDeque<ChangeFlight>,
     ) -> io::Result<()> {
-        // `take` holds an update back until the log has the events that it refers to. Here, updates refer
-        // only to committed events, so pass a limit that holds none back.
-        let events_in_log = Sequence::MAX;
-        while let Some(change) = backlog.take(events_in_log).map(into_change) {
+        // The updates refer only to committed events, so none has to wait for its events to reach the log.
+        while let Some(change) = backlog.take_first().map(into_change) {
             make_room(flights).await?;
+            // Count a tiny change as `MIN_CHANGE_BYTES`, which also limits the number of `flights`.
             let bytes = change.bytes().max(MIN_CHANGE_BYTES);
             let flight = self.propose(vote, change).await?;
             flights.push_back(ChangeFlight { flight, bytes });

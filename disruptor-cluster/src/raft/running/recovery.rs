@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::founding::undecidable;
 use super::node::Node;
-use super::replica::{Following, Replica};
+use super::replica::{Following, Phase, Replica};
 use crate::raft::decisions::recovery::{
     best_survivor, is_led, is_led_with_majority, is_migrating, longer_of_unknown_generation,
 };
@@ -94,25 +94,25 @@ impl Replica {
     fn knows_serving_leader(&self) -> bool {
         let follows_one =
             matches!(&*self.following.borrow(), Following::Leader { view, .. } if view.is_serving);
-        follows_one || *self.is_serving.borrow() == Some(true)
+        follows_one || *self.phase.borrow() == Phase::Serving
     }
 }
 
 /// Fails if continuing from the `best` survivor may drop acknowledged events that another survivor has.
-fn check_choice(key: &Key, all: &[Standing], best: &Standing) -> io::Result<()> {
+fn check_choice_is_safe(key: &Key, standings: &[Standing], best: &Standing) -> io::Result<()> {
     // The list of pipelines needs no check, because the servers add their missing pipelines to it again.
     if *key == Key::REGISTRY {
         return Ok(());
     }
-    // In a migration from NATS to Raft, the replicas have only events from NATS. If another replica may have
-    // acknowledged some that `best` lacks, the operator must choose.
-    if is_migrating(all) && all.iter().any(|it| it.may_exceed_on_nats(best)) {
+    // In a migration from NATS to Raft, all events come from NATS. If another replica may have events that
+    // were acknowledged there, and that `best` lacks, the operator must choose.
+    if is_migrating(standings) && standings.iter().any(|it| it.may_exceed_on_nats(best)) {
         return Err(undecidable(key));
     }
-    // A replica that has lost its checkpoint, and has no mark of a recovery, doesn't know its generation. If
-    // it has more events than `best`, those may have been acknowledged, or replaced by an earlier recovery.
-    // Only the operator can tell.
-    let Some(longer) = longer_of_unknown_generation(all, best) else { return Ok(()) };
+    // A replica that has lost its checkpoint may not know its generation, that is, which recoveries its
+    // events have been through. If it has more events than `best`, the extra events may be acknowledged ones,
+    // or ones that an earlier recovery has dropped. Only the operator can tell.
+    let Some(longer) = longer_of_unknown_generation(standings, best) else { return Ok(()) };
     Err(io::Error::other(format!(
         "{key} ends at {} on `{}`, and at {} on `{}`, whose replica doesn't know which history it belongs \
          to; run `disruptor cluster resolve {}` on the server whose events you want to keep, and then \
@@ -128,11 +128,11 @@ fn is_list_behind(lists: &[Standing], node: &str) -> bool {
     lists.iter().any(|it| it.member.name == node && it.committed < max_committed)
 }
 
-/// Clears the last log entry in the standing of the group's leader, if there is a leader with a majority.
-/// `best_survivor` then ranks it like a replica without a log.
-fn disregard_leaders_log(all: &mut [Standing]) {
-    if is_led_with_majority(all) {
-        for leader in all.iter_mut().filter(|it| it.is_leader) {
+/// If the group has a leader with a majority, makes `best_survivor` rank that leader like a replica without a
+/// log. Only the leader's report in `standings` changes.
+fn disregard_leaders_log(standings: &mut [Standing]) {
+    if is_led_with_majority(standings) {
+        for leader in standings.iter_mut().filter(|it| it.is_leader) {
             leader.last = None;
         }
     }
@@ -143,12 +143,13 @@ type Survivors = BTreeSet<String>;
 
 impl Node {
     /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't serve:
-    /// for example, one of its consumers is damaged, and no other survivor has a current copy.
-    fn is_served(&self, key: &Key, all: &[Standing]) -> bool {
+    /// for example, one of its consumers is damaged, and no other survivor has a current copy. `standings`
+    /// are the reports of the group's open replicas.
+    fn is_served(&self, key: &Key, standings: &[Standing]) -> bool {
         // `is_ready` means that the replica could serve now.
-        let is_leader_ready = all.iter().any(|it| it.is_leader && it.is_ready);
+        let is_leader_ready = standings.iter().any(|it| it.is_leader && it.is_ready);
         let knows_serving_leader = self.replica(key).is_ok_and(|it| it.knows_serving_leader());
-        is_led_with_majority(all) && (is_leader_ready || knows_serving_leader)
+        is_led_with_majority(standings) && (is_leader_ready || knows_serving_leader)
     }
 
     /// Sends a request to each survivor, and returns the replies that aren't refusals, each with its sender's
@@ -166,7 +167,7 @@ impl Node {
                  count it as lost"
             ))
         };
-        let peer = self.endpoint.peers.named(name).ok_or_else(silent)?;
+        let peer = self.endpoint.peers.connected_by_name(name).ok_or_else(silent)?;
         let Ok(Ok(reply)) = timeout(REPLY_TIMEOUT, peer.link.call(request).raw()).await else {
             return Err(silent());
         };
@@ -180,27 +181,27 @@ impl Node {
         // Replicas of any history answer a survey, so the request names none.
         let history = None;
         let request = Request::Group(key.clone(), history, Call::Survey { is_first: false });
-        let mut all = Vec::new();
+        let mut standings = Vec::new();
         for (_, reply) in self.ask_all(survivors, &request).await? {
             if let Reply::Standing(standing) = reply {
-                all.push(*standing);
+                standings.push(*standing);
             }
         }
         if let Ok(replica) = self.replica(key) {
             let own = replica.standing();
-            all.retain(|it| match (it.history, own.history) {
+            standings.retain(|it| match (it.history, own.history) {
                 (Some(theirs), Some(ours)) => theirs.cluster == ours.cluster,
                 // Without both histories, the clusters can't be compared.
                 _ => true,
             });
-            all.push(own);
+            standings.push(own);
         }
-        Ok(all)
+        Ok(standings)
     }
 
     /// Fails if a node that counts as lost responds, and has a replica of the group. Such a node may be
     /// acknowledging events.
-    async fn check_lost(&self, key: &Key, lost: &[String]) -> io::Result<()> {
+    async fn fail_if_lost_node_responds(&self, key: &Key, lost: &[String]) -> io::Result<()> {
         for name in lost {
             // An error only means that the node doesn't respond.
             let found = self.survey_group(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
@@ -215,14 +216,17 @@ impl Node {
     }
 
     /// Returns the names of the other nodes that may have data.
-    fn other_servers(&self) -> BTreeSet<String> {
+    fn other_node_names(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        // Add the voters of this node's open replicas, if they aren't connected. `peers.get` fails for those.
+        // Add the disconnected voters that this node's open replicas know of. Skip the connected voters,
+        // because a replica may know them by a former name.
         let replicas = self.replicas.all();
         for members in replicas.iter().map(|replica| replica.members()) {
             for (_, voter) in members.voting() {
                 let is_this_node = voter.disk == self.endpoint.identity.id();
-                if !is_this_node && self.endpoint.peers.get(voter.disk).is_err() {
+                let is_disconnected =
+                    !is_this_node && self.endpoint.peers.connected_by_disk(voter.disk).is_err();
+                if is_disconnected {
                     names.insert(voter.name.clone());
                 }
             }
@@ -231,20 +235,19 @@ impl Node {
         if self.cluster_id().is_none() {
             names.extend(self.endpoint.settings.peers.keys().cloned());
         }
-        // Add the connected peers, which include the remaining voters. A connected peer has its current name
-        // here, whereas a replica may still know that voter by a former name.
+        // Add the connected peers, under their current names.
         names.extend(self.endpoint.peers.all().iter().map(|peer| peer.member.name.clone()));
         names.remove(&self.endpoint.settings.node);
         names
     }
 
-    /// Waits for the absent nodes to connect, and returns those that haven't within [`SILENCE_TIME`].
-    async fn find_lost(&self) -> Vec<String> {
-        // The time counts from when a connection last ended, or from this node's start if none has.
-        let deadline = lock(&self.endpoint.peers.last_loss).unwrap_or(self.turns.started) + SILENCE_TIME;
-        let mut silent = self.other_servers();
+    /// Waits for the other nodes to connect, and returns those that haven't within [`SILENCE_TIME`].
+    async fn find_silent_nodes(&self) -> Vec<String> {
+        let silent_since = lock(&self.endpoint.peers.last_disconnect).unwrap_or(self.turns.started);
+        let deadline = silent_since + SILENCE_TIME;
+        let mut silent = self.other_node_names();
         loop {
-            silent.retain(|name| self.endpoint.peers.named(name).is_none());
+            silent.retain(|name| self.endpoint.peers.connected_by_name(name).is_none());
             if silent.is_empty() || Instant::now() >= deadline {
                 return silent.into_iter().collect();
             }
@@ -252,14 +255,14 @@ impl Node {
         }
     }
 
-    /// Divides the other nodes into the lost ones and the survivors. If the operator hasn't named the `lost`
-    /// nodes, this waits to see which stay absent.
-    async fn divide(&self, lost: Option<&[String]>) -> (Vec<String>, Survivors) {
-        let lost = match lost {
+    /// Divides the other nodes into the lost ones and the survivors. If the operator hasn't named the lost
+    /// nodes, this waits to see which stay silent.
+    async fn lost_and_survivors(&self, named_lost: Option<&[String]>) -> (Vec<String>, Survivors) {
+        let lost = match named_lost {
             Some(named) => named.to_vec(),
-            None => self.find_lost().await,
+            None => self.find_silent_nodes().await,
         };
-        let mut survivors = self.other_servers();
+        let mut survivors = self.other_node_names();
         survivors.retain(|name| !lost.contains(name));
         assert!(!survivors.contains(&self.endpoint.settings.node), "a node never waits for its own reply");
         tracing::debug!(?lost, ?survivors, "divided the servers for a recovery");
@@ -268,20 +271,20 @@ impl Node {
 
     /// Returns the groups that will exist once the list of pipelines is recovered.
     async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
-        let list_copies = self.survey_group(&Key::REGISTRY, survivors).await?;
+        let list_standings = self.survey_group(&Key::REGISTRY, survivors).await?;
         let own_groups = BTreeSet::from_iter(self.undeleted_groups().await);
         // If the list has a leader, or nobody has it open, return only this node's groups.
-        if list_copies.is_empty() || is_led_with_majority(&list_copies) {
+        if list_standings.is_empty() || is_led_with_majority(&list_standings) {
             return Ok(own_groups);
         }
-        // Otherwise combine the groups of this node and the survivors. Leave out each node whose copy of the
-        // list is behind, because it may still have deleted pipelines. The list's own group, `Key::REGISTRY`,
-        // survives even if this node is left out.
-        let is_own_list_behind = is_list_behind(&list_copies, &self.endpoint.settings.node);
+        // Otherwise combine the groups of this node and the survivors. Leave out each node whose list is
+        // behind, because it may still have deleted pipelines.
+        let is_own_list_behind = is_list_behind(&list_standings, &self.endpoint.settings.node);
+        // The list's own group survives even if this node is left out.
         let mut groups = if is_own_list_behind { BTreeSet::from([Key::REGISTRY]) } else { own_groups };
         for (name, reply) in self.ask_all(survivors, &Request::Groups).await? {
             if let Reply::Groups(theirs) = reply
-                && !is_list_behind(&list_copies, &name)
+                && !is_list_behind(&list_standings, &name)
             {
                 groups.extend(theirs);
             }
@@ -292,7 +295,7 @@ impl Node {
     /// Whether the survivor with this name is a member of a group. Also true if this node can't tell.
     fn may_have_replica(&self, key: &Key, name: &str) -> bool {
         let Ok(replica) = self.replica(key) else { return true };
-        let Some(peer) = self.endpoint.peers.named(name) else { return true };
+        let Some(peer) = self.endpoint.peers.connected_by_name(name) else { return true };
         // If this replica knows no members yet, anyone may be one.
         let members = replica.members().all;
         members.is_empty() || members.values().any(|member| member.is_same_server(&peer.member))
@@ -302,12 +305,14 @@ impl Node {
     /// they have had time for an election. Fails if, after `HEALING_TIME`, a replica is still closed or the
     /// elected one can't serve. If the group has a leader that serves, closed replicas don't matter.
     async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
-        let holders = self.request_opening(site, survivors).await?;
+        let awaited_nodes = self.request_opening(site, survivors).await?;
         let deadline = Instant::now() + HEALING_TIME;
         sleep(ELECTION_TIME).await;
         loop {
-            let all = self.survey_group(&site.key, survivors).await?;
-            let Some(obstacle) = self.describe_obstacle(&site.key, &all, &holders) else { return Ok(all) };
+            let standings = self.survey_group(&site.key, survivors).await?;
+            let Some(obstacle) = self.describe_obstacle(&site.key, &standings, &awaited_nodes) else {
+                return Ok(standings);
+            };
             if Instant::now() >= deadline {
                 return Err(io::Error::other(format!("{obstacle}; follow its alerts, or count it as lost")));
             }
@@ -316,41 +321,47 @@ impl Node {
     }
 
     /// Tells this node and the survivors to open their replicas even if they must drop damaged parts, because
-    /// a damaged replica may still have the most events. Returns the nodes whose replicas must open.
+    /// a damaged replica may still have the most events. Returns the names of the nodes whose replicas the
+    /// recovery must wait for.
     async fn request_opening(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<String>> {
-        // To "give up" is to drop the damaged parts. Allow that for this node's replica, and then tell the
-        // survivors to allow it for theirs.
-        site.let_give_up();
+        site.allow_dropping_damage();
+        // `GiveUp` allows the same on each survivor.
         let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
-        let mut holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
-        holders.push(self.endpoint.settings.node.clone());
-        // Also wait for each survivor that may be a member of the group, even if it has refused the request.
-        // A survivor refuses while it has no `Site` for the group, but its replica can still open later. The
-        // replica may not have started yet, as after a disk error. Even a member that has lost its replica
-        // opens an empty one, once the list of pipelines has a leader.
-        holders.extend(survivors.iter().filter(|name| self.may_have_replica(&site.key, name)).cloned());
-        Ok(holders)
+        let mut awaited_nodes: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
+        awaited_nodes.push(self.endpoint.settings.node.clone());
+        // A survivor refuses the request while it doesn't run the group. If it may be a member of the group,
+        // add it anyway, because its replica can still open later:
+        // - The replica may not have started yet, as after a disk error.
+        // - A member that has lost its replica opens an empty one, once the list of pipelines has a leader.
+        let possible_members = survivors.iter().filter(|name| self.may_have_replica(&site.key, name));
+        awaited_nodes.extend(possible_members.cloned());
+        Ok(awaited_nodes)
     }
 
     /// Describes what keeps a group's recovery from going on: its elected leader can't serve, or one of the
-    /// `holders` hasn't opened its replica. `holders` are the nodes that should have a replica. Returns
-    /// `None` if neither is so, or if the group has a leader that serves.
-    fn describe_obstacle(&self, key: &Key, all: &[Standing], holders: &[String]) -> Option<String> {
-        if self.is_served(key, all) {
+    /// `awaited_nodes` hasn't opened its replica. Returns `None` if neither is so, or if the group has a
+    /// leader that serves.
+    fn describe_obstacle(
+        &self,
+        key: &Key,
+        open_replicas: &[Standing],
+        awaited_nodes: &[String],
+    ) -> Option<String> {
+        if self.is_served(key, open_replicas) {
             return None;
         }
-        if is_led(all)
-            && let Some(leader) = all.iter().find(|it| it.is_leader)
+        if is_led(open_replicas)
+            && let Some(leader) = open_replicas.iter().find(|it| it.is_leader)
         {
             return Some(format!("`{}` is elected for {key}, but can't serve", leader.member.name));
         }
-        let is_open = |name: &str| all.iter().any(|it| it.member.name == name);
-        let closed = holders.iter().find(|name| !is_open(name.as_str()))?;
+        let is_open = |name: &str| open_replicas.iter().any(|it| it.member.name == name);
+        let closed = awaited_nodes.iter().find(|name| !is_open(name.as_str()))?;
         Some(format!("`{closed}` can't open its replica of {key}, or belongs to another cluster"))
     }
 
-    /// Makes the best survivor begin a new history, waits until it leads, and returns which replica that is.
-    /// Returns `None`, and begins no history, if the group has a leader or the survivors elect one.
+    /// Makes the surviving replica that has lost the least begin a new history (Raft log), and waits until it
+    /// leads. Returns `None`, and begins no history, if the group has a leader or the survivors elect one.
     async fn recover_group(
         &self,
         site: &Site,
@@ -361,16 +372,16 @@ impl Node {
         if self.is_served(key, &self.survey_group(key, survivors).await?) {
             return Ok(None);
         }
-        let all = self.open_all_replicas(site, survivors).await?;
-        // Once their damaged replicas are open too, the survivors may have elected a leader. That leader
-        // serves or is about to. Otherwise `open_all_replicas` would have failed.
-        if is_led(&all) {
+        let standings = self.open_all_replicas(site, survivors).await?;
+        // Once their damaged replicas are open too, the survivors may have elected a leader. Any leader will
+        // do here, because `open_all_replicas` fails if the elected leader can't serve.
+        if is_led(&standings) {
             return Ok(None);
         }
-        self.check_lost(key, lost).await?;
-        let best = self.continue_from_best(key, &all).await?;
+        self.fail_if_lost_node_responds(key, lost).await?;
+        let best = self.continue_from_best(key, &standings).await?;
         let name = &best.member.name;
-        if !self.wait_for_new_leader(key, survivors, &all).await? {
+        if !self.wait_for_new_leader(key, survivors, &standings).await? {
             return Err(io::Error::other(format!(
                 "`{name}` has the best replica of {key}, but can't continue it; find the cause in its \
                  log or its alerts, and repeat this"
@@ -379,24 +390,26 @@ impl Node {
         Ok(Some(Recovered { name: key.name.clone(), node: name.clone(), next: best.end }))
     }
 
-    /// Tells the best of `all` survivors to begin a new history, and returns its standing.
-    async fn continue_from_best<'a>(&self, key: &Key, all: &'a [Standing]) -> io::Result<&'a Standing> {
-        // This node's replica must be open. If another replica is the best, this one sends it the order.
-        let this = self.replica(key)?;
-        let best = best_survivor(all).expect("this replica is one");
-        check_choice(key, all, best)?;
+    /// Chooses the replica that has lost the least, and tells it to begin a new history (Raft log).
+    /// `standings` has a report from each open replica. Returns the chosen replica's report.
+    async fn continue_from_best<'a>(&self, key: &Key, standings: &'a [Standing]) -> io::Result<&'a Standing> {
+        // This node's replica must be open even if it isn't the best, because it sends the call below.
+        let own = self.replica(key)?;
+        let best = best_survivor(standings).expect("this replica is one");
+        check_choice_is_safe(key, standings, best)?;
         tracing::debug!(group = key.name, node = best.member.name, end = best.end, "chose a survivor");
-        // `resolve` orders a replica to reopen as the only voter of a new history. It doesn't wait for that.
-        if best.replica == this.id {
-            this.resolve(self).await?;
+        // Both branches only order the replica to reopen as the sole voter. Neither waits for the reopening.
+        if best.replica == own.id {
+            own.resolve(self).await?;
         } else {
-            this.call(&*self.endpoint.peers.get(best.member.disk)?, Call::Resolve).await?;
+            own.call(&*self.endpoint.peers.connected_by_disk(best.member.disk)?, Call::Resolve).await?;
         }
         Ok(best)
     }
 
-    /// Returns whether, within `LEADING_TIMEOUT`, the group gets a leader whose generation is later than any
-    /// in the standings from `before` the recovery.
+    /// Waits up to `LEADING_TIMEOUT` for the leader that a recovery creates, and returns whether it has
+    /// appeared. `before` has the replicas' standings from before the recovery. A recovery begins a new
+    /// generation, so the new leader's generation is later than all of theirs.
     async fn wait_for_new_leader(
         &self,
         key: &Key,
@@ -418,39 +431,44 @@ impl Node {
     }
 
     /// Returns which replica `recover` would choose for each group that has no serving leader. Changes
-    /// nothing. `lost` has the same meaning as in `recover`.
-    pub(crate) async fn plan_recovery(&self, lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
-        let (lost, survivors) = self.divide(lost).await;
+    /// nothing. Without `named_lost`, the nodes that stay silent count as lost.
+    pub(crate) async fn plan_recovery(&self, named_lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
+        let (lost, survivors) = self.lost_and_survivors(named_lost).await;
         let mut plan = RecoveryPlan { lost, ..RecoveryPlan::default() };
         for key in self.surviving_groups(&survivors).await? {
-            let all = self.survey_group(&key, &survivors).await?;
-            if !self.is_served(&key, &all) {
-                self.plan_group(&key, all, &mut plan).await?;
+            let standings = self.survey_group(&key, &survivors).await?;
+            if !self.is_served(&key, &standings) {
+                self.plan_group(&key, standings, &mut plan).await?;
             }
         }
         Ok(plan)
     }
 
-    /// Adds to the plan `all` open replicas of a group that has no serving leader, and marks the best one.
-    async fn plan_group(&self, key: &Key, mut all: Vec<Standing>, plan: &mut RecoveryPlan) -> io::Result<()> {
-        // If a leader has its majority, then it can't serve. Such a leader would have to give up its log
-        // before it is replaced, so choose the best replica as if that log were gone already.
-        disregard_leaders_log(&mut all);
-        self.check_lost(key, &plan.lost).await?;
-        let Some(best) = best_survivor(&all) else {
+    /// Adds to the plan the open replicas of a group that has no serving leader, and marks the best one.
+    async fn plan_group(
+        &self,
+        key: &Key,
+        mut standings: Vec<Standing>,
+        plan: &mut RecoveryPlan,
+    ) -> io::Result<()> {
+        // The group may still have an elected leader with a majority, which is unable to serve. That leader
+        // must give up its log before a recovery can replace it. So choose the best replica as if the
+        // leader's log were gone already.
+        disregard_leaders_log(&mut standings);
+        self.fail_if_lost_node_responds(key, &plan.lost).await?;
+        let Some(best) = best_survivor(&standings) else {
             // No replica is open. Without this flag, the plan would omit the group as if it had a leader.
             plan.has_closed = true;
             return Ok(());
         };
-        // Skip `check_choice` in a migration from NATS, while the cluster has no id. Its errors tell the
-        // operator to run `cluster resolve` for the pipeline, which needs that id. The cluster gets its id
-        // only when the list of pipelines is recovered, and a failed plan would keep that recovery from
-        // running.
-        let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&all);
+        // In a migration from NATS, the cluster has no id until the list of pipelines is recovered. Skip the
+        // check until then. A failed check would prevent the list's recovery, and its error might advise
+        // `cluster resolve`, which needs the id.
+        let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&standings);
         if !must_recover_list_first {
-            check_choice(key, &all, best)?;
+            check_choice_is_safe(key, &standings, best)?;
         }
-        plan.survivors.extend(all.iter().map(|it| Survivor {
+        plan.survivors.extend(standings.iter().map(|it| Survivor {
             name: key.name.clone(),
             node: it.member.name.clone(),
             next: it.end,
@@ -460,10 +478,10 @@ impl Node {
     }
 
     /// Recovers each of this node's groups that survives, and returns those that needed a new history. If a
-    /// group fails, the others still finish, and the first error is returned. `lost` has the nodes that the
-    /// operator has named as lost. With `None`, the nodes that stay silent count as lost.
-    pub(crate) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
-        let (lost, survivors) = self.divide(lost).await;
+    /// group fails, the others still finish, and the first error is returned. Without `named_lost`, the
+    /// nodes that stay silent count as lost.
+    pub(crate) async fn recover(&self, named_lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
+        let (lost, survivors) = self.lost_and_survivors(named_lost).await;
         let groups = self.surviving_groups(&survivors).await?;
         let mut sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
         sites.retain(|site| groups.contains(&site.key));
@@ -477,6 +495,12 @@ impl Node {
             results.push(self.recover_group(&list, &lost, &survivors).await);
         }
         results.extend(join_all(sites.iter().map(|site| self.recover_group(site, &lost, &survivors))).await);
-        results.into_iter().filter_map(Result::transpose).collect()
+        let mut recovered_groups = Vec::new();
+        for result in results {
+            if let Some(recovered) = result? {
+                recovered_groups.push(recovered);
+            }
+        }
+        Ok(recovered_groups)
     }
 }

@@ -1,8 +1,8 @@
 //! The list of pipelines, which is itself a replicated stream. Its events are [`Edit`]s in JSON, and each
-//! node folds them into the same list.
+//! node applies them in order to its own copy of the list.
 //!
-//! To *fold* is to apply the edits in order. A *slot* is the list's entry for one pipeline name, and has
-//! nothing to do with a ring. Its *revision* identifies the edit that wrote it last.
+//! A *slot* is the list's entry for one pipeline name, and has nothing to do with a ring. Its *revision*
+//! identifies the edit that wrote it last.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,8 +20,9 @@ use crate::replication::Host;
 /// A definition has at most 2 MiB, and escaping it can make it several times as long.
 pub(super) const MAX_EDIT_BYTES: usize = 16 << 20;
 
-/// Returns the options of the stream that holds the list. That stream has no window of recent events or ids,
-/// and keeps writing even if the disk is nearly full.
+/// Returns the options of the stream that holds the list of pipelines. That stream keeps no recent events in
+/// memory (`window`), remembers no event ids (`id_window`), and keeps writing even if the disk is nearly full
+/// (`leave_free`).
 pub(crate) fn options() -> Options {
     Options::new().ring(256).window(0).id_window(0).max_event(MAX_EDIT_BYTES).leave_free(0)
 }
@@ -29,13 +30,14 @@ pub(crate) fn options() -> Options {
 #[derive(Default)]
 pub(crate) struct Registry {
     stream: Mutex<Option<Stream>>,
-    /// Held while the stream is read.
-    reading: Mutex<()>,
-    pub(super) folded: Mutex<Folded>,
+    /// Held while `update_copy` reads the stream.
+    updating: Mutex<()>,
+    pub(super) copy: Mutex<LocalCopy>,
 }
 
+/// This node's copy of the list in memory, with the edits below `next` applied.
 #[derive(Default)]
-pub(super) struct Folded {
+pub(super) struct LocalCopy {
     pub(super) next: Sequence,
     pub(super) list: List,
     pub(super) foundings: BTreeMap<Key, Founding>,
@@ -43,12 +45,11 @@ pub(super) struct Folded {
     pub(super) has_changed: bool,
 }
 
-impl Folded {
-    /// Applies an edit. A slot that the edit changes gets the revision and the time of `template`.
-    fn apply(&mut self, edit: Edit, template: Slot) {
+impl LocalCopy {
+    fn apply(&mut self, edit: Edit, metadata: EditMetadata) {
         match edit {
-            Edit::Put { name, listing, revision } => self.put(name, listing, revision, template),
-            Edit::Delete { name, id } => self.delete(name, id, template),
+            Edit::Put { name, listing, revision } => self.put(name, listing, revision, metadata),
+            Edit::Delete { name, id } => self.delete(name, id, metadata),
             Edit::Found { group, founding } => {
                 // A founding says how a Raft group begins, such as with which voters. Only a group's first
                 // founding counts. Foundings aren't part of the list, so `has_changed` stays as it is.
@@ -57,24 +58,23 @@ impl Folded {
         }
     }
 
-    /// Declares a pipeline, provided that the slot of its name still has the expected revision, where 0 means
-    /// no slot. Otherwise another edit has come first, and this one is ignored. The slot gets the revision
-    /// and the time of `template`.
-    fn put(&mut self, name: String, listing: Listing, expected_revision: u64, template: Slot) {
+    /// Stores `listing` under `name`, if the list's entry for `name` still has `expected_revision`. A missing
+    /// entry has revision 0. If the revisions differ, another edit has come first, and this edit is ignored.
+    fn put(&mut self, name: String, listing: Listing, expected_revision: u64, metadata: EditMetadata) {
         let revision = self.list.slots.get(&name).map_or(0, |slot| slot.revision);
         if revision == expected_revision {
-            self.list.slots.insert(name, Slot { content: Content::Declared(listing), ..template });
+            self.list.slots.insert(name, metadata.into_slot(Content::Declared(listing)));
         }
         self.has_changed = true;
     }
 
-    /// Records that the pipeline with this id is deleted. If the slot of its name still holds that pipeline,
-    /// the slot is marked as deleted, and gets the revision and the time of `template`.
-    fn delete(&mut self, name: String, id: u64, template: Slot) {
+    /// Records that the pipeline with this id is deleted. If the list's entry for `name` still holds that
+    /// pipeline, the entry is marked as deleted.
+    fn delete(&mut self, name: String, id: u64, metadata: EditMetadata) {
         if let Some(slot) = self.list.slots.get_mut(&name)
             && slot.listing().is_some_and(|listing| listing.id == id)
         {
-            *slot = Slot { content: Content::Deleted(Some(id)), ..template };
+            *slot = metadata.into_slot(Content::Deleted(Some(id)));
         }
         self.list.tombstones.insert((name, id));
         self.has_changed = true;
@@ -88,11 +88,22 @@ fn decode_edit(payload: &[u8]) -> io::Result<Edit> {
     })
 }
 
-/// Returns an empty slot with the revision and the time of the edit at this sequence.
-fn slot_template(sequence: Sequence, written: SystemTime) -> Slot {
-    let written_micros = written.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
-    // Revisions begin at 1, because 0 stands for a name without a slot.
-    Slot { written_micros, revision: sequence as u64 + 1, ..Slot::default() }
+/// What a slot records about the edit that writes it.
+struct EditMetadata {
+    revision: u64,
+    written_micros: u64,
+}
+
+impl EditMetadata {
+    fn new(sequence: Sequence, written: SystemTime) -> Self {
+        let written_micros = written.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
+        // Revisions begin at 1, because 0 stands for a name that isn't in the list.
+        Self { revision: sequence as u64 + 1, written_micros }
+    }
+
+    fn into_slot(self, content: Content) -> Slot {
+        Slot { content, written_micros: self.written_micros, revision: self.revision, ..Slot::default() }
+    }
 }
 
 impl Host for Arc<Registry> {
@@ -103,39 +114,39 @@ impl Host for Arc<Registry> {
     fn lead(&mut self) {}
 
     fn release(&mut self) {
-        // Every handle of the stream must be dropped, so wait for a running `fold`, which has a consumer.
-        let _reading = lock(&self.reading);
+        // Every handle of the stream must be dropped. A running update of the copy has one, so wait for it.
+        let _updating = lock(&self.updating);
         *lock(&self.stream) = None;
-        // Forget the list too, because the stream that replaces this one may have different events.
-        *lock(&self.folded) = Folded::default();
+        // Empty the copy too, because the stream that replaces this one may have different events.
+        *lock(&self.copy) = LocalCopy::default();
     }
 }
 
 impl Registry {
-    /// Applies the committed edits that the list doesn't include yet. This may wait for the disk.
+    /// Applies the committed edits that the copy doesn't include yet. This may wait for the disk.
     ///
-    /// Returns true if the list then includes all events below `end`. Returns false if it doesn't, or if the
-    /// list's replica is closed.
-    pub(super) fn fold(&self, end: Sequence) -> io::Result<bool> {
-        let _reading = lock(&self.reading);
-        let next = lock(&self.folded).next;
+    /// Returns the sequence after the last applied edit, or `None` if the list's replica is closed.
+    pub(super) fn update_copy(&self) -> io::Result<Option<Sequence>> {
+        let _updating = lock(&self.updating);
+        let next = lock(&self.copy).next;
         let events = lock(&self.stream).as_ref().map(|stream| stream.consumer(Start::At(next)));
-        let Some(mut events) = events else { return Ok(false) };
+        let Some(mut events) = events else { return Ok(None) };
         while let Some(event) = events.try_next().map_err(io::Error::other)? {
             let edit = decode_edit(event.payload())?;
-            let template = slot_template(event.sequence, event.time());
-            let mut folded = lock(&self.folded);
-            folded.next = event.sequence + 1;
-            folded.apply(edit, template);
+            let metadata = EditMetadata::new(event.sequence, event.time());
+            let mut copy = lock(&self.copy);
+            copy.next = event.sequence + 1;
+            copy.apply(edit, metadata);
         }
-        Ok(lock(&self.folded).next >= end)
+        Ok(Some(lock(&self.copy).next))
     }
 
     /// On the leader, appends an edit, waits for its commit, and returns the sequence after it.
     pub(crate) async fn publish(&self, edit: &[u8]) -> io::Result<Sequence> {
         let mut publisher = lock(&self.stream).as_ref().ok_or_else(closed)?.publisher();
         let receipt = publisher.try_publish(edit).map_err(io::Error::other)?;
-        Ok(receipt.committed().await.map_err(io::Error::other)? + 1)
+        let edit_sequence = receipt.committed().await.map_err(io::Error::other)?;
+        Ok(edit_sequence + 1)
     }
 
     pub(crate) fn scrub(&self) -> Option<Scrub> {
@@ -143,6 +154,6 @@ impl Registry {
     }
 
     pub(crate) fn founding(&self, group: &Key) -> Option<Founding> {
-        lock(&self.folded).foundings.get(group).cloned()
+        lock(&self.copy).foundings.get(group).cloned()
     }
 }

@@ -50,7 +50,9 @@ pub(crate) const SUPERSEDED: Order =
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Following {
     /// With the reason, if no leader is in sight.
-    Nobody(Option<String>),
+    Nobody {
+        reason: Option<String>,
+    },
     Leader {
         member: Member,
         term: u64,
@@ -71,6 +73,17 @@ impl Following {
     }
 }
 
+/// How far a replica's run has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The replica runs, and hasn't begun to serve.
+    Open,
+    /// It leads, and accepts events.
+    Serving,
+    /// The run is ending, and the replica's files are about to close.
+    Closing,
+}
+
 pub(crate) struct Replica {
     pub(crate) endpoint: Arc<Endpoint>,
     pub(crate) turns: Arc<Turns>,
@@ -81,7 +94,7 @@ pub(crate) struct Replica {
     /// Where the stream's events come from: an unreplicated stream, NATS, or a Raft log.
     pub(crate) past: Past,
     /// The end of the events that were salvaged from this replica's former logs. A recovery can use them.
-    pub(crate) salvaged: Option<SalvagedEnd>,
+    pub(crate) salvaged_end: Option<SalvagedEnd>,
     /// See [`Host::expects_events`](crate::replication::Host::expects_events).
     pub(crate) expects_events: bool,
     pub(crate) raft: Raft,
@@ -90,10 +103,9 @@ pub(crate) struct Replica {
     /// This replica's fitness.
     pub(crate) report: watch::Sender<Report>,
     pub(crate) following: watch::Sender<Following>,
-    /// Notified when another replica begins to look for a leader.
-    pub(crate) has_company: Notify,
-    /// Whether it leads and accepts events. `None` once the run is ending.
-    pub(crate) is_serving: watch::Sender<Option<bool>>,
+    /// Ends the wait between two surveys of a search for a leader, as when another replica begins to search.
+    pub(crate) survey_request: Notify,
+    pub(crate) phase: watch::Sender<Phase>,
     /// Whether it leads, but no majority follows it. Its remaining followers can't tell that by themselves.
     pub(crate) lacks_majority: watch::Sender<bool>,
     pub(crate) watchers: Watchers,
@@ -129,10 +141,9 @@ impl Replica {
 
     /// Whether the stream may end with events that were never committed, although it shows them as committed.
     ///
-    /// That can happen after a migration from NATS. There, a journal gets its events before their commit, so
-    /// a deposed leader may have events that were never committed. Once the replica has a history, the doubt
-    /// is gone: the replica that founds a history commits its own events, and any other replica joins only if
-    /// the leader has the same events.
+    /// That can happen after a migration from NATS, where a journal gets its events before their commit. The
+    /// doubt ends once the replica has a `history`, that is, belongs to a Raft group: the group's founder
+    /// commits its own events, and any other replica joins only if the leader has the same events.
     pub(crate) fn may_have_uncommitted_events(&self) -> bool {
         matches!(self.past, Past::Nats(_)) && self.history().is_none()
     }
@@ -145,8 +156,7 @@ impl Replica {
     /// Returns the vote under which this replica is Raft's leader. Returns `None` if the replica doesn't
     /// lead, or is about to close.
     pub(crate) fn leading(&self) -> Option<Ballot> {
-        // `is_serving` becomes `None` when the replica is about to close.
-        let is_open_leader = self.raft.is_leader() && self.is_serving.borrow().is_some();
+        let is_open_leader = self.raft.is_leader() && *self.phase.borrow() != Phase::Closing;
         let vote = self.vote();
         // The vote is read separately from openraft's role, so the two may disagree.
         let has_won_vote = vote.is_won && vote.leader == self.id;
@@ -163,16 +173,12 @@ impl Replica {
     }
 
     /// On a leader, returns the index after the last entry that each replica is known to have.
-    pub(crate) fn matched(&self) -> BTreeMap<ReplicaId, u64> {
+    pub(crate) fn known_log_ends(&self) -> BTreeMap<ReplicaId, u64> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         // `replication` is `None` unless this replica leads.
-        metrics
-            .replication
-            .iter()
-            .flatten()
-            .map(|(id, last)| (*id, last.map_or(0, |it| it.index + 1)))
-            .collect()
+        let Some(last_entries) = &metrics.replication else { return BTreeMap::new() };
+        last_entries.iter().map(|(id, last)| (*id, last.map_or(0, |entry| entry.index + 1))).collect()
     }
 
     /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
@@ -197,11 +203,13 @@ impl Replica {
         has_no_peers && self.members().is_majority(|id| id == self.id)
     }
 
-    /// Whether a write to the disk has been running for too long. That is a write of the log, or of the
-    /// node's stamp, by which peers tell its disk from an outdated copy.
-    pub(crate) fn is_stalled(&self) -> bool {
-        let writes = [self.machine.log.state().writing_since, *lock(&self.endpoint.identity.writing_since)];
-        writes.into_iter().flatten().any(|since| since.elapsed() >= MAX_WRITE_TIME)
+    /// Whether a write to the disk has been running for too long. Two writes are watched: that of Raft's log,
+    /// and that of the node's stamp, a rising number that lets peers recognise an outdated copy of the disk.
+    pub(crate) fn is_disk_stalled(&self) -> bool {
+        let (log_write_start, stamp_write_start) =
+            (self.machine.log.state().writing_since, *lock(&self.endpoint.identity.writing_since));
+        let is_too_long_ago = |start: Instant| start.elapsed() >= MAX_WRITE_TIME;
+        log_write_start.is_some_and(is_too_long_ago) || stamp_write_start.is_some_and(is_too_long_ago)
     }
 
     /// Returns what this replica tells another one that asks about its state in a `survey`.
@@ -214,7 +222,7 @@ impl Replica {
         let is_committed_voter = self.committed_members().is_voter(self.id);
         let is_ready = self.report.borrow().is_ready;
         let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
-        // The log drops entries that the journal has, so `log.end` can be lower than `committed`.
+        // Raft's log drops entries once the stream has stored them, so `log.end` can be below `committed`.
         let end = log.end.max(committed);
         Standing {
             replica: self.id,
@@ -241,10 +249,11 @@ impl Replica {
         let log = self.machine.log.state();
         let mut last = log.last();
         let mut end = log.events_end();
-        // A replica without a history may hold events that were salvaged from its earlier logs. A recovery
-        // can use those events, so report their end if the current log has none.
+        // A log without a `history` hasn't joined a group yet, as after the replica has started over. Events
+        // may then have been salvaged from the replica's earlier logs. A recovery can use those events, so
+        // report where they end if the current log has none.
         if log.history.is_none()
-            && let Some(salvaged) = self.salvaged
+            && let Some(salvaged) = self.salvaged_end
         {
             last = last.or(Some(salvaged.last));
             end = end.or(Some(salvaged.next));
@@ -262,8 +271,8 @@ impl Replica {
     /// Returns the node of the leader that this replica follows, or fails with the reason why there is none.
     pub(crate) fn leader(&self) -> io::Result<Arc<Peer>> {
         match &*self.following.borrow() {
-            Following::Leader { member, .. } => self.endpoint.peers.get(member.disk),
-            Following::Nobody(reason) => {
+            Following::Leader { member, .. } => self.endpoint.peers.connected_by_disk(member.disk),
+            Following::Nobody { reason } => {
                 Err(io::Error::other(reason.as_deref().unwrap_or("no server leads it now")))
             }
         }
@@ -271,22 +280,26 @@ impl Replica {
 
     /// Asks all connected nodes about their replicas.
     pub(crate) async fn survey(&self) -> Vec<Standing> {
-        // Only the first survey of a search for a leader sets this flag, which prompts the other replicas to
-        // search too.
-        let is_first = false;
-        self.endpoint.survey(&self.key, self.history(), is_first).await
+        // `true` would tell the other replicas that this replica has just begun to search for a leader.
+        let begins_leader_search = false;
+        self.endpoint.survey(&self.key, self.history(), begins_leader_search).await
     }
 
     /// Connects to the replica on `disk`, in order to copy its stream. The copy uses the peer's separate
     /// connection for bulk data. Fails if `history` is `None`, because each request for the copy names the
     /// history.
-    pub(crate) async fn origin(&self, disk: DiskId, history: Option<History>) -> io::Result<Origin> {
-        let link = self.endpoint.bulk(&*self.endpoint.peers.get(disk)?).await?;
+    pub(crate) async fn connect_for_copy(
+        &self,
+        disk: DiskId,
+        history: Option<History>,
+    ) -> io::Result<Origin> {
+        let link = self.endpoint.bulk_link(&*self.endpoint.peers.connected_by_disk(disk)?).await?;
         Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })
     }
 
-    /// Returns why the group has no leader. `others` are the replicas that respond.
-    pub(crate) fn describe_absence(&self, members: &Members, others: &[Standing]) -> String {
+    /// Returns a message about why the group has no leader with a majority. `others` are the replicas that
+    /// respond.
+    pub(crate) fn describe_unavailability(&self, members: &Members, others: &[Standing]) -> String {
         if let Some(rival) = self.leader_of_other_history(others) {
             return format!(
                 "`{}` has another history, because it belongs to another cluster or was resolved at the same time; \
@@ -302,18 +315,19 @@ impl Replica {
         )
     }
 
-    /// Returns a leader among `others` whose history isn't this replica's. A replica without a history has no
-    /// such rival.
+    /// Returns a leader among `others` whose history (Raft log) differs from this replica's. Returns `None`
+    /// if there is no such leader, or if this replica has no history yet.
     fn leader_of_other_history<'a>(&self, others: &'a [Standing]) -> Option<&'a Standing> {
         let own = self.history()?;
         others.iter().find(|other| other.is_leader && other.history != Some(own))
     }
 
-    /// Names the other voters that don't respond or can't vote, for a message. `others` are the replicas that
-    /// respond.
+    /// Returns the names of the other voters that don't respond or can't vote, as text for a message.
+    /// `others` are the replicas that respond.
     fn name_missing_voters(&self, members: &Members, others: &[Standing]) -> String {
         let mut names: Vec<&str> = Vec::new();
         for (id, member) in members.voting() {
+            // A replica that is in doubt can't vote, because its disk may be an outdated copy.
             let is_available = id == self.id || others.iter().any(|it| it.replica == id && !it.is_in_doubt);
             if !is_available {
                 names.push(&member.name);

@@ -14,7 +14,7 @@ use super::replica::{Order, Replica};
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{History, Key};
 use crate::raft::storage::store::{Repair, Seed};
-use crate::raft::transport::link::lost;
+use crate::raft::transport::link::not_connected;
 
 /// How long a replica has to open again for its new history. A full or hung disk can delay that for hours,
 /// while the other replicas return and acknowledge events that the new history would replace.
@@ -23,10 +23,9 @@ const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 impl Replica {
     /// Makes this replica the only voter of a history that replaces all others.
     pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
-        // A node whose directory is a copy, such as a restored one, may be outdated. It normally waits for
-        // its peers before it votes. The operator's request implies that the absent peers are lost, so stop
-        // waiting for them.
-        self.endpoint.identity.note_lost_peers();
+        // The operator's request implies that the absent peers are lost. A node whose directory may be an
+        // outdated copy would otherwise wait for them before it votes.
+        self.endpoint.identity.declare_absent_peers_lost();
         // The new history begins when the replica reopens, and is abandoned if that happens after the
         // deadline. Set the deadline before `resolve_list`, so that a disk read that hangs there counts too.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
@@ -42,35 +41,37 @@ impl Replica {
     /// remembers it, or else from the list's contents, or else from this node's pipelines. If none of them
     /// has it, a new id is drawn.
     async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
-        // `lineage` is this replica's history, which includes the cluster's id. The replica can forget it by
-        // losing its checkpoint. If it is known, the list needn't be read: `standings` will have the id.
-        let has_forgotten_id = self.standing().lineage().is_none();
-        let listed_id = if has_forgotten_id { node.listed_cluster().await? } else { None };
+        // Read the list only if this replica has forgotten the cluster's id, as by losing its checkpoint.
+        let has_forgotten_id = self.standing().known_history().is_none();
+        let listed_id = if has_forgotten_id { node.listed_cluster_id().await? } else { None };
         let standings = Standings::gather(self).await;
-        // The node remembers the list's generation even if the replica has forgotten it.
-        let generation = standings.latest_generation().max(node.reconciled.generation());
-        if let Some(cluster) = standings.cluster_id().or(listed_id) {
-            self.replace_histories(cluster, generation, &standings, deadline);
+        // Find the list's latest generation, which the new history must exceed. The replicas may have
+        // forgotten it, so also consult `node.reconciled`, which is stored separately.
+        let mut latest_generation = standings.latest_generation().max(node.reconciled.generation());
+        let cluster = if let Some(cluster) = standings.cluster_id().or(listed_id) {
+            cluster
         } else if let Some(history) = latest_history_of_pipelines(node) {
-            // Nothing is left of the list. Its earlier recoveries have usually recovered the pipelines too.
-            self.replace_histories(history.cluster, generation.max(history.generation), &standings, deadline);
+            // Nothing is left of the list, so estimate its generation from the pipelines too. A recovery
+            // usually raises the generations of both the list and the pipelines.
+            latest_generation = latest_generation.max(history.generation);
+            history.cluster
         } else {
-            self.replace_histories(fastrand::u64(..), generation, &standings, deadline);
-        }
+            fastrand::u64(..)
+        };
+        self.replace_histories(cluster, latest_generation, &standings, deadline);
         Ok(())
     }
 
     /// Begins a new history for a pipeline. Fails if neither the node nor a replica knows the cluster's id.
     async fn resolve_pipeline(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
         let standings = Standings::gather(self).await;
-        // `lost` is the error that says that another server can't be reached.
-        let cluster = node.cluster_id().or(standings.cluster_id()).ok_or_else(lost)?;
+        let cluster = node.cluster_id().or(standings.cluster_id()).ok_or_else(not_connected)?;
         self.replace_histories(cluster, standings.latest_generation(), &standings, deadline);
         Ok(())
     }
 
-    /// Orders this replica to reopen with a new history, which replaces the histories of this cluster up to
-    /// `latest_generation`.
+    /// Orders this replica to reopen, and then to begin a new history (Raft log) as its only voter. The new
+    /// history replaces this cluster's histories up to `latest_generation`. This doesn't wait for the change.
     fn replace_histories(
         &self,
         cluster: u64,
@@ -79,11 +80,9 @@ impl Replica {
         deadline: Option<Instant>,
     ) {
         let generation = latest_generation + 1;
-        // The new history must also come after every term that these replicas know.
+        // The new history's first term must be later than every term in `standings`.
         let term = standings.latest_term();
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
-        // The order only starts the change: the replica reopens, and then begins the history as its only
-        // voter.
         let seed = Seed { history: History::begin(cluster, generation), term, deadline };
         self.order(Order::Reopen(Repair::Seed(seed)));
     }
@@ -92,7 +91,7 @@ impl Replica {
 /// Returns the history of the latest generation that any of this node's open replicas remembers.
 fn latest_history_of_pipelines(node: &Node) -> Option<History> {
     let replicas = node.replicas.all();
-    let histories = replicas.iter().filter_map(|replica| replica.standing().lineage());
+    let histories = replicas.iter().filter_map(|replica| replica.standing().known_history());
     histories.max_by_key(|history| history.generation)
 }
 
@@ -116,7 +115,7 @@ impl Standings {
 
     /// Returns the cluster's id from the first replica that remembers it.
     fn cluster_id(&self) -> Option<u64> {
-        self.all().find_map(Standing::lineage).map(|history| history.cluster)
+        self.all().find_map(Standing::known_history).map(|history| history.cluster)
     }
 
     fn latest_generation(&self) -> u64 {

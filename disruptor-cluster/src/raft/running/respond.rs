@@ -54,15 +54,15 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             Ok(site) => return respond_from_disk(world, link, number, move || site.salvage(history, wanted)),
             Err(error) => refusal(error),
         },
-        Request::GiveUp(key) => let_give_up(&node, &key).unwrap_or_else(refusal),
-        // The caller has led `term`, and is reopening its replica. For a short time, leave the election to
-        // the caller.
+        Request::GiveUp(key) => allow_dropping_damage(&node, &key).unwrap_or_else(refusal),
+        // The caller was the leader in `term`, and is reopening its replica. Give the caller a short time to
+        // win the next election.
         Request::Returning(key, term) => {
-            node.returns.expect(key, caller.disk, term);
+            node.returning_leaders.record(key, caller.disk, term);
             Reply::Done
         }
-        // `Done` means yes. `leaves` counts this node's attempts to leave that weren't refused.
-        Request::IsLeaving if *lock(&node.leaves) > 0 => Reply::Done,
+        // `Done` means yes.
+        Request::IsLeaving if *lock(&node.leave_attempts) > 0 => Reply::Done,
         Request::IsLeaving => refusal("it stays"),
         Request::Groups => Reply::Groups(node.undeleted_groups().await),
         Request::Group(key, history, call) => match (replica_for_call(&node, &key, history, &call), call) {
@@ -79,8 +79,8 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
 
 /// During an operator's recovery, allows this node's replica of a group to drop damaged data that no other
 /// replica has, so that it can open.
-fn let_give_up(node: &Node, key: &Key) -> io::Result<Reply> {
-    node.site(key)?.let_give_up();
+fn allow_dropping_damage(node: &Node, key: &Key) -> io::Result<Reply> {
+    node.site(key)?.allow_dropping_damage();
     Ok(Reply::Done)
 }
 
@@ -121,14 +121,18 @@ impl Replica {
     fn admit_call(&self, theirs: Option<History>, call: &Call) -> Result<(), Reply> {
         let own = self.history();
         match call {
-            // A survey asks which history a replica has, and a resolve replaces it. Neither needs a match.
+            // `Survey` asks for this replica's history, and `Resolve` replaces it, so `theirs` may differ.
             Call::Survey { .. } | Call::Resolve => Ok(()),
             Call::Raft(to, _) => {
                 self.refuse_if_superseded(own, theirs)?;
                 self.require_own_id(*to)?;
+                self.refuse_if_in_doubt()?;
                 // A replica without a history adopts the caller's. That is safe, because only a group that
                 // has this replica as a member knows its id.
-                let own = own.or_else(|| theirs.map(|theirs| self.machine.log.adopt(theirs)));
+                if let (None, Some(callers_history)) = (own, theirs) {
+                    let adopted = self.machine.log.adopt(callers_history);
+                    return require_same_history(Some(adopted), theirs);
+                }
                 require_same_history(own, theirs)
             }
             _ => {
@@ -139,7 +143,7 @@ impl Replica {
     }
 
     /// Refuses a call if one of the two histories has replaced the other. If it is this replica's history
-    /// that was replaced, the replica is also ordered to take a new id.
+    /// that was replaced, the order `SUPERSEDED` also reopens the replica with a new id and an empty log.
     fn refuse_if_superseded(&self, own: Option<History>, theirs: Option<History>) -> Result<(), Reply> {
         let (Some(own), Some(theirs)) = (own, theirs) else { return Ok(()) };
         if own.supersedes(theirs) {
@@ -152,17 +156,14 @@ impl Replica {
         Ok(())
     }
 
-    /// Refuses a message of Raft that is for another id, such as one that this replica had before it started
-    /// over. While this node's directory may be an outdated copy, this refuses all of Raft's messages,
-    /// because a copy may lack votes or entries.
+    /// Refuses a message of Raft for another id, such as one that this replica had before it started over.
     fn require_own_id(&self, to: ReplicaId) -> Result<(), Reply> {
-        if to != self.id {
-            return Err(refusal("that replica no longer exists"));
-        }
-        if self.is_in_doubt() {
-            return Err(refusal("the replica's disk is a copy"));
-        }
-        Ok(())
+        if to == self.id { Ok(()) } else { Err(refusal("that replica no longer exists")) }
+    }
+
+    /// Refuses a message of Raft while this node's disk may be an outdated copy that lacks votes or entries.
+    fn refuse_if_in_doubt(&self) -> Result<(), Reply> {
+        if self.is_in_doubt() { Err(refusal("the replica's disk is a copy")) } else { Ok(()) }
     }
 
     /// Responds to a call of another node, or of this one.
@@ -173,41 +174,46 @@ impl Replica {
         Ok(match call {
             Call::Raft(_, message) => self.pass_to_raft(caller, message).await?,
             Call::Survey { is_first } => {
-                // The caller has just begun to look for a leader. If this replica is looking too, wake it, so
-                // that it surveys the others again.
+                // `is_first` means that the caller has just begun to look for a leader. If this replica is
+                // looking too, it surveys the others again.
                 if is_first {
-                    self.has_company.notify_one();
+                    self.survey_request.notify_one();
                 }
                 Reply::Standing(Box::new(self.standing()))
             }
-            // A follower's long poll: the leader replies only once its view differs from `known`.
-            Call::Watch(report, known) => Box::pin(self.hold_watch(caller, report, known)).await?,
+            // A follower's long poll. `last_view` is what the leader last told the follower, and the leader
+            // replies once it has something different to tell.
+            Call::Watch(report, last_view) => Box::pin(self.hold_watch(caller, report, last_view)).await?,
             Call::HandOver(to) => {
                 self.order(Order::HandOver(to));
                 Reply::Done
             }
-            // For a linearizable read: confirm that this replica leads, and return its committed sequence.
-            Call::ReadIndex => {
-                // A rival is a replica with a conflicting history, as after two recoveries at once. If the
-                // rival's history prevails, this replica takes no events, and refuses these reads too. Only
-                // the list of pipelines (`REGISTRY`) stays readable, so that the server can tell which
-                // pipelines are affected.
-                if let Some(rival) = self.rival(node).filter(|it| it.prevails && self.key != Key::REGISTRY) {
-                    return Err(io::Error::other(rival.alert));
-                }
-                let confirmed = Box::pin(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
-                confirmed.await.map_err(|_| not_leader())?;
-                Reply::Sequence(self.machine.stream.committed())
-            }
+            Call::ReadIndex => self.respond_to_read_index(node).await?,
             Call::Resolve => Box::pin(self.resolve(node)).await.map(|()| Reply::Done)?,
             // Appends an edit to the list of pipelines.
             Call::Publish(event) => Reply::Sequence(Box::pin(node.registry.publish(&event)).await?),
-            // Another long poll: the leader replies once this follower falls behind.
+            // A long poll: the leader replies once `follower` falls behind.
             Call::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
             Call::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
             // A fetch from another node doesn't get here: the free function `respond` passes it to a job.
             Call::Fetch(fetch) => self.machine.unblock(|machine| machine.fetch(fetch)).await?,
         })
+    }
+
+    /// Confirms that this replica leads, and replies with its committed sequence, for a linearizable read.
+    async fn respond_to_read_index(&self, node: &Node) -> io::Result<Reply> {
+        // A rival is a replica with a conflicting history, as after two recoveries at once. If the rival's
+        // history prevails, this replica takes no events, and refuses these reads too. Only the list of
+        // pipelines (`REGISTRY`) stays readable, so that the server can tell which pipelines are affected.
+        if let Some(rival) = self.rival(node)
+            && rival.prevails
+            && self.key != Key::REGISTRY
+        {
+            return Err(io::Error::other(rival.alert));
+        }
+        let confirming = Box::pin(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
+        confirming.await.map_err(|_| not_leader())?;
+        Ok(Reply::Sequence(self.machine.stream.committed()))
     }
 
     /// Whether this follower's backlog is small enough for it to take more entries.
@@ -234,11 +240,11 @@ impl Replica {
     /// handing over to the candidate.
     fn vote_request(&self, candidate: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
         let own = self.vote();
-        // openraft refuses to vote during the current leader's lease. For a handover, end that lease by
-        // naming this replica's current vote in `leadership_transfer_from`.
+        // openraft refuses to vote while the current leader's lease lasts. A handover ends that lease, by
+        // putting this replica's current vote in `leadership_transfer_from`.
         //
-        // The leader that hands over has an earlier term than the candidate. If this replica's term isn't
-        // earlier, it already follows a newer leader, which keeps its lease.
+        // The leader that hands over has a lower term than the candidate. So if `own.term` isn't lower, this
+        // replica already follows a newer leader, whose lease must not be ended.
         let ends_lease = is_transfer && own.term < candidate.term;
         VoteRequest {
             vote: candidate.into(),
@@ -272,10 +278,13 @@ impl Replica {
             Protocol::Append { .. } if !self.has_room_for_entries() => {
                 Some("the replica's disk is full, or too slow")
             }
-            // The replica is still copying the leader's stream, and entries wouldn't bring what it lacks.
-            Protocol::Append { .. } if self.machine.state().is_partial => Some("the replica is catching up"),
-            // openraft would confirm a second snapshot while the first is still being installed.
-            Protocol::Snapshot { .. } if self.machine.state().installing.is_some() => {
+            // The replica must finish copying the leader's stream first. Entries can't supply the rest.
+            Protocol::Append { .. } if self.machine.state().is_mid_catch_up => {
+                Some("the replica is catching up")
+            }
+            // A snapshot is still being installed. Refuse a second one here, because openraft would confirm
+            // it before the installation has ended.
+            Protocol::Snapshot { .. } if self.machine.state().copying_up_to.is_some() => {
                 Some("the replica is catching up")
             }
             _ => None,
@@ -289,9 +298,10 @@ impl Replica {
         }
         Ok(match message {
             Protocol::Append { vote, previous, entries, committed, checked } => {
-                // `checked` is a range of a service's calls, whose outputs the service has checked on the
-                // leader. This standby needn't check them again. The range has only committed calls, so it is
-                // safe to store it before openraft has verified that the sender still leads.
+                // If the stream belongs to a service, its events are calls to that service. `checked` is the
+                // range of calls whose outputs the leader has checked, so this replica needn't check them
+                // again. Those calls are all committed. It is therefore safe to store the range now, before
+                // openraft has verified that the sender still leads.
                 self.machine.stream.set_checked(checked);
                 let prev_log_id = previous.map(Into::into);
                 let leader_commit = committed.map(Into::into);
@@ -316,7 +326,7 @@ impl Replica {
             Protocol::Snapshot { vote, applied } => {
                 // The message has no events. So connect to the sender, and attach a function that copies its
                 // stream. The state machine calls that function when it installs the snapshot.
-                let origin = Box::pin(self.origin(caller.disk, self.history())).await?;
+                let origin = Box::pin(self.connect_for_copy(caller.disk, self.history())).await?;
                 let snapshot = applied.into_snapshot(Some(origin.into_copy()));
                 let installing = Box::pin(self.raft.install_full_snapshot(vote.into(), snapshot));
                 let response = installing.await.map_err(io::Error::other)?;

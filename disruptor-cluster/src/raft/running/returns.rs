@@ -29,12 +29,12 @@ pub(crate) struct Returning {
 
 /// The leaders that a node's groups wait for.
 #[derive(Default)]
-pub(crate) struct Returns(Mutex<BTreeMap<Key, Returning>>);
+pub(crate) struct ReturningLeaders(Mutex<BTreeMap<Key, Returning>>);
 
-impl Returns {
+impl ReturningLeaders {
     /// Records that the replica on `disk`, which led the group in `term`, is reopening and will stand again.
     /// The group leaves the election to that replica for `RETURN_TIME`. This also removes expired records.
-    pub(crate) fn expect(&self, key: Key, disk: DiskId, term: u64) {
+    pub(crate) fn record(&self, key: Key, disk: DiskId, term: u64) {
         let now = Instant::now();
         let mut all = lock(&self.0);
         all.retain(|_, returning| now < returning.until);
@@ -45,18 +45,18 @@ impl Returns {
     /// which has led in `term`. Errors are ignored: a replica that misses the message may win instead, which
     /// costs only a handover.
     pub(crate) async fn announce(&self, endpoint: &Endpoint, key: &Key, term: u64) {
-        self.expect(key.clone(), endpoint.identity.id(), term);
+        self.record(key.clone(), endpoint.identity.id(), term);
         let peers = endpoint.peers.all();
         let request = Request::Returning(key.clone(), term);
         join_all(peers.iter().map(|peer| timeout(endpoint.settings.lease, peer.link.call(&request)))).await;
     }
 
-    /// Returns the former leader to which the group leaves its election. Returns `None` if there is none, if
-    /// the wait has expired, or if that leader's server is no longer connected.
+    /// Returns the former leader that is reopening its replica, and that should win the group's next
+    /// election. Returns `None` if there is none, if its time is up, or if its server is no longer connected.
     pub(crate) fn awaited(&self, endpoint: &Endpoint, key: &Key) -> Option<Returning> {
         let returning = *lock(&self.0).get(key)?;
         let is_this_node = returning.disk == endpoint.identity.id();
-        let is_reachable = is_this_node || endpoint.peers.get(returning.disk).is_ok();
+        let is_reachable = is_this_node || endpoint.peers.connected_by_disk(returning.disk).is_ok();
         if is_reachable && Instant::now() < returning.until { Some(returning) } else { None }
     }
 }

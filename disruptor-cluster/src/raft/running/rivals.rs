@@ -13,7 +13,7 @@ use tokio::time::sleep_until;
 
 use super::node::Node;
 use super::replica::{Replica, SUPERSEDED};
-use crate::raft::decisions::rivals::{Rival, find, has_replaced};
+use crate::raft::decisions::rivals::{Rival, find_rival, has_replaced_as_leader};
 use crate::raft::formats::types::Key;
 
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,9 +25,10 @@ fn prevailing_rival_of_list(node: &Node) -> Option<Rival> {
 }
 
 impl Replica {
-    /// Returns the rival of this replica's pipeline, if there is one and this replica leads. Otherwise
-    /// returns any prevailing rival of the list of pipelines, because that concerns every replica on this
-    /// node.
+    /// Returns the rival that concerns this replica. A rival is a replica with a conflicting Raft log.
+    ///
+    /// If this replica leads a pipeline that has a rival, that rival is returned. Otherwise the result is the
+    /// rival of the list of pipelines, if that rival prevails (which forbids this node to take events).
     pub(crate) fn rival(&self, node: &Node) -> Option<Rival> {
         self.rival_of_led_pipeline().or_else(|| prevailing_rival_of_list(node))
     }
@@ -39,13 +40,13 @@ impl Replica {
         leads_pipeline.then_some(found)
     }
 
-    /// Keeps `self.rival` up to date. While some connected node doesn't follow this replica, it surveys the
-    /// nodes repeatedly, because that node may have another history.
+    /// Keeps `self.rival` up to date. A rival is a replica with a conflicting Raft log. A connected node that
+    /// doesn't follow this replica may have a rival, so keep asking the nodes while there is such a node.
     ///
     /// Every replica of the list of pipelines runs this. A pipeline's replica runs it only while it leads.
     pub(crate) async fn keep_looking_for_rivals(self: Arc<Self>) {
         let mut peers = self.endpoint.peers.connected.subscribe();
-        let mut watchers = self.watchers.subscribe();
+        let mut followers = self.watchers.subscribe();
         loop {
             // `peers.changed()` below must wait for a change that comes after this check.
             peers.mark_unchanged();
@@ -55,21 +56,21 @@ impl Replica {
                 tokio::select! {
                     biased;
                     _ = peers.changed() => {}
-                    _ = watchers.changed() => {}
+                    _ = followers.changed() => {}
                 }
             } else {
                 self.survey_rivals().await;
             }
             // Sleep until the next multiple of the interval, so that the node's groups share a wake-up.
-            sleep_until(self.turns.next(self.survey_interval())).await;
+            sleep_until(self.turns.next_turn_at(self.survey_interval())).await;
         }
     }
 
     /// Whether every connected node has a replica that follows this one now.
     fn is_followed_by_all_peers(&self) -> bool {
-        // `watchers` lists the followers, including some that have `left`.
+        // `watchers` lists this leader's followers. A follower keeps a call open for as long as it follows.
         let follows =
-            |disk| self.watchers.borrow().values().any(|it| it.member.disk == disk && it.left.is_none());
+            |disk| self.watchers.borrow().values().any(|it| it.member.disk == disk && it.has_open_call());
         self.endpoint.peers.all().iter().all(|peer| follows(peer.member.disk))
     }
 
@@ -83,8 +84,9 @@ impl Replica {
         }
     }
 
-    /// Surveys the nodes once, and updates `self.rival`. This replica gives way if the survey shows a history
-    /// that supersedes its own, or a newer leader.
+    /// Asks the other nodes once about their replicas, and records in `self.rival` whether one of those has a
+    /// conflicting history (Raft log). This replica also gives way to a history that supersedes its own, and
+    /// to a newer leader.
     async fn survey_rivals(&self) {
         let others = self.survey().await;
         let own = self.standing();
@@ -93,10 +95,11 @@ impl Replica {
             // An operator has chosen another replica's history, so reopen this replica with an empty log.
             self.order(SUPERSEDED);
         }
-        *lock(&self.rival) = find(&self.key, &own, &others);
-        if others.iter().any(|other| has_replaced(other, &own)) {
-            // A newer leader exists. The replies to a heartbeat carry its higher vote, which makes this
-            // leader step down. The trigger fails only if openraft has stopped.
+        *lock(&self.rival) = find_rival(&self.key, &own, &others);
+        let has_newer_leader = others.iter().any(|other| has_replaced_as_leader(other, &own));
+        if has_newer_leader {
+            // This replica still thinks that it leads. Send a heartbeat: the replies carry the newer leader's
+            // vote, which makes this replica step down. The trigger fails only if openraft has stopped.
             let _ = self.raft.trigger().heartbeat().await;
         }
     }

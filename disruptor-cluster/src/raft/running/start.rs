@@ -26,8 +26,8 @@ use crate::replication::{Host, Replication};
 /// Returns openraft's settings. Its timers are off, because with thousands of groups they would cost a core.
 /// Instead, the connections between the nodes detect a failed leader.
 ///
-/// A follower grants no votes during its leader's lease. The module `election` ends the lease of a failed
-/// leader, so a lease needn't expire by itself. Its length is `election_timeout_max`, which is 50 years.
+/// A follower grants no votes during its leader's lease, which lasts for `election_timeout_max`. That is set
+/// to 50 years, so a lease never expires by itself. The module `election` ends the lease of a failed leader.
 fn config() -> Config {
     const YEAR_MILLIS: u64 = 365 * 24 * 3_600_000;
     let config = Config {
@@ -65,8 +65,9 @@ impl Node {
         let responding = Arc::clone(&node);
         node.endpoint.start(move |incoming| respond(Arc::clone(&responding), incoming));
         let endpoint = Arc::clone(&node.endpoint);
-        // A restored or cloned disk may have forgotten votes, so it must not vote under its old id. The node
-        // keeps writing a rising stamp to its disk, by which peers recognise an outdated copy.
+        // Keep writing a rising number, the stamp, to the disk. By that stamp, peers recognise a restored or
+        // cloned disk as an outdated copy. A copy may have forgotten votes, so it must not vote under the
+        // original's id.
         node.endpoint.spawn(async move { endpoint.identity.keep_stamping(&endpoint.world).await });
         // If the data directory has turned out to be a copy, decide whether this node keeps its votes.
         node.endpoint.spawn(Arc::clone(&node).settle_doubt());
@@ -97,8 +98,7 @@ impl Node {
 
     /// Waits up to `limit` until all groups have stopped, and then ends the connections.
     pub(crate) async fn close(&self, limit: Duration) {
-        // `turns.groups` counts the groups that haven't stopped.
-        let _ = timeout(limit, self.turns.groups.subscribe().wait_for(|groups| *groups == 0)).await;
+        let _ = timeout(limit, self.turns.running_groups.subscribe().wait_for(|count| *count == 0)).await;
         self.endpoint.close();
     }
 }

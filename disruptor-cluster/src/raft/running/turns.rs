@@ -26,7 +26,7 @@ pub(crate) struct Turns {
     /// When the node has started.
     pub(crate) started: Instant,
     /// The number of groups that haven't stopped.
-    pub(crate) groups: watch::Sender<usize>,
+    pub(crate) running_groups: watch::Sender<usize>,
     /// The number of active groups that wait for their turn. Relaxed: it guards no other data.
     active_groups: AtomicU32,
 }
@@ -43,15 +43,21 @@ impl Drop for Active<'_> {
 
 impl Turns {
     pub(crate) fn new() -> Self {
-        Self { started: Instant::now(), groups: watch::Sender::default(), active_groups: AtomicU32::new(0) }
+        Self {
+            started: Instant::now(),
+            running_groups: watch::Sender::default(),
+            active_groups: AtomicU32::new(0),
+        }
     }
 
     /// Returns the time of a group's next turn: the next multiple of `interval` since the node's start. The
     /// timers of all groups with this interval then share one wake-up.
-    pub(crate) fn next(&self, interval: Duration) -> Instant {
+    pub(crate) fn next_turn_at(&self, interval: Duration) -> Instant {
         let now_millis = self.started.elapsed().as_millis() as u64;
         let interval_millis = interval.as_millis().max(1) as u64;
-        self.started + Duration::from_millis((now_millis / interval_millis + 1) * interval_millis)
+        let past_intervals = now_millis / interval_millis;
+        let next_turn_millis = (past_intervals + 1) * interval_millis;
+        self.started + Duration::from_millis(next_turn_millis)
     }
 
     /// Counts a group as active until the guard is dropped. `active_interval` grows with that count.
@@ -62,12 +68,12 @@ impl Turns {
     }
 
     /// Returns how often an active group polls its `Host`. The interval grows with the number of active
-    /// groups. After a restart, all are active, and their turns would otherwise hold up their elections.
+    /// groups. After a restart, all groups are active, and frequent polling would hold up their elections.
     pub(crate) fn active_interval(&self) -> Duration {
         // Relaxed: the count guards no other data.
         let active_groups = self.active_groups.load(Ordering::Relaxed);
-        // Round up to a power of two. Two groups may have read different counts, but the longer interval is
-        // then a multiple of the shorter, so they still share wake-ups.
+        // Two groups may read different counts. With powers of two, the longer interval is a multiple of the
+        // shorter one, so the groups still share wake-ups.
         let factor = active_groups.div_ceil(ACTIVE_GROUPS_PER_INTERVAL).next_power_of_two();
         (TURN_INTERVAL * factor).min(MAX_ACTIVE_INTERVAL)
     }
@@ -75,6 +81,7 @@ impl Turns {
     /// Returns how often an idle group polls its `Host`, which has no way to announce a change. The interval
     /// grows with the number of groups, to limit the node's wake-ups.
     pub(crate) fn idle_interval(&self) -> Duration {
-        (IDLE_TURN_INTERVAL * *self.groups.borrow() as u32).clamp(MIN_IDLE_INTERVAL, MAX_IDLE_INTERVAL)
+        (IDLE_TURN_INTERVAL * *self.running_groups.borrow() as u32)
+            .clamp(MIN_IDLE_INTERVAL, MAX_IDLE_INTERVAL)
     }
 }

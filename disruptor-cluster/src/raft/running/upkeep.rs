@@ -18,7 +18,7 @@ use disruptor_engine::memory::{Reservation, Use};
 use tokio::time::{Instant, sleep_until};
 
 use super::replica::Replica;
-use crate::raft::formats::types::next_index;
+use crate::raft::formats::types::{ReplicaId, next_index};
 use crate::raft::storage::machine::Shared;
 use crate::raft::storage::site::Site;
 
@@ -64,6 +64,7 @@ impl QuietTimer {
         Self { started_at: Instant::now(), wal_end }
     }
 
+    /// Restarts the timer if the end of the log's files has moved, which means that the log was written.
     fn restart_if_written(&mut self, wal_end: Sequence) {
         if wal_end != self.wal_end {
             *self = Self::start(wal_end);
@@ -75,57 +76,62 @@ impl QuietTimer {
     }
 }
 
-/// Whether the log's entries, for which `memory` is reserved, take too much of it: by themselves, or because
-/// replication exceeds its share of the account.
-fn takes_too_much(memory: &Reservation) -> bool {
+/// Whether the log's entries take too much memory. `memory` is the reservation for them.
+fn takes_too_much_memory(memory: &Reservation) -> bool {
     let account = memory.account();
-    memory.bytes() as u64 > MAX_LAG_BYTES || account.used(Use::Replication) > account.share(Use::Replication)
+    if memory.bytes() as u64 > MAX_LAG_BYTES {
+        return true;
+    }
+    // Even a small log is too large while replication as a whole exceeds its share of the memory.
+    account.used(Use::Replication) > account.share(Use::Replication)
 }
 
 impl Replica {
     /// Compacts the log while it is busy, and suspends it while it is quiet. Runs for as long as the replica
     /// does.
-    pub(crate) async fn keep_up(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
+    pub(crate) async fn keep_log_short(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
         // A replica that takes a new id begins a new log, and leaves the old one on the disk. Assume that
         // there are such logs until they have been removed once.
         let mut has_old_logs = true;
         loop {
             self.compact_until_quiet(&mut memory).await;
-            // Until the replica votes again, a recovery may need the events in its former logs.
+            // Until the replica votes again, a recovery may need the events in its old logs.
             let removes_old_logs = has_old_logs && self.members().is_voter(self.id);
             self.suspend(Arc::clone(&site), removes_old_logs).await;
             if removes_old_logs {
                 has_old_logs = false;
             }
-            // Resize the reservation to the entries that are still in memory, and sleep until the log is used
-            // again.
-            self.machine.log.charge(&mut memory);
+            self.machine.log.resize_reservation(&mut memory);
+            // Sleep until the log is used again.
             self.machine.log.activity().upkeep.notified().await;
         }
     }
 
-    /// Stores checkpoints and purges, until all applied entries are purged, and no new one has come for a
-    /// while. Meanwhile, it keeps `memory` as large as the log's entries.
+    /// Repeatedly stores a checkpoint, and purges old entries from the log. Returns once all applied entries
+    /// are purged, and the log hasn't been written for a while. Meanwhile, it keeps the reservation `memory`
+    /// as large as the log's entries.
     async fn compact_until_quiet(&self, memory: &mut Reservation) {
         let machine = &self.machine;
         let mut checkpoint_timer =
             CheckpointTimer { started_at: Instant::now(), total_bytes: machine.log.state().total_bytes };
+        // The 0 is a placeholder for the log's end, which the first `restart_if_written` fills in.
         let mut quiet_timer = QuietTimer::start(0);
         let mut last_purgeable = machine.state().checkpointed;
         loop {
             // Sleep until the next multiple of the interval, so that the node's groups share a wake-up.
-            sleep_until(self.turns.next(TURN_INTERVAL)).await;
+            sleep_until(self.turns.next_turn_at(TURN_INTERVAL)).await;
             let (total_bytes, wal_end) = {
                 let log = machine.log.state();
                 (log.total_bytes, log.end)
             };
             quiet_timer.restart_if_written(wal_end);
 
-            // A new checkpoint would cover the entries up to `last_settled`. That is the last applied entry,
-            // unless a value that spans several entries has arrived only in part.
+            // The stored checkpoint ends at the entry `last_checkpointed`. A new one would end at
+            // `last_settled`: the last applied entry, or the one before a large value whose chunks haven't
+            // all arrived yet.
             let (last_settled, last_checkpointed) = {
                 let state = machine.state();
-                (state.settled().last, state.checkpointed)
+                (state.applied_for_checkpoint().last, state.checkpointed)
             };
             if checkpoint_timer.is_due(total_bytes) {
                 checkpoint_timer = CheckpointTimer::start(total_bytes);
@@ -137,9 +143,9 @@ impl Replica {
                 }
             }
 
-            machine.log.charge(memory);
-            let is_large = takes_too_much(memory);
-            self.purge(next_index(last_purgeable), is_large).await;
+            machine.log.resize_reservation(memory);
+            let is_log_too_large = takes_too_much_memory(memory);
+            self.purge(next_index(last_purgeable), is_log_too_large).await;
 
             let is_all_purged = machine.log.state().purged == last_settled;
             if is_all_purged && quiet_timer.is_quiet() {
@@ -165,12 +171,12 @@ impl Replica {
 
     /// Stores a checkpoint. If that fails, it logs the error and tries to make room on the disk.
     async fn store_checkpoint(&self) {
-        let Err(error) = self.machine.unblock(Shared::checkpoint).await else { return };
+        let Err(error) = self.machine.unblock(Shared::store_checkpoint).await else { return };
         // The log keeps the entries, and a later turn tries again.
         let node = &self.endpoint.settings.node;
         tracing::warn!(node, group = self.key.name, %error, "cannot store a checkpoint");
-        // The disk may be full. A follower can then be unable to store the entry that would let its retention
-        // remove events. So ask the leader directly which events may go.
+        // The disk may be full. A follower normally learns from an entry which events its retention may
+        // remove, but a full disk may have no room for that entry. So ask the leader directly.
         self.release_what_leader_has_removed().await;
     }
 
@@ -178,10 +184,11 @@ impl Replica {
     /// nothing if no leader answers.
     async fn release_what_leader_has_removed(&self) {
         let Ok(leader) = self.leader() else { return };
-        // `origin` connects to the leader's replica. `history` is the id of the group's log, which the
-        // request must name.
         let ask_for_first = async {
-            self.origin(leader.member.disk, self.history()).await?.first_sequence(&self.machine).await
+            self.connect_for_copy(leader.member.disk, self.history())
+                .await?
+                .first_sequence(&self.machine)
+                .await
         };
         if let Ok(first) = Box::pin(ask_for_first).await {
             tracing::debug!(group = self.key.name, first, "retention may remove what the leader has removed");
@@ -189,23 +196,32 @@ impl Replica {
         }
     }
 
-    /// Purges the entries below the index `end`. A leader keeps the entries that a follower still lacks, if
-    /// that follower is in contact with it. It purges those too if the log takes too much memory
-    /// (`is_large`).
-    async fn purge(&self, mut end: u64, is_large: bool) {
-        // `matched` is empty unless this replica leads.
-        for (follower, first_lacking) in self.matched() {
-            if !is_large && self.watchers.borrow().get(&follower).is_some_and(|it| it.is_present()) {
-                end = end.min(first_lacking);
-            }
+    /// Removes the entries below the index `end` from Raft's log. Unless `is_log_too_large`, a leader keeps
+    /// the entries that its current followers still lack.
+    async fn purge(&self, mut end: u64, is_log_too_large: bool) {
+        if !is_log_too_large && let Some(first_lacking) = self.first_index_that_followers_lack() {
+            end = end.min(first_lacking);
         }
-        if end > next_index(self.machine.log.state().purged) {
-            tracing::debug!(group = self.key.name, end, is_large, "purging the log");
-            // openraft purges only what its last snapshot covers, so ask for a snapshot first. If that comes
-            // too late, the next turn repeats the purge. An error means that openraft has stopped, which ends
-            // the replica's run anyway.
-            let _ = self.raft.trigger().snapshot().await;
-            let _ = self.raft.trigger().purge_log(end - 1).await;
+        let first_unpurged = next_index(self.machine.log.state().purged);
+        if end <= first_unpurged {
+            return;
         }
+        tracing::debug!(group = self.key.name, end, is_large = is_log_too_large, "purging the log");
+        // openraft purges only what its last snapshot covers, so ask for a snapshot first. If the snapshot
+        // isn't ready in time, the next call repeats the purge. An error means that openraft has stopped,
+        // which ends the replica's run anyway.
+        let _ = self.raft.trigger().snapshot().await;
+        let last_to_purge = end - 1;
+        let _ = self.raft.trigger().purge_log(last_to_purge).await;
+    }
+
+    /// Returns the index of the first entry that some follower may lack. A follower counts only while it is
+    /// in contact with this leader (`is_present`). Returns `None` if none is, or if this replica doesn't
+    /// lead.
+    fn first_index_that_followers_lack(&self) -> Option<u64> {
+        let is_present =
+            |id: &ReplicaId| self.watchers.borrow().get(id).is_some_and(|watcher| watcher.is_present());
+        let present_followers = self.known_log_ends().into_iter().filter(|(id, _)| is_present(id));
+        present_followers.map(|(_, first_lacking)| first_lacking).min()
     }
 }

@@ -1,9 +1,8 @@
 //! Has openraft change the members of a group, one [planned](Facts::plan) step at a time.
 //!
 //! Each replicated stream is a Raft *group*, and so is the list of pipelines, or *list* for short. A
-//! *learner* is a member without a vote. A *watcher* is the leader's record of a follower. A *look* is one
-//! pass of the loop in `keep_voters`. A *survey* asks all connected servers about their replicas of the
-//! group.
+//! *learner* is a member without a vote. A *watcher* is the leader's record of a follower. A *survey* asks
+//! all connected servers about their replicas of the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,42 +32,43 @@ const KEEPS_REMOVED_AS_LEARNERS: bool = false;
 
 impl Replica {
     /// Returns how long a replica has been absent, or `None` if it follows this leader now, or is the leader.
-    /// `since` is when this leader began to lead, and the time before that doesn't count.
-    pub(crate) fn absence(&self, id: ReplicaId, since: Instant) -> Option<Duration> {
-        match self.watchers.borrow().get(&id) {
-            _ if id == self.id => None,
-            Some(watcher) => watcher.left.map(|left_at| left_at.max(since).elapsed()),
-            // The leader has no record of the replica, so it counts as absent for the whole leadership.
-            None => Some(since.elapsed()),
+    /// The time before this leader began to lead doesn't count.
+    pub(crate) fn absence(&self, id: ReplicaId, leading_since: Instant) -> Option<Duration> {
+        if id == self.id {
+            return None;
         }
+        let absent_since = match self.watchers.borrow().get(&id) {
+            Some(Watcher { call_ended_at: None, .. }) => return None,
+            Some(Watcher { call_ended_at: Some(ended_at), .. }) => leading_since.max(*ended_at),
+            // The leader has no record of the replica, so it counts as absent for the whole leadership.
+            None => leading_since,
+        };
+        Some(absent_since.elapsed())
     }
 
-    /// Looks at the group again and again, and makes each change of its members that `Facts::plan` asks for.
-    /// Runs for as long as the replica leads.
-    pub(crate) async fn keep_voters(self: Arc<Self>, node: Arc<Node>) {
+    /// Checks the group's members in a loop, and makes each change that `Facts::plan` asks for. Runs for as
+    /// long as the replica leads.
+    pub(crate) async fn keep_updating_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let leading_since = Instant::now();
-        // The number of committed entries at the last look, if that look has ended in a wait for a learner.
-        // It is the goal that the learner must reach.
-        let mut committed_at_last_look: Option<u64> = None;
+        // The previous round's `committed`. It is set only if that round has waited for a learner (a member
+        // without a vote) to catch up.
+        let mut committed_at_last_check: Option<u64> = None;
         loop {
             let members = self.members();
-            // For each replica, the index after the last entry that it is known to have.
-            let log_ends = self.matched();
+            let log_ends = self.known_log_ends();
             if !members.is_voter(self.id) {
                 // This leader has removed itself, so openraft allows it no further change.
                 return;
             }
-            // In a pipeline's group, a replica gets a vote only if its server is a voter of the list.
-            // While the list's voters are changing, `list_members` is `None`. So the list completes a change
-            // before a pipeline follows it.
+            // A pipeline's voters follow those of the list of pipelines, which is a Raft group too.
             let list_members = settled_list_members(&node);
             let role = self.group_role(list_members.as_ref());
 
             let committed = next_index(self.machine.log.state().committed);
-            let needed_end = entries_to_catch_up(committed, committed_at_last_look.take());
-            let has_caught_up = |id| log_ends.get(&id).is_some_and(|end| *end >= needed_end);
-            let present = self.present(&watchers.borrow_and_update(), role, has_caught_up);
+            let goal = catch_up_goal(committed, committed_at_last_check.take());
+            let has_caught_up = |id| log_ends.get(&id).is_some_and(|end| *end >= goal);
+            let present = self.present_replicas(&watchers.borrow_and_update(), role, has_caught_up);
 
             let gone = self.gone_members(&members, leading_since);
             let facts = Facts { members: &members, present: &present, gone, role };
@@ -76,12 +76,12 @@ impl Replica {
                 self.make_planned_change(change).await;
             } else if has_staying_learner(&members, &present) {
                 // A learner may be catching up, so poll its progress.
-                committed_at_last_look = Some(committed);
+                committed_at_last_check = Some(committed);
                 sleep(LEARNER_INTERVAL).await;
             } else {
-                // There is nothing to do until a follower's record changes, or an absent member counts as
-                // gone.
-                let _ = timeout(self.time_to_next_look(&members, leading_since), watchers.changed()).await;
+                // There is nothing to do until `watchers` changes, or a member has been absent long enough to
+                // count as gone.
+                let _ = timeout(self.time_to_next_check(&members, leading_since), watchers.changed()).await;
             }
         }
     }
@@ -97,8 +97,8 @@ impl Replica {
         members.all.keys().copied().filter(is_gone).collect()
     }
 
-    /// Has openraft make the change. An error only causes a pause, because the next plan begins from whatever
-    /// has been done.
+    /// Has openraft make the change. After an error, this only pauses: the caller then makes a new plan,
+    /// based on the members as they are by then.
     async fn make_planned_change(&self, change: ChangeMembers<ReplicaId, Member>) {
         tracing::info!(
             node = self.endpoint.settings.node,
@@ -111,12 +111,12 @@ impl Replica {
         }
     }
 
-    /// Returns how long the leader may wait for a change in its followers' records before it looks again.
-    /// There is no limit unless a member is absent, because only an absent member can come to count as gone
-    /// without such a change.
-    fn time_to_next_look(&self, members: &Members, since: Instant) -> Duration {
-        if members.all.keys().any(|id| self.absence(*id, since).is_some()) {
-            // `idle_interval` grows with the node's number of groups, which limits the node's wake-ups.
+    /// Returns how long the leader may sleep before it checks the members again. An absent member counts as
+    /// gone after a while, so it needs a timed check. With no member absent, there is no time limit.
+    fn time_to_next_check(&self, members: &Members, leading_since: Instant) -> Duration {
+        let is_any_absent = members.all.keys().any(|id| self.absence(*id, leading_since).is_some());
+        if is_any_absent {
+            // On a node with many groups, `idle_interval` is longer, so that the node wakes up less often.
             ABSENCE_INTERVAL.max(self.turns.idle_interval())
         } else {
             Duration::MAX
@@ -125,7 +125,7 @@ impl Replica {
 
     /// Returns this leader and the replicas that follow it now, each with whether it may vote, and whether it
     /// wants to leave.
-    fn present(
+    fn present_replicas(
         &self,
         watchers: &BTreeMap<ReplicaId, Watcher>,
         role: GroupRole<'_>,
@@ -134,13 +134,14 @@ impl Replica {
         let own = Present { member: self.endpoint.member(), may_vote: true, leaves: false };
         let mut present = BTreeMap::from([(self.id, own)]);
         for (id, watcher) in watchers.iter().filter(|(_, it)| it.is_present()) {
-            // In a pipeline's group, only servers that are voters of the list may vote.
-            let is_listed = match role {
+            // The list of pipelines is a Raft group too. In a pipeline's group, a server may vote only if it
+            // is a voter of that list. `list` is `None` while the list is closed or its voters change.
+            let is_allowed_by_list = match role {
                 GroupRole::List => true,
                 GroupRole::Pipeline(list) => list.is_some_and(|list| list.has_voter_on(&watcher.member)),
             };
             // `is_complete` says that the application has all the data that it keeps beside the stream.
-            let may_vote = watcher.report.is_complete && has_caught_up(*id) && is_listed;
+            let may_vote = watcher.report.is_complete && has_caught_up(*id) && is_allowed_by_list;
             present.insert(
                 *id,
                 Present { member: watcher.member.clone(), may_vote, leaves: watcher.report.leaves },
@@ -149,21 +150,22 @@ impl Replica {
         present
     }
 
-    /// Keeps `surveyed_ids` current, for as long as the replica runs. While this follower is behind, that map
-    /// has the id of the replica on each server that responds.
+    /// While this follower is behind, keeps asking the other servers for the ids of their replicas (a
+    /// *survey*), and stores the answers in `surveyed_ids`. Runs for as long as the replica does.
     ///
-    /// `voter_names` needs the map to notice a voter that has lost its replica, because a follower that is
-    /// behind has an outdated list of members.
+    /// A follower that is behind has an outdated list of members. So `voter_names` needs these answers to
+    /// notice a voter that has lost its replica.
     pub(crate) async fn keep_surveying_while_behind(self: Arc<Self>) {
         let mut following = self.following.subscribe();
+        // The sequence after the leader's last event.
         let mut leader_end = 0;
         loop {
-            // `leader_end` is the sequence after the leader's last event. Without a leader, keep the
-            // value that the last leader has reported.
+            // Without a leader, keep the value that the last leader has reported.
             leader_end = following.borrow_and_update().end().unwrap_or(leader_end);
             let is_behind = self.machine.stream.committed() < leader_end;
             if is_behind {
-                // Wait first, so that a short lag causes no survey: `renew_surveyed_ids` checks again.
+                // Wait first, so that a short lag causes no survey. `renew_surveyed_ids` skips the survey if
+                // the follower has caught up by then.
                 sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
                 self.renew_surveyed_ids(leader_end).await;
             } else {
@@ -203,13 +205,13 @@ impl Replica {
         names.into_iter().collect()
     }
 
-    /// Whether the server of another voter is known to have a different replica now, and so has lost the one
-    /// with this `id`. `own` is this server, and `latest` are the newest members, which may not be committed
-    /// yet.
+    /// Whether the server `voter` is known to have lost the replica `id`, because it now has a different
+    /// replica. `id` is never this replica's own. `own` is this server, and `latest` are the newest members,
+    /// which may not be committed yet.
     fn is_voter_replaced(&self, id: ReplicaId, voter: &Member, own: &Member, latest: &Members) -> bool {
         let has_reported_other_id =
             lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id);
-        let is_name_in_use = self.endpoint.peers.named(&voter.name).is_some()
+        let is_name_in_use = self.endpoint.peers.connected_by_name(&voter.name).is_some()
             || learners(latest).any(|learner| learner.name == voter.name);
         // The server is this one, whose replica has another id.
         if voter.is_same_server(own) {
@@ -220,14 +222,14 @@ impl Replica {
             return true;
         }
         // The server has a new disk: its name is still in use, but no connected peer has the old disk.
-        is_name_in_use && self.endpoint.peers.get(voter.disk).is_err()
+        is_name_in_use && self.endpoint.peers.connected_by_disk(voter.disk).is_err()
     }
 
     /// On the leader of the list of pipelines, removes the server with this name from the voters. Fails if
     /// that server is this one, or is connected. Repeating the call is harmless. The reply has the list's
     /// committed sequence.
     pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<Reply> {
-        if name == self.endpoint.settings.node || self.endpoint.peers.named(name).is_some() {
+        if name == self.endpoint.settings.node || self.endpoint.peers.connected_by_name(name).is_some() {
             return Err(io::Error::other("it is running, so run `disruptor cluster leave` against it"));
         }
         let members = self.members();
@@ -239,17 +241,22 @@ impl Replica {
     }
 }
 
-/// Returns the committed members of the list of pipelines. Returns `None` if the list isn't open, or is in
-/// the middle of a change, during which it has two sets of voters.
+/// Returns the committed members of the list of pipelines. Returns `None` if the list isn't open, or is
+/// changing its voters. A pipeline thus copies a change of voters only once the list has completed it.
 fn settled_list_members(node: &Node) -> Option<Members> {
     let members = node.replica(&Key::REGISTRY).ok()?.committed_members();
+    // `voters` is a list of sets. During a change, it has both the old set and the new one.
     (members.voters.len() == 1).then_some(members)
 }
 
-/// Returns how many entries a learner needs to count as caught up, if this many are `committed` now.
-fn entries_to_catch_up(committed: u64, committed_at_last_look: Option<u64>) -> u64 {
-    // A busy group always has some lag, so a learner only has to reach what was committed at the last look.
-    let goal = committed_at_last_look.map_or(committed, |earlier| earlier.min(committed));
+/// Returns how many entries a learner needs to count as caught up. `committed` is the number of committed
+/// entries now, and `committed_at_last_check` is that number when the leader last checked the learner.
+fn catch_up_goal(committed: u64, committed_at_last_check: Option<u64>) -> u64 {
+    // In a busy group, a learner always lags a little, so it only has to reach the earlier number.
+    let goal = match committed_at_last_check {
+        Some(committed_earlier) => committed_earlier.min(committed),
+        None => committed,
+    };
     // Even before the first commit, a learner needs one entry.
     goal.max(1)
 }

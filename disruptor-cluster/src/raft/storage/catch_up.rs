@@ -33,11 +33,11 @@ impl Shared {
         self.read(|source| source.read_whole_from(from, &mut batch, max_bytes)).map(|()| batch)
     }
 
-    /// Reads what a replica that is catching up has asked for. This waits for the disk.
+    /// Answers a request from a replica that is catching up. This waits for the disk.
     pub(crate) fn fetch(&self, fetch: Fetch) -> io::Result<Reply> {
         Ok(match fetch {
             Fetch::Events(from, max_bytes) => {
-                // The replica fetches pages until one reaches the `end` that comes with it.
+                // `end` tells the replica when to stop: it keeps fetching until its events reach `end`.
                 let end = self.stream.committed();
                 Reply::Events(Events(Arc::new(self.read_events(from, max_bytes)?)), end)
             }
@@ -58,7 +58,8 @@ impl Shared {
         let (mut states, progress, names) = self.read(|source| {
             // Read the states before the positions, so that no state is ahead of its position.
             let states = source.all_states()?;
-            let progress = source.all_progress(Sequence::MAX);
+            let no_limit = Sequence::MAX;
+            let progress = source.all_progress(no_limit);
             Ok::<_, disruptor_engine::Error>((states, progress, source.consumers()))
         })?;
         states.retain(|state| !known.contains(&fingerprint(state)));
@@ -71,49 +72,51 @@ impl Shared {
         self.read(|source| source.all_states().map(|all| all.iter().map(fingerprint).collect()))
     }
 
-    /// Commits a page of the leader's events to this stream. `oldest` is the first event that the leader
-    /// still has. If the page begins after this stream's end, this fails, and asks for the stream to be
-    /// replaced.
-    pub(crate) fn add_page(&self, batch: &Arc<Batch>, oldest: Sequence) -> io::Result<()> {
+    /// Commits a page of the leader's events to this stream. `leader_oldest` is the first event that the
+    /// leader still has. If the page begins after this stream's end, this fails, and asks for the stream to
+    /// be replaced with an empty one that begins at the page.
+    pub(crate) fn add_page(&self, batch: &Arc<Batch>, leader_oldest: Sequence) -> io::Result<()> {
         if batch.first() > self.stream.committed() {
             tracing::debug!(first = batch.first(), "the leader's events begin after this stream's end");
-            // Ask for the stream to be replaced with an empty one that begins at this page.
-            self.state().restart_at = Some(batch.first());
+            self.state().must_replace_stream_at = Some(batch.first());
             return Err(io::Error::other(
                 "the leader's retention has removed events that this replica lacks",
             ));
         }
         // Wait for the previous page only now, so that the journal could write it while this one was fetched.
-        self.flush_earlier_pages(batch.first(), oldest)?;
+        self.flush_earlier_pages(batch.first(), leader_oldest)?;
         self.stream.commit(batch).map_err(io::Error::other)
     }
 
     /// Waits until the journal has the events before `end`. Fails after `ROOM_TIMEOUT`, or if the replica
-    /// closes. `oldest` is the first event that the leader still has.
-    fn flush_earlier_pages(&self, end: Sequence, oldest: Sequence) -> io::Result<()> {
+    /// closes. `leader_oldest` is the first event that the leader still has.
+    fn flush_earlier_pages(&self, end: Sequence, leader_oldest: Sequence) -> io::Result<()> {
         let started = Instant::now();
         while !self.stream.flush(end) {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
-            // The disk might be full. To make room, let retention remove the events that the leader has
-            // removed, even if a group, or a consumer without a saved state, hasn't passed them here.
-            self.stream.release_before(oldest);
-            std::thread::sleep(ROOM_TIMEOUT / 100);
+            // The flush has failed, perhaps because the disk is full. To make room, let retention remove the
+            // events that the leader has removed. Retention then no longer keeps those events for consumer
+            // groups, or for consumers without a saved state.
+            self.stream.release_before(leader_oldest);
+            let retry_pause = ROOM_TIMEOUT / 100;
+            std::thread::sleep(retry_pause);
         }
         Ok(())
     }
 
     /// Overwrites the consumers' positions and saved states with the leader's, and removes the consumers that
-    /// the leader has removed. `names` lists the leader's consumers, including its groups and notes.
+    /// the leader has removed. `names` lists the leader's consumers. It includes the consumer groups and the
+    /// notes (small named values), because those are stored as consumers too.
     pub(crate) fn replace_consumers(
         &self,
         Consumers { names, progress, states }: Consumers,
     ) -> io::Result<()> {
-        // Remove the groups and notes that the leader lacks. As a former leader, this replica might have
-        // created some that were never replicated.
-        self.keep_only(&names)?;
-        // Remove any other consumer that the leader lacks only if it was replicated to this replica.
+        // As a former leader, this replica might have created groups or notes that were never replicated.
+        self.remove_groups_and_notes_except(&names)?;
+        // Of the other consumers, remove those that were once replicated here, and that the leader no longer
+        // has. A consumer that was never replicated stays.
         let replicated = self.state().applied.positions.clone();
         for removed in replicated.keys().filter(|name| !names.contains(name)) {
             self.consumers.remove_consumer(removed).map_err(io::Error::other)?;

@@ -22,21 +22,24 @@ use crate::replication::repair::{self, Part};
 pub(crate) struct Diagnosis {
     pub(crate) part: Part,
     pub(crate) checkpoint: Checkpoint,
-    /// For a journal: its gap, or `None` if it has none. An error means that too little is left to tell.
-    pub(crate) gap: Result<Option<Gap>, ()>,
+    /// For a journal: its gap, or `None` if it has none.
+    pub(crate) gap: Result<Option<Gap>, TooDamaged>,
 }
+
+/// Too little of a journal is left to tell which events it lacks.
+#[derive(Clone)]
+pub(crate) struct TooDamaged;
 
 impl Site {
     /// Finds out which part of the replica is damaged, and, if that part is a journal, which events it lacks.
     pub(crate) fn diagnose(&self, damage: &Damage) -> io::Result<Diagnosis> {
         let part = Part::of(&self.directory, damage);
-        let checkpoint = self.checkpoint()?;
+        let checkpoint = self.read_checkpoint()?;
         let gap = match part.journal(&self.directory) {
             Some(journal) => match repair::find_gap(&journal, damage) {
-                // Too little of the journal is left to tell which events it lacks. The diagnosis records that
-                // as `Err(())`. Only other errors make this function fail.
-                Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(()),
-                found => Ok(found?),
+                Ok(gap) => Ok(gap),
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(TooDamaged),
+                Err(error) => return Err(error),
             },
             // The timers and a consumer's files aren't journals, so they have no gap.
             None => Ok(None),
@@ -51,7 +54,7 @@ impl Site {
     pub(crate) fn give_up(&self, diagnosis: &Diagnosis, is_recovery: bool) -> io::Result<String> {
         let checkpoint = &diagnosis.checkpoint;
         match &diagnosis.part {
-            Part::Events => self.cut(is_recovery),
+            Part::Events => self.give_up_events(is_recovery),
             Part::Timers => self.give_up_timers(checkpoint, is_recovery),
             Part::DeadLetters => self.move_part_aside(&self.directory.join("dead"), checkpoint),
             Part::Consumer(name) => {
@@ -61,10 +64,10 @@ impl Site {
     }
 
     /// Moves the damaged timers aside, or the whole stream if the replica can get the timers back only that
-    /// way. Returns what was done, as `give_up` does.
+    /// way. Returns what was done, for a log message.
     fn give_up_timers(&self, checkpoint: &Checkpoint, is_recovery: bool) -> io::Result<String> {
-        // A blank checkpoint means that no entry was applied, and that no events are known to be older than
-        // Raft's log. Applying the log then brings all timers back.
+        // With a blank checkpoint, the replica has applied no entry, and knows of no events from before its
+        // Raft log. Applying that log then brings all timers back.
         let has_all_timers_in_log = checkpoint.is_blank();
         // In an operator's recovery, this replica might have more events than any other. So it keeps its
         // stream, even if the timers are lost.
@@ -75,15 +78,15 @@ impl Site {
         self.move_stream_aside()
     }
 
-    /// Moves one part of the replica aside, and keeps the rest. Returns what was done, as `give_up` does.
+    /// Moves one part of the replica aside, and keeps the rest. Returns what was done, for a log message.
     fn move_part_aside(&self, path: &Path, checkpoint: &Checkpoint) -> io::Result<String> {
-        // Give the replica a new id, which takes away its vote. This must come first: once the part is moved
-        // aside, only the new id shows that something is missing.
-        //
-        // A replica with a blank checkpoint keeps its id and its Raft log, which may have entries that a
-        // majority needs. It has applied no entry yet, so applying the log brings the part back.
-        if !checkpoint.is_blank() {
-            self.write_checkpoint(&checkpoint.renewed())?;
+        // If no entry was applied yet, applying the Raft log brings the part back. The replica then keeps its
+        // id and its log, which may have entries that a majority needs.
+        let can_log_restore_part = checkpoint.is_blank();
+        if !can_log_restore_part {
+            // A new id takes away the replica's vote. Store it first: once the part is moved aside, only the
+            // new id shows that something is missing.
+            self.write_checkpoint(&checkpoint.reset_with_new_id())?;
         }
         // The witness is an empty file beside `path`, which shows that `path` was written. If it stayed,
         // `path` would count as lost.
@@ -96,21 +99,23 @@ impl Site {
     }
 
     /// Truncates the journal at its damage, or moves the whole stream aside if that isn't enough. Returns
-    /// what was done, as `give_up` does.
-    fn cut(&self, is_recovery: bool) -> io::Result<String> {
+    /// what was done, for a log message.
+    fn give_up_events(&self, is_recovery: bool) -> io::Result<String> {
         let journal = self.directory.join("journal");
         let Some(truncation) = plan_truncation(&journal)? else {
+            // The journal is missing, or too damaged to be truncated.
             if !is_recovery {
                 return self.move_stream_aside();
             }
-            let aside = self.restart_for_recovery()?;
+            let aside = self.replace_stream_for_recovery()?;
             return Ok(format!(
                 "starts over with what Raft's log can restore; the old one is in {}",
                 aside.display()
             ));
         };
-        // A catch-up only appends, so lost oldest events come back only if the replica starts empty. But in
-        // an operator's recovery, this replica might have more events than any other, so it keeps the rest.
+        // A catch-up only appends events. So to get its oldest events back, the replica must start empty. In
+        // an operator's recovery, though, it keeps its remaining events, because it might have more than any
+        // other replica.
         if lacks_oldest_events(&truncation) && !is_recovery {
             return self.move_stream_aside();
         }
@@ -122,7 +127,7 @@ impl Site {
     }
 
     /// Moves the whole stream aside, so that the replica is empty when it next opens. Returns what was done,
-    /// as `give_up` does.
+    /// for a log message.
     fn move_stream_aside(&self) -> io::Result<String> {
         Ok(format!("is fetched again; the old one is in {}", move_aside(&self.directory)?.display()))
     }
@@ -138,10 +143,12 @@ fn plan_truncation(journal: &Path) -> io::Result<Option<Truncation>> {
     }
 }
 
-/// Whether the journal has lost its oldest events: a file is missing before the segment in which the
-/// truncated journal would end.
+/// Whether the journal has lost its oldest events. That is so if the damage is a missing segment (a file of
+/// the journal) that is older than the last segment which the truncation keeps.
 fn lacks_oldest_events(truncation: &Truncation) -> bool {
     let (last_segment, _) = truncation.place();
+    let Some(damage) = truncation.damage() else { return false };
     // The names of the segments sort from the oldest to the newest.
-    truncation.damage().is_some_and(|damage| *damage.path < *last_segment && !damage.path.exists())
+    let is_in_older_segment = *damage.path < *last_segment;
+    is_in_older_segment && !damage.path.exists()
 }

@@ -11,14 +11,15 @@ use serde::de::DeserializeOwned;
 use crate::raft::formats::types::encode;
 
 const FORMAT: u8 = 1;
+const CHECKSUM_BYTES: usize = 4;
 
 /// Replaces a file atomically. The file consists of a CRC-32C of all later bytes, one byte for the format's
 /// version, and the encoded value.
 pub(crate) fn write_file(path: &Path, value: &impl Serialize) -> io::Result<()> {
     // `encode` appends to this buffer. The four zeros leave room for the checksum.
     let mut bytes = encode(value, vec![0, 0, 0, 0, FORMAT]);
-    let checksum = crc32c::crc32c(&bytes[4..]);
-    bytes[..4].copy_from_slice(&checksum.to_le_bytes());
+    let (checksum, contents) = bytes.split_at_mut(CHECKSUM_BYTES);
+    checksum.copy_from_slice(&crc32c::crc32c(contents).to_le_bytes());
     files::replace(path, &bytes)
 }
 
@@ -29,7 +30,7 @@ pub(crate) fn read_file<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T
         read => read?,
     };
     let damaged = || io::Error::new(ErrorKind::InvalidData, format!("{} is damaged", path.display()));
-    let (checksum, contents) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
+    let (checksum, contents) = bytes.split_first_chunk::<CHECKSUM_BYTES>().ok_or_else(damaged)?;
     if crc32c::crc32c(contents).to_le_bytes() != *checksum {
         return Err(damaged());
     }

@@ -35,7 +35,8 @@ fn parse(name: &str) -> Option<History> {
     })
 }
 
-/// Returns the names of the marks in Raft's directory, including any that a crash has left unfinished.
+/// Returns the names of the history marks in Raft's directory. This includes the temporary file of any mark
+/// whose creation a crash has interrupted.
 fn list(raft: &Path) -> io::Result<Vec<String>> {
     match try_list(raft) {
         // A damaged directory must not keep the replica from opening, or from taking part in a recovery.
@@ -63,10 +64,14 @@ pub(super) fn read(raft: &Path) -> io::Result<Option<History>> {
     Ok(names.iter().filter_map(|name| parse(name)).max_by_key(|history| history.generation))
 }
 
-/// Marks the history of `past` in Raft's directory, if it needs a mark, and removes all other marks.
+/// Creates a *mark* for `past`, if it needs one, and removes all other marks from the directory `raft`. A
+/// mark is an empty file that is named after a history (the id of a Raft log).
 pub(super) fn write(raft: &Path, past: Past) -> io::Result<()> {
-    let recovered = past.history().filter(|history| history.generation > 0);
-    let wanted = recovered.map(name_of);
+    let wanted = match past.history() {
+        // A history needs a mark only if an operator's recovery has begun it, which raises the generation.
+        Some(history) if history.generation > 0 => Some(name_of(history)),
+        _ => None,
+    };
     let existing = list(raft)?;
     if let Some(name) = &wanted
         && !existing.contains(name)
@@ -78,7 +83,8 @@ pub(super) fn write(raft: &Path, past: Past) -> io::Result<()> {
             continue;
         }
         match fs::remove_file(raft.join(name)) {
-            // A crash had left this temporary file, and `replace` above has reused and renamed it.
+            // `existing` can list a temporary file that a crash has left. `files::replace` above may have
+            // reused that file, and renamed it.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             removed => removed?,
         }

@@ -69,10 +69,11 @@ impl Lineage {
         self.boots.last().copied().unwrap_or(Stamp { boot: 0, count: 0 })
     }
 
-    /// Returns the count for the next stamp, which is one more than the highest count so far.
+    /// Returns one more than the highest count in `boots`, which has a stamp for each recent start.
     fn next_count(&self) -> u64 {
-        // The last boot needn't have the highest count, because its count is 0 while the disk is in doubt.
-        self.boots.iter().map(|stamp| stamp.count + 1).max().unwrap_or(1)
+        // The last stamp isn't always the highest: its count is 0 while the disk may be a copy.
+        let highest_count = self.boots.iter().map(|stamp| stamp.count).max().unwrap_or(0);
+        highest_count + 1
     }
 
     /// Changes the stamp of the current boot.
@@ -85,19 +86,21 @@ impl Lineage {
     /// Records a new start of the node, with a random boot id. Only the last `MAX_BOOTS` starts are kept.
     fn reboot(&mut self) {
         self.boots.push(Stamp { boot: fastrand::u64(..), count: self.next_count() });
-        self.boots.drain(..self.boots.len().saturating_sub(MAX_BOOTS));
+        let excess_boots = self.boots.len().saturating_sub(MAX_BOOTS);
+        self.boots.drain(..excess_boots);
     }
 
-    /// Whether `seen`, a stamp that a peer remembers for this disk's id, may be from this disk's own past. If
-    /// not, the stamp came from another disk with the same id, and this disk is an outdated copy.
+    /// Whether this disk may have produced the stamp `seen`, which a peer has received under this disk's id.
+    /// If not, another disk with the same id has produced it, and this disk is an outdated copy.
     fn includes(&self, seen: Stamp) -> bool {
         self.is_of_current_boot(seen) || self.has_reached(seen) || self.is_too_old_to_tell(seen)
     }
 
-    /// Whether `seen` is from the current boot, and at most a little ahead of this lineage. A lineage is sent
-    /// in a greeting, and pings with later stamps can overtake that greeting.
+    /// Whether the stamp `seen` is from the node's current boot, and at most a little ahead of `self`.
     fn is_of_current_boot(&self, seen: Stamp) -> bool {
         let current = self.stamp();
+        // A node sends its `Lineage` when a connection opens. Its pings carry later stamps, and can overtake
+        // that message, so `seen` may be slightly ahead.
         seen.boot == current.boot && seen.count <= current.count + MAX_OVERTAKING_STAMPS
     }
 
@@ -129,21 +132,22 @@ impl Stored {
         }
     }
 
-    /// Adds a new boot to the file at `path`, and returns the contents that the node goes on with. `birth` is
-    /// the directory's birth time.
+    /// Records a new start (boot) of the node in the file at `path`, and returns the contents that the node
+    /// goes on with. `birth` is the directory's creation time.
     fn add_boot(path: &Path, birth: Option<u64>) -> io::Result<Self> {
         let previous = Self::read(path)?;
         let new_disk = Self { lineage: Lineage::new(), birth, seen: BTreeMap::new() };
         let mut next = previous.clone().unwrap_or(new_disk);
         next.lineage.reboot();
         if next.has_other_birth(birth) {
-            // The directory is a copy. With the count 0, peers don't take its stamp for the original's.
+            // The creation time has changed, so the directory is a copy that still has the original's id.
+            // Peers must not record the copy's count as the original's, and they ignore the count 0.
             next.lineage.set_count(0);
         }
         match write_file(path, &next) {
             Ok(()) => Ok(next),
-            // Start in spite of the error, so that retention can make room on a full disk. Peers must see
-            // only stored stamps, so continue the last stored boot. If there is none, the start fails.
+            // Start in spite of the error, so that retention can make room on a full disk. Peers must never
+            // see a count that isn't stored, so go on with `previous`. Without a `previous`, the start fails.
             Err(error) => previous.ok_or(error),
         }
     }
@@ -165,7 +169,7 @@ pub(crate) struct Identity {
     /// Whether an operator has said that the absent peers are lost.
     has_lost_peers: Mutex<bool>,
     /// Wakes `keep_stamping`, so that it writes the file before its interval is over.
-    is_urgent: Notify,
+    write_now: Notify,
     /// When the running write began.
     pub(crate) writing_since: Mutex<Option<Instant>>,
     _lock: File,
@@ -181,8 +185,8 @@ fn create_private_directory(directory: &Path) -> io::Result<()> {
     if !directory.is_dir() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
-    // This call only syncs, since the directory exists now. It syncs the name of an empty directory, which is
-    // either new, or left from an attempt that may have ended before its sync.
+    // The directory exists now, so this call only makes its name durable, and only if it is empty. An empty
+    // directory is either new, or left from an attempt that may have ended before its sync.
     files::create_directories(directory)
 }
 
@@ -214,7 +218,7 @@ impl Identity {
             stored: Mutex::new(stored),
             vouchers: Mutex::default(),
             has_lost_peers: Mutex::default(),
-            is_urgent: Notify::new(),
+            write_now: Notify::new(),
             writing_since: Mutex::default(),
             _lock,
         })
@@ -234,31 +238,34 @@ impl Identity {
 
     /// Returns false if a peer's disk is an outdated copy, because it lacks a stamp that this node has seen
     /// from that disk. Otherwise remembers the peer's current stamp, and returns true.
-    pub(crate) fn admit(&self, peer: &Lineage) -> bool {
+    pub(crate) fn remember_unless_outdated(&self, peer: &Lineage) -> bool {
         let seen = lock(&self.stored).seen.get(&peer.disk).copied();
         let is_current = seen.is_none_or(|seen| peer.includes(seen));
         if is_current {
-            self.note(peer.disk, peer.stamp());
+            self.remember_stamp(peer.disk, peer.stamp());
         }
         is_current
     }
 
-    /// Remembers a peer's latest stamp. The first stamp of each boot is written to the disk at once.
-    pub(crate) fn note(&self, peer: DiskId, stamp: Stamp) {
-        let seen = &mut lock(&self.stored).seen;
-        // Ignore a stamp that is no later than the known one. That includes the count 0 of a disk in doubt.
-        if stamp.count <= seen.get(&peer).map_or(0, |seen| seen.count) {
+    /// Remembers a peer's latest stamp. The first stamp after each start (boot) of the peer is written to
+    /// this node's file at once.
+    pub(crate) fn remember_stamp(&self, peer: DiskId, stamp: Stamp) {
+        let mut stored = lock(&self.stored);
+        let previous_count = stored.seen.get(&peer).map_or(0, |previous| previous.count);
+        // Ignore a stamp that is no later than the known one. That includes the count 0, which a disk sends
+        // while it may be a copy.
+        if stamp.count <= previous_count {
             return;
         }
-        let earlier = seen.insert(peer, stamp);
-        // On a new boot, wake `keep_stamping`, which does the write.
-        if earlier.is_none_or(|earlier| earlier.boot != stamp.boot) {
-            self.is_urgent.notify_one();
+        let previous = stored.seen.insert(peer, stamp);
+        let is_new_boot = previous.is_none_or(|previous| previous.boot != stamp.boot);
+        if is_new_boot {
+            self.write_now.notify_one();
         }
     }
 
     /// Records that this peer has checked this disk's stamps, and found nothing wrong.
-    pub(crate) fn add_voucher(&self, peer: DiskId) {
+    pub(crate) fn record_vouched_by(&self, peer: DiskId) {
         lock(&self.vouchers).insert(peer);
     }
 
@@ -272,7 +279,7 @@ impl Identity {
         *lock(&self.has_lost_peers)
     }
 
-    pub(crate) fn note_lost_peers(&self) {
+    pub(crate) fn declare_absent_peers_lost(&self) {
         *lock(&self.has_lost_peers) = true;
     }
 
@@ -282,18 +289,18 @@ impl Identity {
         lock(&self.stored).has_other_birth(self.birth)
     }
 
-    /// Accepts the directory's present birth time as its own, so that it no longer counts as a copy. Wakes
-    /// `keep_stamping`, which stores that.
+    /// Stops treating the directory as a copy, by recording its present creation time (`birth`) as the
+    /// expected one. Wakes the task that writes this to the disk.
     pub(crate) fn end_doubt(&self) {
         lock(&self.stored).birth = self.birth;
-        self.is_urgent.notify_one();
+        self.write_now.notify_one();
     }
 
     /// Replaces the disk's id `outdated` with a new one. Does nothing if that id has been replaced already.
     ///
     /// The new id is stored only with the next stamp. If the node crashes before that, it finds out again
     /// that its disk is a copy.
-    pub(crate) fn renew(&self, outdated: DiskId) {
+    pub(crate) fn replace_disk_id(&self, outdated: DiskId) {
         if self.id() == outdated {
             let lineage = Lineage::new();
             tracing::warn!(outdated, disk = lineage.disk, "this disk is a copy, and takes a new id");
@@ -304,27 +311,28 @@ impl Identity {
         }
     }
 
-    /// Keeps writing this disk's next stamp to its file, along with the stamps that were seen from peers.
+    /// Keeps advancing this disk's stamp, a counter by which peers detect an outdated copy of the disk. Each
+    /// round writes the new stamp to the file, along with the stamps that were seen from peers.
     pub(crate) async fn keep_stamping(&self, world: &Arc<dyn World>) {
         loop {
-            // An urgent change cuts the interval short.
-            let _ = tokio::time::timeout(STAMP_INTERVAL, self.is_urgent.notified()).await;
+            let _ = tokio::time::timeout(STAMP_INTERVAL, self.write_now.notified()).await;
             let next = self.copy_with_next_stamp();
             let lineage = next.lineage.clone();
             let written = self.write(next, world).await;
-            // Use the new stamp only once it is stored. If a peer saw a stamp that a crash then lost, it
-            // would take this disk for an outdated copy. If the disk has taken a new id during the write,
-            // drop the stamp, because it belongs to the old id.
+            // `lineage` has the new stamp. Use it only once it is stored: if a peer saw a stamp that a crash
+            // then lost, the peer would take this disk for an outdated copy.
+            // Also drop the stamp if the disk has taken a new id during the write.
             if written.is_ok() && lineage.disk == self.id() {
                 lock(&self.stored).lineage = lineage;
             }
         }
     }
 
-    /// Returns what the next write stores.
+    /// Returns the contents for the next write: a clone of `stored`, with this disk's counter advanced.
     fn copy_with_next_stamp(&self) -> Stored {
         let mut next = lock(&self.stored).clone();
-        // A possible copy has the count 0, so that peers don't take its stamp for the original's.
+        // A disk in doubt may be a copy that still has the original's id. Peers must not record a copy's
+        // count as the original's, and they ignore the count 0.
         let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
         next.lineage.set_count(count);
         next

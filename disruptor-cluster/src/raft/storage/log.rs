@@ -69,6 +69,7 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
+    /// Wakes every task. `notify_one` keeps the wake-up for a task that isn't waiting now.
     fn notify_all(&self) {
         for task in [&self.group, &self.upkeep, &self.proposals, &self.following] {
             task.notify_one();
@@ -139,8 +140,8 @@ impl State {
         self.entries.partition_point(|held| held.entry.log_id.index < index)
     }
 
-    /// Returns the size of the entries from this index on. It is the difference of two running totals, so it
-    /// includes any entries that were appended after that one and then truncated.
+    /// Returns the size of the entries from `index` on. The result is the difference of two running totals,
+    /// so it also counts later entries that a truncation has removed since.
     pub(crate) fn bytes_from(&self, index: u64) -> u64 {
         self.entries.get(self.offset_of(index)).map_or(0, |held| self.total_bytes - held.bytes_before)
     }
@@ -184,9 +185,10 @@ impl State {
         }
     }
 
-    /// Empties the log, and gives it the new id `history`. The new log begins after the entry `last`, which
-    /// counts as committed. This writes nothing: the change reaches the disk with the next checkpoint.
-    pub(crate) fn restart(&mut self, history: History, vote: Ballot, last: Id) {
+    /// Empties the log, and makes it part of the new `history`, with this `vote`. The new log begins after
+    /// the entry `last`, which counts as committed. This writes nothing: the change reaches the disk with the
+    /// next checkpoint.
+    pub(crate) fn begin_history(&mut self, history: History, vote: Ballot, last: Id) {
         assert!(self.writing_since.is_none(), "a history begins before anything is written");
         *self = Self {
             history: Some(history),
@@ -222,16 +224,23 @@ impl State {
         while self.writes.front().is_some_and(is_covered) {
             self.writes.pop_front();
         }
-        self.writes.front().map_or(self.end, |write| write.first_record)
+        match self.writes.front() {
+            Some(oldest_uncovered) => oldest_uncovered.first_record,
+            None => self.end,
+        }
     }
 
-    /// Takes the records for the next write, which include the commit if that is new.
+    /// Takes the unwritten records for the next write, and adds a record of `committed` if that has changed.
     fn take_next_write(&mut self) -> NextWrite {
         let mut records = std::mem::take(&mut self.unwritten);
-        if std::mem::take(&mut self.has_new_commit) {
-            // The commit goes last, so that it never survives without its entry.
-            records.extend(self.committed.map(Record::Committed));
+        if self.has_new_commit
+            && let Some(committed) = self.committed
+        {
+            // This record goes last, so that a crash never leaves it on the disk without the entry that it
+            // commits.
+            records.push(Record::Committed(committed));
         }
+        self.has_new_commit = false;
         NextWrite { records, first_record: self.end, is_log_closed: self.is_closed }
     }
 
@@ -249,16 +258,17 @@ impl State {
         }
     }
 
-    /// Records how long the write took that has just ended.
+    /// Records the duration of the write that has just ended.
     fn measure_write_time(&mut self) {
         let now = Instant::now();
         self.write_time = self.writing_since.map(|since| now - since);
-        // The job's next write, if any, is timed from now. `write_all` clears this when the job ends.
+        // `run_write_job` may do another write at once, so time that write from now. Otherwise
+        // `run_write_job` clears `writing_since`.
         self.writing_since = Some(now);
     }
 
-    /// Whether entries are missing: those in memory don't have consecutive indexes from the one after
-    /// `applied`, or the log ends before its commit.
+    /// Whether an entry is missing. The entries in memory must follow `applied` without a gap, and must reach
+    /// at least the last committed entry.
     fn lacks_entries_after(&self, applied: Option<Id>) -> bool {
         let expected_indexes = next_index(applied)..;
         let has_gap = self.entries().zip(expected_indexes).any(|(entry, index)| entry.log_id.index != index);
@@ -343,12 +353,12 @@ impl Log {
     }
 
     /// Makes the reservation as large as the entries in memory.
-    pub(crate) fn charge(&self, memory: &mut Reservation) {
+    pub(crate) fn resize_reservation(&self, memory: &mut Reservation) {
         memory.resize(self.state().bytes_from(0) as usize);
     }
 
-    /// Makes `history` the id of this replica's log, and starts to write it, unless the log already has an
-    /// id. Returns the id in effect.
+    /// Sets the log's history (its id), and starts writing that to the disk. If the log already has a
+    /// history, it keeps that one. Returns the history in effect.
     pub(crate) fn adopt(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {
@@ -362,9 +372,12 @@ impl Log {
         history
     }
 
-    /// Like [`adopt`](Self::adopt), for the replica that founds the group. This starts no write, so the
-    /// history reaches the disk together with the first entry, which names the members. If a crash left a
-    /// history without members, no replica could found the group any more.
+    /// Sets the log's history (its id) on the replica that founds the group. If the log already has a
+    /// history, it keeps that one. Returns the history in effect.
+    ///
+    /// Unlike [`adopt`](Self::adopt), this starts no write, so the history reaches the disk together with the
+    /// first entry, which names the members. If a crash left a history without members, no replica could
+    /// found the group any more.
     pub(crate) fn adopt_with_first_entry(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {
@@ -375,8 +388,8 @@ impl Log {
         history
     }
 
-    /// Makes sure that a job writes the unwritten records. `callback` gets the result after the sync. Only
-    /// one job runs at a time, so that votes and entries reach the disk in order.
+    /// Has a background job write the unwritten records. `callback` gets the result after the sync. Only one
+    /// job runs at a time, so that votes and entries reach the disk in order.
     fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {
         state.callbacks.push(callback);
         let is_job_running = state.writing_since.is_some();
@@ -385,15 +398,15 @@ impl Log {
             drop(state);
             let log = self.clone();
             let runtime = Handle::current();
-            self.0.world.run(Box::new(move || log.write_all(&runtime)));
+            self.0.world.run(Box::new(move || log.run_write_job(&runtime)));
         }
         // The log has changed in memory, so wake the tasks that sleep while it is quiet.
         self.0.activity.notify_all();
     }
 
-    /// The body of the job: writes and syncs the waiting records, and repeats that until no callback waits.
-    /// This blocks on the disk. `runtime` is that of Raft's thread, on which the callbacks run.
-    fn write_all(&self, runtime: &Handle) {
+    /// Writes and syncs the unwritten records, and repeats that until no callback is waiting. This blocks on
+    /// the disk, so `submit` runs it as a background job. The callbacks run on Raft's `runtime`.
+    fn run_write_job(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
             let write = state.take_next_write();
@@ -460,6 +473,7 @@ impl RaftLogReader<Types> for Log {
         Ok(entries.take_while(|entry| range.contains(&entry.log_id.index)).cloned().collect())
     }
 
+    /// Returns the entries from the index `start` to before `end`, but only about `MAX_APPEND_BYTES` of them.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let state = self.state();
         let mut entries = state.entries.range(state.offset_of(start)..).peekable();

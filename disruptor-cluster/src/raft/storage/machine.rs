@@ -1,8 +1,8 @@
 //! Raft's state machine, which is the stream.
 //!
 //! Applying a batch only advances the stream's committed sequence, and the journal gets the events later. So
-//! an entry is durable only in the log, until a [checkpoint](Shared::checkpoint) has synced the stream's
-//! files. The log drops no entry before that.
+//! an entry is durable only in the log, until a [checkpoint](Shared::store_checkpoint) has synced the
+//! stream's files. The log drops no entry before that.
 //!
 //! The stream's files may be ahead of the applied entry: after a crash, after a snapshot, and on a former
 //! leader, whose consumers have written their files before the commit. Applying an entry again is therefore
@@ -38,7 +38,7 @@ use crate::raft::formats::types::{
     Applied, Ballot, Change, Content, Events, Id, LARGE_BYTES, LogId, Part, StoredEntry, Types, content_bytes,
 };
 use crate::raft::world::World;
-use crate::replication::consumers::is_awaited;
+use crate::replication::consumers::is_group_or_awaited_note;
 
 /// With more events than this in memory only, the journal gets to catch up first.
 pub(crate) const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
@@ -69,13 +69,13 @@ pub(crate) struct Shared {
     pub(crate) source: Mutex<Option<Source>>,
     pub(crate) state: Mutex<State>,
     /// The sequence after the last applied event.
-    pub(crate) next: watch::Sender<Sequence>,
+    pub(crate) applied_end: watch::Sender<Sequence>,
     pub(crate) checkpoint_path: PathBuf,
     /// The last contents of that file. It is locked while the file is written, and `None` once the file
     /// belongs to the next run.
-    pub(crate) stored: Mutex<Option<Checkpoint>>,
-    /// The file that stores [`State::is_partial`].
-    pub(crate) partial_path: PathBuf,
+    pub(crate) last_checkpoint: Mutex<Option<Checkpoint>>,
+    /// The file that stores [`State::is_mid_catch_up`].
+    pub(crate) catch_up_mark_path: PathBuf,
 }
 
 impl std::ops::Deref for Machine {
@@ -109,26 +109,28 @@ pub(crate) struct State {
     snapshot: Option<Applied>,
     /// The last entry that the checkpoint covers.
     pub(crate) checkpointed: Option<Id>,
-    /// While a snapshot is being installed: the sequence after the leader's last event.
-    pub(crate) installing: Option<Sequence>,
+    /// While a snapshot is being installed, or the leader's stream is otherwise copied: the sequence after
+    /// the leader's last event, for reporting the lag. The replica refuses snapshots meanwhile.
+    pub(crate) copying_up_to: Option<Sequence>,
     /// Whether a catch-up has begun and not ended. The replica takes no entries meanwhile, because entries
     /// wouldn't bring the data that the catch-up hasn't copied yet.
-    pub(crate) is_partial: bool,
+    pub(crate) is_mid_catch_up: bool,
     /// Set if the leader's events begin at this sequence, after the end of this stream.
-    pub(crate) restart_at: Option<Sequence>,
+    pub(crate) must_replace_stream_at: Option<Sequence>,
     pub(crate) is_closed: bool,
 }
 
 impl State {
-    pub(crate) fn new(applied: Applied, is_partial: bool) -> Self {
+    pub(crate) fn new(applied: Applied, is_mid_catch_up: bool) -> Self {
         // `applied` serves as openraft's current snapshot. There is none before the first entry.
         let snapshot = if applied.last.is_some() { Some(applied.clone()) } else { None };
-        Self { checkpointed: applied.last, snapshot, applied, is_partial, ..Self::default() }
+        Self { checkpointed: applied.last, snapshot, applied, is_mid_catch_up, ..Self::default() }
     }
 
-    /// Returns what the next checkpoint may cover. That is everything applied so far, unless a value has
-    /// arrived only in part: then it is what was applied before that value's first chunk.
-    pub(crate) fn settled(&self) -> &Applied {
+    /// Returns what the next checkpoint may cover, which is usually everything applied so far. But a large
+    /// saved state or dead letter spans several entries. While such a value is `unfinished`, this returns
+    /// what was applied before its first chunk.
+    pub(crate) fn applied_for_checkpoint(&self) -> &Applied {
         self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
 
@@ -144,7 +146,10 @@ impl State {
         }
         // Ignore a chunk whose predecessors are missing. That happens after a snapshot that was taken between
         // the chunks, and the snapshot has brought the whole value.
-        let value = self.unfinished.as_mut().filter(|value| value.next_offset() == part.offset)?;
+        let value = self.unfinished.as_mut()?;
+        if part.offset != value.next_offset() {
+            return None;
+        }
         value.parts.push(part.clone());
         if !part.is_last() {
             return None;
@@ -152,11 +157,11 @@ impl State {
         self.unfinished.take().map(|value| value.parts)
     }
 
-    /// Fails if the stream can't take the entry with this id, because it is closed or its lead has ended.
+    /// Fails if the stream is closed, or if this replica was the leader and the entry is another leader's.
     fn check_entry(&self, id: Id) -> io::Result<()> {
         assert!(Some(id.index) > self.applied.last.map(|last| last.index), "entries are applied in order");
-        // Another leader's entry means that this replica's lead has ended. Its stream may still have
-        // uncommitted events, so it must be opened again before it takes that entry.
+        // A former leader's stream may still have uncommitted events. So the stream must be opened again
+        // before it takes another leader's entry.
         let has_lost_lead = self.leading.is_some_and(|own_ballot| !id.is_from(own_ballot));
         if self.is_closed || has_lost_lead {
             return Err(deposed());
@@ -164,14 +169,14 @@ impl State {
         Ok(())
     }
 
-    /// Records that an entry is applied, and that the events now end before `next`. `is_own` says that this
-    /// replica has proposed the entry.
-    fn note_entry(&mut self, id: Id, content: Content, next: Sequence, is_own: bool) {
+    /// Records that an entry is applied. `next` is the sequence after the last applied event. `is_own` says
+    /// that this replica has proposed the entry.
+    fn track_entry(&mut self, id: Id, content: Content, next: Sequence, is_own: bool) {
         match content {
             // Each new leader begins with a blank entry. If the earlier leader has sent only some chunks of a
             // saved state or a dead letter, the rest will never come.
             Content::Blank => self.unfinished = None,
-            Content::Change(change) => self.applied.note(&change, is_own),
+            Content::Change(change) => self.applied.track_change(&change, is_own),
             Content::Members(members) => self.applied.members = (Some(id), members),
         }
         self.applied.last = Some(id);
@@ -181,20 +186,21 @@ impl State {
 
 impl Applied {
     /// Records a change to the consumers. `is_own` says that this replica has proposed it.
-    fn note(&mut self, change: &Change, is_own: bool) {
+    fn track_change(&mut self, change: &Change, is_own: bool) {
         match change {
             Change::Events(_) | Change::Begin(_) => {}
             Change::Progress(all) => {
                 self.positions.extend(all.iter().map(|it| (it.consumer.clone(), it.position)))
             }
-            // A value in chunks counts only with its last chunk.
+            // A saved state or a dead letter may span several entries. Only its last part is recorded.
             Change::State(part) | Change::DeadLetter(part) if !part.is_last() => {}
-            Change::State(part) => self.note_saved_state(part),
+            Change::State(part) => self.track_saved_state(part),
             // A follower counts a dead letter in `add_dead_letter` instead. The entry has the leader's number
             // for the letter, and the follower's own number may differ.
             Change::DeadLetter(_) if !is_own => {}
-            Change::DeadLetter(Part { next: number, .. }) => {
-                self.dead_letters = self.dead_letters.max(*number + 1);
+            Change::DeadLetter(Part { next: letter_number, .. }) => {
+                let count_with_this_letter = *letter_number + 1;
+                self.dead_letters = self.dead_letters.max(count_with_this_letter);
             }
             Change::Removed(consumer) => {
                 self.positions.remove(consumer);
@@ -203,14 +209,14 @@ impl Applied {
         }
     }
 
-    /// Remembers the sequence of a consumer's large saved state, so that a new leader needn't send that state
-    /// again. `part` is the state's last chunk.
-    fn note_saved_state(&mut self, part: &Part) {
+    /// If a consumer's saved state is large, remembers its sequence (`part.next`), so that a new leader
+    /// needn't send the state again while that sequence stays the same. `part` is the state's last chunk.
+    fn track_saved_state(&mut self, part: &Part) {
         // Forget the consumer's previous state, which this one replaces even if it isn't remembered below.
         self.large_states.remove(&part.consumer);
-        // Consumer groups and notes can change without a new sequence, so a new leader must always send them.
-        // `is_awaited` is true for their names, except for the notes that hold a service's snapshot.
-        let must_be_resent = is_awaited(&part.consumer);
+        // Consumer groups and notes (small named values) are stored as saved states too. They can change
+        // while their sequence stays the same.
+        let must_be_resent = is_group_or_awaited_note(&part.consumer);
         if part.total >= LARGE_STATE_BYTES && !must_be_resent {
             self.large_states.insert(part.consumer.clone(), part.next);
         }
@@ -248,29 +254,29 @@ impl Shared {
         &self,
         read: impl FnOnce(&mut Source) -> Result<T, E>,
     ) -> io::Result<T> {
-        read(lock(&self.source).as_mut().ok_or_else(closed)?).map_err(io::Error::other)
+        let mut source_guard = lock(&self.source);
+        let source = source_guard.as_mut().ok_or_else(closed)?;
+        read(source).map_err(io::Error::other)
     }
 
-    /// Removes the consumer groups and notes that aren't among the leader's `names`. As a former leader, this
-    /// replica may have created them without a commit.
-    pub(crate) fn keep_only(&self, names: &[String]) -> io::Result<()> {
+    /// Removes the consumer groups and notes (small named values) that aren't among the leader's `names`.
+    /// Both are stored as consumers. As a former leader, this replica may have created them without a commit.
+    pub(crate) fn remove_groups_and_notes_except(&self, names: &[String]) -> io::Result<()> {
         let own_names = self.read(|source| io::Result::Ok(source.consumers()))?;
         for name in &own_names {
-            let is_group_or_note = is_awaited(name);
-            if is_group_or_note && !names.contains(name) {
+            if is_group_or_awaited_note(name) && !names.contains(name) {
                 self.consumers.remove_consumer(name).map_err(io::Error::other)?;
             }
         }
         Ok(())
     }
 
-    /// Stores a dead letter that the leader has sent, and counts it as replicated if all of this replica's
-    /// earlier dead letters are counted.
-    pub(crate) fn add_dead_letter(&self, stored: &[u8]) -> io::Result<()> {
-        let number = self.consumers.add_dead_letter(stored).map_err(io::Error::other)?;
+    /// Stores a dead letter that the leader has sent.
+    pub(crate) fn add_dead_letter(&self, letter: &[u8]) -> io::Result<()> {
+        let number = self.consumers.add_dead_letter(letter).map_err(io::Error::other)?;
         let mut state = self.state();
-        // `applied.dead_letters` counts the letters that the group is known to have, from the oldest on. It
-        // must not skip a letter, because as the leader this replica would send only those beyond the count.
+        // `dead_letters` counts this replica's oldest letters that are known to be replicated. As a leader,
+        // it would send only the later ones. So the count must stop at a letter that the others may lack.
         let are_earlier_ones_replicated = number == state.applied.dead_letters;
         if are_earlier_ones_replicated {
             state.applied.dead_letters += 1;
@@ -280,7 +286,7 @@ impl Shared {
 
     /// Writes a leader's change to the files of the consumers. For a saved state or a dead letter, `parts`
     /// has all its chunks. For other changes, it is empty.
-    fn write(&self, change: &Change, parts: &[Part]) -> io::Result<()> {
+    fn write_to_consumers(&self, change: &Change, parts: &[Part]) -> io::Result<()> {
         match change {
             Change::Begin(names) => self.undo_uncommitted(names),
             Change::Progress(all) => {
@@ -299,11 +305,11 @@ impl Shared {
         }
     }
 
-    /// Undoes the changes to the consumers that were never committed, when a new leader begins. Removes the
-    /// groups and notes that aren't among that leader's `names`, and resets the consumers to their committed
-    /// positions.
+    /// When a new leader begins, undoes the changes to the consumers that were never committed. `names` lists
+    /// that leader's consumers.
     fn undo_uncommitted(&self, names: &[String]) -> io::Result<()> {
-        self.keep_only(names)?;
+        self.remove_groups_and_notes_except(names)?;
+        // Reset each consumer to its committed position.
         let positions = self.state().applied.positions.clone();
         for (consumer, position) in positions {
             // Progress over an empty range sets the position, even if that moves the consumer back.
@@ -315,11 +321,10 @@ impl Shared {
 
     /// Makes the applied entries durable in the stream's files, and stores a checkpoint that says so. The log
     /// can then drop these entries.
-    pub(crate) fn checkpoint(&self) -> io::Result<()> {
-        let mut stored_guard = lock(&self.stored);
+    pub(crate) fn store_checkpoint(&self) -> io::Result<()> {
+        let mut stored_guard = lock(&self.last_checkpoint);
         let stored = stored_guard.as_mut().ok_or_else(closed)?;
-        // `settled` stops before a value that has arrived only in part.
-        let applied = self.state().settled().clone();
+        let applied = self.state().applied_for_checkpoint().clone();
         self.sync_stream(applied.next)?;
         let new = self.next_checkpoint(stored, applied);
         let (first_needed_record, _) = new.log;
@@ -330,7 +335,7 @@ impl Shared {
         write_file(&self.checkpoint_path, &new)?;
         self.state().checkpointed = new.applied.last;
         *stored = new;
-        // Release the log's records last. A restart needs them until the new checkpoint is on the disk.
+        // Do this last, because a restart needs the log's old records until the new checkpoint is stored.
         self.release_records_before(first_needed_record)
     }
 
@@ -360,8 +365,8 @@ impl Shared {
         // names the members. Otherwise a crash of the replica that founds a group could leave a history
         // without members, and no replica could found the group any more.
         let has_first_entry = log.end > 0 || applied.last.is_some();
-        let history = if has_first_entry { log.history } else { stored.history };
-        let vote = if has_first_entry { log.vote } else { stored.vote };
+        let (history, vote) =
+            if has_first_entry { (log.history, log.vote) } else { (stored.history, stored.vote) };
         let first_needed_record = log.first_needed_record(applied.last);
         let needed_records = (first_needed_record, log.end);
         drop(log);
@@ -374,55 +379,55 @@ impl Shared {
     /// Lets the log on the disk remove its records before `first_needed`.
     fn release_records_before(&self, first_needed: Sequence) -> io::Result<()> {
         let mut wal = self.log.wal();
-        wal.release(first_needed);
-        // `release` only allows the removal, and a quiet log may keep the records for long. With retention by
-        // age, erase them from the disk, or the log would keep events that the stream has removed.
+        wal.allow_removal_before(first_needed);
+        // A log with few writes may still keep those records for a long time. They contain copies of events,
+        // so erase them if the stream's retention limits the age of events.
         if let Some(age) = self.stream.retention_age() {
-            wal.erase(first_needed, age)?;
+            wal.erase_if_due(first_needed, age)?;
         }
         Ok(())
     }
 
-    /// Marks the stream as partial, before a catch-up changes its files. The mark is an empty file, so that
-    /// it survives a crash.
+    /// Marks that a catch-up has begun, before it changes the stream's files. The mark is an empty file, so
+    /// that it survives a crash.
     pub(crate) fn begin_catch_up(&self) -> io::Result<()> {
-        if self.partial_path.exists() {
+        if self.catch_up_mark_path.exists() {
             // An earlier attempt may have failed to sync the mark.
-            files::sync_parent(&self.partial_path)?;
+            files::sync_parent(&self.catch_up_mark_path)?;
         } else {
-            files::replace(&self.partial_path, b"")?;
+            files::replace(&self.catch_up_mark_path, b"")?;
         }
-        self.state().is_partial = true;
+        self.state().is_mid_catch_up = true;
         Ok(())
     }
 
-    /// Makes what a catch-up has copied durable, and then removes the mark that the stream is partial.
+    /// Makes what a catch-up has copied durable, and then removes its mark.
     pub(crate) fn end_catch_up(&self) -> io::Result<()> {
         self.sync_events(self.stream.committed())?;
-        self.checkpoint()?;
-        self.remove_partial_mark()
+        self.store_checkpoint()?;
+        self.remove_catch_up_mark()
     }
 
-    /// Durably removes the file that marks the stream as partial.
-    fn remove_partial_mark(&self) -> io::Result<()> {
-        if self.partial_path.exists() {
-            fs::remove_file(&self.partial_path)?;
-            files::sync_parent(&self.partial_path)?;
-        } else if self.state().is_partial {
+    /// Durably removes the file that marks an unfinished catch-up.
+    fn remove_catch_up_mark(&self) -> io::Result<()> {
+        if self.catch_up_mark_path.exists() {
+            fs::remove_file(&self.catch_up_mark_path)?;
+            files::sync_parent(&self.catch_up_mark_path)?;
+        } else if self.state().is_mid_catch_up {
             // An earlier attempt may have removed the file, and failed to sync that.
-            files::sync_parent(&self.partial_path)?;
+            files::sync_parent(&self.catch_up_mark_path)?;
         }
-        self.state().is_partial = false;
+        self.state().is_mid_catch_up = false;
         Ok(())
     }
 
-    /// Replaces the record of what is applied with that of a snapshot. This also drops the chunks of an
-    /// unfinished value, and makes the snapshot openraft's current one.
+    /// Takes over `applied` from the leader's snapshot, and makes it openraft's current snapshot. Drops any
+    /// saved state or dead letter that has arrived only in part.
     fn replace_applied(&self, applied: Applied) {
         let mut state = self.state();
-        // The count of dead letters stays this replica's own, because the leader's numbers may differ.
+        // Keep this replica's count of dead letters, because the leader may number its letters differently.
         let applied = Applied { dead_letters: state.applied.dead_letters, ..applied };
-        self.next.send_replace(applied.next);
+        self.applied_end.send_replace(applied.next);
         state.unfinished = None;
         state.snapshot = Some(applied.clone());
         state.applied = applied;
@@ -445,25 +450,26 @@ impl Machine {
 
     /// If too many events are only in memory, waits until the journal has synced all applied events. A
     /// failure of the journal ends the wait too, and isn't reported here.
-    pub(crate) async fn wait_for_journal(&self) {
+    pub(crate) async fn wait_if_journal_lags(&self) {
         if self.stream.unwritten_bytes() > MAX_UNWRITTEN_BYTES {
-            let next = *self.next.borrow();
-            let _ = self.unblock(move |machine| machine.stream.flush(next)).await;
+            let end = *self.applied_end.borrow();
+            let _ = self.unblock(move |machine| machine.stream.flush(end)).await;
         }
     }
 
-    /// Applies a committed entry to the stream. Fails once the stream is closed, or if the stream has led and
-    /// the entry is another leader's.
+    /// Applies a committed entry to the stream. Fails once the stream is closed. Also fails for another
+    /// leader's entry, if this replica has been the leader since the stream was opened.
     pub(crate) async fn apply_entry(&self, StoredEntry { id, content }: StoredEntry) -> io::Result<()> {
         let (is_own, old_next) = {
             let state = self.state();
             state.check_entry(id)?;
-            // A stream that leads passes that check only for its own entries.
-            (state.leading.is_some(), state.applied.next)
+            // While this replica leads, `check_entry` accepts only the entries that it has proposed itself.
+            let is_own = state.leading.is_some();
+            (is_own, state.applied.next)
         };
         let next = self.apply_to_stream(&content, old_next, is_own).await?;
-        self.state().note_entry(id, content, next, is_own);
-        self.next.send_replace(next);
+        self.state().track_entry(id, content, next, is_own);
+        self.applied_end.send_replace(next);
         Ok(())
     }
 
@@ -484,8 +490,8 @@ impl Machine {
     /// Commits a batch that should begin at `next`, and returns where the following batch should begin.
     /// `is_own` says that this replica has proposed the batch.
     async fn apply_events(&self, events: &Events, next: Sequence, is_own: bool) -> io::Result<Sequence> {
-        // A leader steps down when openraft rejects one of its batches, but its next batch may already be in
-        // the log. That batch doesn't continue the stream, so it is skipped.
+        // Skip a batch that doesn't begin at `next`. This happens when openraft has rejected one of a
+        // leader's batches: the leader then steps down, but its following batch may already be in the log.
         if events.0.first() != next {
             tracing::warn!(
                 ?events,
@@ -495,12 +501,11 @@ impl Machine {
             return Ok(next);
         }
         if !is_own {
-            // Limit the events that are only in memory. The leader does that after each batch that it
-            // proposes.
-            self.wait_for_journal().await;
+            // A leader needn't wait here, because it waits after each batch that it proposes.
+            self.wait_if_journal_lags().await;
         }
         // Committing does work for each event, such as recording its id and its timer. So a large batch is
-        // committed in a job, where it can't hold up the node's thread.
+        // committed on another thread, where it can't hold up the node's other tasks.
         let committed = if events.bytes() < LARGE_BYTES {
             self.stream.commit(&events.0)
         } else {
@@ -511,18 +516,19 @@ impl Machine {
         Ok(events.0.end())
     }
 
-    /// Writes another replica's change. A value in chunks is written with its last one.
+    /// Writes the leader's change to the files of the consumers. A saved state or a dead letter may arrive in
+    /// several chunks, and is written when its last chunk arrives.
     async fn apply_to_consumers(&self, change: &Change) -> io::Result<()> {
         let parts = match change {
             Change::State(part) | Change::DeadLetter(part) => match self.state().assemble(part) {
                 Some(parts) => parts,
-                // Further chunks of the value are yet to come, or a snapshot has brought it.
+                // Either further chunks are yet to come, or a snapshot has already brought the whole value.
                 None => return Ok(()),
             },
             Change::Events(_) | Change::Begin(_) | Change::Progress(_) | Change::Removed(_) => Vec::new(),
         };
         let change = change.clone();
-        self.unblock(move |machine| machine.write(&change, &parts)).await
+        self.unblock(move |machine| machine.write_to_consumers(&change, &parts)).await
     }
 }
 
@@ -572,18 +578,22 @@ impl RaftStateMachine<Types> for Machine {
         self.clone()
     }
 
+    /// Takes over the leader's snapshot. The snapshot only records what is `applied`, so `copy_stream` first
+    /// fetches the leader's events and consumers.
     async fn install_snapshot(
         &mut self,
         _: &alias::SnapshotMetaOf<Types>,
         data: SnapshotData,
     ) -> io::Result<()> {
         let SnapshotData { applied, copy_stream } = data;
-        // A stream that has led may have uncommitted events, so it must be opened again first.
+        // If this replica has been the leader, its stream may have uncommitted events. The stream must then
+        // be closed and opened again before it takes a snapshot.
         if self.state().leading.is_some() {
             return Err(deposed());
         }
         tracing::debug!(last = ?applied.last, next = applied.next, "installing a snapshot");
-        self.state().installing = Some(applied.next);
+        // While this is set, the replica refuses further snapshots.
+        self.state().copying_up_to = Some(applied.next);
         if let Some(copy_stream) = copy_stream {
             copy_stream(self.clone()).await?;
         }
@@ -591,7 +601,7 @@ impl RaftStateMachine<Types> for Machine {
         // The log lacks the entries that the snapshot replaces. `end_catch_up` stores a checkpoint, so that a
         // restart doesn't need them.
         self.unblock(Shared::end_catch_up).await?;
-        self.state().installing = None;
+        self.state().copying_up_to = None;
         Ok(())
     }
 

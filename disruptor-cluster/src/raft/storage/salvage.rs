@@ -45,8 +45,8 @@ impl Site {
     /// Reads the events, dead letters or consumer's files that another replica wants for repairing its own.
     /// Fails if that replica's `history` isn't this one's.
     pub(crate) fn salvage(&self, history: History, wanted: Wanted) -> io::Result<Reply> {
-        let checkpoint = self.checkpoint()?;
-        if checkpoint.lineage() != Some(history) {
+        let checkpoint = self.read_checkpoint()?;
+        if checkpoint.known_history() != Some(history) {
             return Err(io::Error::other("the replica has another history"));
         }
         match wanted {
@@ -56,9 +56,9 @@ impl Site {
             Wanted::Consumer(name, needed_entry) => {
                 // The other replica needs files that include the changes up to `needed_entry`. The files here
                 // include at least the entries that the checkpoint has as applied. During an unfinished
-                // catch-up (`is_partial`), though, consumers may be missing.
+                // catch-up, though, consumers may be missing.
                 let has_needed_entry = checkpoint.applied.last.is_some_and(|last| last >= needed_entry);
-                if !has_needed_entry || self.is_partial()? {
+                if !has_needed_entry || self.is_mid_catch_up()? {
                     return Err(io::Error::other("the replica is behind"));
                 }
                 self.salvage_consumer(&name)
@@ -66,12 +66,13 @@ impl Site {
         }
     }
 
-    /// Reads the journal of the events or of the dead letters, beginning at `from`.
+    /// Reads the journal of `part`, beginning at `from`. `part` must be `Events` or `DeadLetters`.
     fn salvage_journal(&self, part: repair::Part, from: Sequence) -> io::Result<Reply> {
         let journal = part.journal(&self.directory).expect("both parts have one");
         let batch = repair::salvage_events(&journal, from)?;
-        // The second field is the leader's end in a catch-up. A repair ignores it, so `from` only fills it.
-        Ok(Reply::Events(Events(Arc::new(batch)), from))
+        // `Reply::Events` also carries the end of the leader's events, which only a catch-up reads.
+        let unused_end = from;
+        Ok(Reply::Events(Events(Arc::new(batch)), unused_end))
     }
 
     fn salvage_consumer(&self, name: &str) -> io::Result<Reply> {
@@ -81,8 +82,12 @@ impl Site {
 
     /// Whether the event with this sequence is intact in the log of the replica with this id.
     pub(super) fn log_has_event(&self, replica: ReplicaId, sequence: Sequence) -> io::Result<bool> {
-        let log = self.raft().join(log_name(replica));
-        Ok(log.try_exists()? && continuation(wal::salvage(&log)?, sequence).is_some())
+        let log = self.log_directory(replica);
+        if !log.try_exists()? {
+            return Ok(false);
+        }
+        let intact_records = wal::salvage(&log)?;
+        Ok(continuation(intact_records, sequence).is_some())
     }
 
     /// Returns the events from the sequence `next` on that are in a former log: one that this replica has
@@ -91,13 +96,16 @@ impl Site {
     /// What is damaged counts as lost. Any other error in reading makes this fail, because the unread log may
     /// have acknowledged events.
     pub(crate) fn salvage_logs(&self, current_id: ReplicaId, next: Sequence) -> io::Result<Option<Salvaged>> {
-        let logs = match self.try_logs() {
+        let logs = match self.list_logs() {
             Err(error) if repair::is_broken_file(&error) => return Ok(None),
             listed => listed?,
         };
         let mut continuations = Vec::new();
         for former_log in logs.iter().filter(|log| !log.ends_with(log_name(current_id))) {
-            continuations.extend(continuation(wal::salvage(former_log)?, next));
+            let intact_records = wal::salvage(former_log)?;
+            if let Some(salvaged) = continuation(intact_records, next) {
+                continuations.push(salvaged);
+            }
         }
         // If several logs have such events, take those that end in the latest entry.
         Ok(continuations.into_iter().max_by_key(|salvaged| salvaged.end))

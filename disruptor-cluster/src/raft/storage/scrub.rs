@@ -12,12 +12,12 @@ use disruptor_engine::{Sequence, lock};
 
 use super::log::Log;
 use super::machine::Shared;
-use super::site::{Site, log_name};
+use super::site::Site;
 use super::wal;
 use crate::replication::checkpoint::NatsCheckpoint;
 
-/// Checks an open Raft log, and reports any damage. Returns whether the replica must be opened again. The
-/// log's retention must keep the records from `first_needed_record` on.
+/// Checks an open Raft log, and reports any damage. Returns true if the replica must be opened again. The
+/// records from `first_needed_record` on are kept.
 fn scrub_log(
     log: &Log,
     directory: &Path,
@@ -31,18 +31,21 @@ fn scrub_log(
 
     // The log's retention may have removed a file during that reading, which looks like damage. So lock the
     // log, and read its files again.
-    let mut files = log.wal();
-    let Some(end) = files.end() else { return Ok(true) };
+    let mut locked_wal = log.wal();
+    let Some(end) = locked_wal.end() else { return Ok(true) };
     // A *spare* is a segment that is prepared but has no records yet, so a damaged spare can simply be
     // removed. The removal needs a suspended log, whose files stay closed until the next write.
-    let removed = files.suspend().and_then(|()| files.remove_damaged_spare(first_needed_record));
-    // `removed` is also `Ok` if no spare was damaged. After an error, the first reading's result stands.
-    let damage = if removed.is_ok() { wal::find_damage(directory, end)? } else { Some(suspected) };
+    let removal = locked_wal.suspend().and_then(|()| locked_wal.remove_damaged_spare(first_needed_record));
+    let (removed_spare, damage) = match removal {
+        Ok(removed_spare) => (removed_spare, wal::find_damage(directory, end)?),
+        // The first reading's result stands.
+        Err(_) => (None, Some(suspected)),
+    };
     // Unlock the log before reporting. `report` waits for the application, which may itself be waiting for a
     // write to the log.
-    drop(files);
+    drop(locked_wal);
 
-    if let Ok(Some(spare)) = removed {
+    if let Some(spare) = removed_spare {
         report(format!("{} was damaged, and is removed because it had no records", spare.display()));
     }
     if let Some(damage) = &damage {
@@ -54,7 +57,7 @@ fn scrub_log(
 impl Site {
     /// Rewrites a damaged `replica.json` with the stream's id, which is all that a replica on Raft needs of
     /// that file. Raft's checkpoint must already say where the replica's events come from.
-    pub(super) fn repair_replica_file(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
+    pub(super) fn rewrite_replica_file_if_damaged(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
         let Some(path) = NatsCheckpoint::find_damaged(&self.directory) else { return Ok(()) };
         NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
         report(format!("{} was damaged, and is rewritten", path.display()));
@@ -65,24 +68,23 @@ impl Site {
     /// whether the log is damaged, which only opening the replica again can repair. Fails if the files
     /// couldn't be checked.
     pub(crate) fn scrub(&self, machine: &Shared, report: &mut dyn FnMut(String)) -> io::Result<bool> {
-        let stored = lock(&machine.stored);
+        let checkpoint_guard = lock(&machine.last_checkpoint);
         // A closed replica has no checkpoint in memory.
-        let checkpoint = stored.as_ref().ok_or_else(wal::closed)?;
-        // `self.checkpoint()` reads the file. If that fails, rewrite the file from the copy in memory.
-        if self.checkpoint().is_err() {
+        let checkpoint = checkpoint_guard.as_ref().ok_or_else(wal::closed)?;
+        if self.read_checkpoint().is_err() {
             self.write_checkpoint(checkpoint)?;
             report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
         }
-        self.repair_replica_file(report)?;
-        // `repair_replica_file` rewrites only a damaged `replica.json`, so handle a missing one here.
-        if matches!(NatsCheckpoint::stored(&self.directory), Ok(None)) {
+        self.rewrite_replica_file_if_damaged(report)?;
+        let is_replica_file_missing = matches!(NatsCheckpoint::read_if_exists(&self.directory), Ok(None));
+        if is_replica_file_missing {
             NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
             report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
         }
-        let log_directory = self.raft().join(log_name(checkpoint.replica));
+        let log_directory = self.log_directory(checkpoint.replica);
         let (first_needed_record, _) = checkpoint.log;
         // Unlock the checkpoint, so that writing the next one needn't wait while the log is read.
-        drop(stored);
+        drop(checkpoint_guard);
         scrub_log(&machine.log, &log_directory, first_needed_record, report)
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct Site {
     pub(crate) directory: PathBuf,
     pub(crate) options: Options,
     /// Until this time, the replica may drop a damaged part that no other replica has.
-    gives_up_until: Mutex<Option<Instant>>,
+    may_drop_damage_until: Mutex<Option<Instant>>,
 }
 
 pub(crate) fn log_name(replica: ReplicaId) -> String {
@@ -56,19 +56,24 @@ pub(crate) fn log_name(replica: ReplicaId) -> String {
 
 impl Site {
     pub(crate) fn new(storage: Arc<Storage>, key: Key, directory: PathBuf, options: Options) -> Self {
-        Self { storage, key, directory, options, gives_up_until: Mutex::default() }
+        Self { storage, key, directory, options, may_drop_damage_until: Mutex::default() }
     }
 
-    pub(crate) fn raft(&self) -> PathBuf {
+    pub(crate) fn raft_directory(&self) -> PathBuf {
         self.directory.join(RAFT_DIRECTORY)
     }
 
-    pub(crate) fn checkpoint_path(&self) -> PathBuf {
-        self.raft().join("checkpoint")
+    /// Each id of the replica has its own log.
+    pub(crate) fn log_directory(&self, replica: ReplicaId) -> PathBuf {
+        self.raft_directory().join(log_name(replica))
     }
 
-    pub(crate) fn partial_path(&self) -> PathBuf {
-        self.raft().join("partial")
+    pub(crate) fn checkpoint_path(&self) -> PathBuf {
+        self.raft_directory().join("checkpoint")
+    }
+
+    pub(crate) fn catch_up_mark_path(&self) -> PathBuf {
+        self.raft_directory().join("partial")
     }
 
     /// Runs a job that blocks on the disk, without blocking the calling task. The job gets this site.
@@ -80,7 +85,7 @@ impl Site {
         self.storage.world.unblock(move || job(&site))
     }
 
-    pub(crate) fn checkpoint(&self) -> io::Result<Checkpoint> {
+    pub(crate) fn read_checkpoint(&self) -> io::Result<Checkpoint> {
         read_file(&self.checkpoint_path())?.ok_or_else(|| ErrorKind::NotFound.into())
     }
 
@@ -90,45 +95,39 @@ impl Site {
 
     /// Whether a catch-up has begun and not ended, so that the stream may lack consumers, timers or dead
     /// letters.
-    pub(crate) fn is_partial(&self) -> io::Result<bool> {
-        match self.partial_path().try_exists() {
-            // The file system reports damage at the file `raft/partial`. Assume that the file exists, because
-            // returning the error would keep the replica from opening.
+    pub(crate) fn is_mid_catch_up(&self) -> io::Result<bool> {
+        match self.catch_up_mark_path().try_exists() {
+            // Assume that a damaged mark exists, because an error would keep the replica from opening.
             Err(error) if is_broken_file(&error) => Ok(true),
             exists => exists,
         }
     }
 
     /// For the duration of an operator's recovery, allows the replica to drop a damaged part that no other
-    /// replica has. The permission expires by itself, and lasts longer than the recovery waits for the
-    /// replica to open.
-    pub(crate) fn let_give_up(&self) {
-        *lock(&self.gives_up_until) = Some(Instant::now() + 2 * HEALING_TIME);
+    /// replica has. The permission expires by itself.
+    pub(crate) fn allow_dropping_damage(&self) {
+        // A recovery waits up to `HEALING_TIME` for the replica to open. Twice that time outlasts the wait.
+        *lock(&self.may_drop_damage_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }
 
-    /// Whether a recent `let_give_up` still allows the replica to drop a damaged part.
-    pub(crate) fn may_give_up(&self) -> bool {
-        lock(&self.gives_up_until).is_some_and(|until| Instant::now() < until)
+    /// Whether a recent `allow_dropping_damage` still allows the replica to drop a damaged part.
+    pub(crate) fn may_drop_damage(&self) -> bool {
+        lock(&self.may_drop_damage_until).is_some_and(|until| Instant::now() < until)
     }
 
     /// Removes the Raft logs that the replica wrote under its former ids. `replica` is its current id.
     pub(crate) fn remove_old_logs(&self, replica: ReplicaId) {
-        for log in self.logs().iter().filter(|log| !log.ends_with(log_name(replica))) {
+        let logs = self.list_logs().unwrap_or_default();
+        for log in logs.iter().filter(|log| !log.ends_with(log_name(replica))) {
             // A log that stays only wastes space.
             let _ = fs::remove_dir_all(log);
         }
     }
 
-    /// Returns the directories of this replica's logs, under its current and former ids. The result is empty
-    /// if they can't be listed.
-    pub(crate) fn logs(&self) -> Vec<PathBuf> {
-        self.try_logs().unwrap_or_default()
-    }
-
-    /// Like [`logs`](Self::logs), but fails if the logs can't be listed. Use this where mistaking an error
-    /// for "no logs" could lose data.
-    pub(crate) fn try_logs(&self) -> io::Result<Vec<PathBuf>> {
-        let entries = match fs::read_dir(self.raft()) {
+    /// Returns the directories of this replica's logs, under its current and former ids. A caller that
+    /// mistakes an error for "no logs" can lose data.
+    pub(crate) fn list_logs(&self) -> io::Result<Vec<PathBuf>> {
+        let entries = match fs::read_dir(self.raft_directory()) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };

@@ -25,6 +25,9 @@ const LAST: u8 = 2;
 
 const CHUNK_BYTES: usize = 256 << 10;
 
+/// The largest buffer for encoding records that a log keeps between its writes.
+const MAX_KEPT_BUFFER_BYTES: usize = 8 * CHUNK_BYTES;
+
 /// In the journal's format, a segment's first frame begins at this offset.
 const SEGMENT_HEAD_BYTES: u64 = 4096;
 
@@ -65,8 +68,9 @@ pub(crate) struct OpenLogs {
 }
 
 impl OpenLogs {
+    /// Derives `max`, the number of logs that may stay open, from the OS's limits on files and threads.
     pub(crate) fn within_limits_of_os() -> Self {
-        // Every system limits files, so a limit that isn't reported may be low.
+        // Every system limits files. If this one doesn't report its limit, assume the lowest.
         let by_files = Limit::Files.value().unwrap_or(0) / ALLOWED_FILES_PER_LOG;
         let by_threads = Limit::Threads.value().unwrap_or(usize::MAX) / ALLOWED_THREADS_PER_LOG;
         Self { max: by_files.min(by_threads).clamp(MIN_OPEN_LOGS, MAX_OPEN_LOGS) }
@@ -90,48 +94,63 @@ enum Files {
     Suspended(Box<Suspended>),
 }
 
+impl Files {
+    /// Closes the journal's lock file too. The lock of the replica's stream protects the log's directory.
+    fn suspended_without_lock(mut journal: Suspended) -> Self {
+        journal.unlock();
+        Self::Suspended(Box::new(journal))
+    }
+}
+
 /// Damage becomes [`ErrorKind::InvalidData`].
-fn failure(error: Error) -> io::Error {
+fn to_io_error(error: Error) -> io::Error {
     let is_damage = matches!(error, Error::Damaged(_) | Error::Gone { .. } | Error::Beyond { .. });
     io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
 }
 
-/// Opens a log's journal as suspended. `from` is the first chunk that is still needed. If a gap before `from`
-/// makes the opening fail, this fills the gap, and tries once more.
-fn open_journal(options: &Options, directory: &Path, from: Sequence) -> Result<Suspended, Error> {
-    // A damaged last record also makes the opening fail, if the journal's progress file shows that the record
-    // was durable. Such a record might have been acknowledged.
+/// Opens a log's journal as suspended, with only its lock file open. If the opening fails because of a gap
+/// before `first_needed`, this repairs the gap, and tries once more.
+///
+/// Other damage is an error. That includes a damaged last record, if the journal's progress file shows that
+/// the record was durable, because such a record might have been acknowledged.
+fn open_journal(options: &Options, directory: &Path, first_needed: Sequence) -> Result<Suspended, Error> {
     let open_error = match options.clone().open_suspended(directory) {
         Ok(journal) => return Ok(journal),
         Err(error) => error,
     };
     let Some(damaged) = open_error.damaged_file() else { return Err(open_error) };
-    let is_repaired = match bridge_gap(directory, damaged, from) {
-        // An I/O error has stopped the repair, and may be temporary. Return that error instead of the damage,
-        // because a later attempt may succeed, whereas reporting the damage costs the replica its vote. A
-        // full disk is the exception: waiting wouldn't help, because only an open replica frees space.
-        Err(cause @ Error::Io { .. }) if !is_loss(&cause) && !cause.is_disk_full() => return Err(cause),
-        // After any other failure of the repair, the damage is reported.
-        bridged => bridged.unwrap_or(false),
-    };
-    if is_repaired { options.clone().open_suspended(directory) } else { Err(open_error) }
+    match bridge_gap(directory, damaged, first_needed) {
+        Ok(true) => options.clone().open_suspended(directory),
+        // The repair may succeed on a later attempt. So return its error rather than `open_error`, which
+        // reports damage, and would cost the replica its vote.
+        Err(repair_error) if may_be_temporary(&repair_error) => Err(repair_error),
+        Ok(false) | Err(_) => Err(open_error),
+    }
 }
 
-/// Fills a gap in the log with empty chunks, if the gap lies before `needed`, where no record is read again.
-/// Returns false if there is no such gap.
-fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool, Error> {
+/// Whether this is an I/O error that may go away by itself while the replica stays closed. A broken file
+/// (`is_loss`) won't. Nor will a full disk, because only an open replica frees space.
+fn may_be_temporary(error: &Error) -> bool {
+    matches!(error, Error::Io { .. }) && !is_loss(error) && !error.is_disk_full()
+}
+
+/// Repairs the gap, a range of unreadable chunks, that the `damaged` file has left in the log. This works
+/// only if the gap lies before the chunk `first_needed`: those records are never read again, so empty chunks
+/// can replace them. Returns false if there is no such gap.
+fn bridge_gap(directory: &Path, damaged: &Path, first_needed: Sequence) -> Result<bool, Error> {
     /// A chunk with no flag set, and no data.
     const EMPTY_CHUNK: &[u8] = &[0];
 
     let salvage = open_salvage(directory)?;
     let Some(gap) = salvage.find_gap(damaged)? else { return Ok(false) };
+    let lost_chunks = gap.events();
     // If no intact chunk follows the gap, its real end is unknown, so it may include needed records.
-    let is_before_needed = !gap.is_at_end() && gap.events().end <= needed;
+    let is_before_needed = !gap.is_at_end() && lost_chunks.end <= first_needed;
     if !is_before_needed {
         return Ok(false);
     }
     // One empty chunk replaces each lost one, so that the later chunks keep their sequences.
-    let empty_chunks: Vec<&[u8]> = gap.events().map(|_| EMPTY_CHUNK).collect();
+    let empty_chunks: Vec<&[u8]> = lost_chunks.map(|_| EMPTY_CHUNK).collect();
     let mut patch = Patch::begin(salvage, gap)?;
     patch.append(&empty_chunks)?;
     patch.finish()?;
@@ -139,8 +158,8 @@ fn bridge_gap(directory: &Path, damaged: &Path, needed: Sequence) -> Result<bool
     Ok(true)
 }
 
-/// Tries to remove the `.cut` files, in which a patch keeps the damaged segments. Unlike a stream's, these
-/// files have nothing that an operator could want.
+/// Tries to remove the damaged files that a repair of the journal has kept as `*.cut`. An operator may want
+/// such files from a stream, but has no use for those of a Raft log.
 fn remove_cut_files(directory: &Path) {
     let Ok(entries) = std::fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
@@ -150,9 +169,10 @@ fn remove_cut_files(directory: &Path) {
     }
 }
 
-/// Returns a description of the damage that would keep a log from opening again, or from reaching `end`.
-/// Fails if anything but damage keeps the log from being read. An open log's retention may remove a file
-/// during this check, which is then reported as damage too.
+/// Checks that a log could be opened again, and has its records up to `end`. If not, returns a description of
+/// the damage. Fails on any read error that isn't damage.
+///
+/// If the log is open, its retention may remove a file during this check. That is reported as damage too.
 pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<String>> {
     match Reader::open_checked(directory, Check::Tail) {
         Ok(reader) if reader.next_sequence() >= end => Ok(None),
@@ -162,15 +182,16 @@ pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<
     }
 }
 
-/// Returns the path of the log's first damaged segment, if that segment is a spare: all chunks below `end`
-/// are intact, and lie in earlier segments.
+/// Returns the path of the log's first damaged segment, if that segment is a spare, which has no records yet.
+/// `end` is where the log's records end.
 fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
     let (intact_part, damage) = Reader::open_up_to_damage(directory).ok()?;
     let damage = damage?;
-    // Nothing is read from a segment whose head is damaged, so the intact part then lies in earlier segments.
-    // Damage after the head could be in a segment that has records.
+    // With damage in its head, none of the segment is read, so `intact_part` covers only earlier segments.
     let is_in_head = damage.offset < SEGMENT_HEAD_BYTES && damage.path.is_file();
-    if is_in_head && intact_part.next_sequence() >= end { Some(damage.path) } else { None }
+    // If those earlier segments have all the records, the damaged segment has none.
+    let has_all_records = intact_part.next_sequence() >= end;
+    if is_in_head && has_all_records { Some(damage.path) } else { None }
 }
 
 /// Returns the intact records of a log that may be damaged. Fails if anything but damage keeps them from
@@ -178,7 +199,11 @@ fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
 pub(crate) fn salvage(directory: &Path) -> io::Result<Vec<Record>> {
     let mut joiner = ChunkJoiner::default();
     let mut records = Vec::new();
-    let add_chunk = |sequence, chunk: &[u8]| records.extend(joiner.add(sequence, chunk));
+    let add_chunk = |sequence, chunk: &[u8]| {
+        if let Some(record) = joiner.add(sequence, chunk) {
+            records.push(record);
+        }
+    };
     let read = open_salvage(directory).and_then(|salvage| salvage.read_all(add_chunk));
     match read {
         Err(error) if !is_loss(&error) => Err(io::Error::other(error)),
@@ -200,15 +225,19 @@ impl ChunkJoiner {
     /// Adds the next readable chunk. Returns a record if this chunk completes one that can be decoded.
     fn add(&mut self, sequence: Sequence, chunk: &[u8]) -> Option<Record> {
         let (flags, bytes) = chunk.split_first()?;
-        if flags & FIRST != 0 {
+        let is_first_chunk = flags & FIRST != 0;
+        let is_last_chunk = flags & LAST != 0;
+        if is_first_chunk {
             self.record = Some(Vec::new());
         } else if sequence != self.expected {
             // A chunk of this record is lost.
             self.record = None;
         }
         self.expected = sequence + 1;
-        self.record.as_mut()?.extend_from_slice(bytes);
-        if flags & LAST == 0 {
+        // The chunks of a record that has lost an earlier chunk are skipped.
+        let record = self.record.as_mut()?;
+        record.extend_from_slice(bytes);
+        if !is_last_chunk {
             return None;
         }
         let complete = self.record.take()?;
@@ -216,29 +245,34 @@ impl ChunkJoiner {
     }
 }
 
-/// Returns the options of a log in this directory that keeps its records since `from`.
-fn journal_options(directory: &Path, from: Sequence) -> Options {
-    let disk = directory.parent().and_then(|parent| rustix::fs::statvfs(parent).ok());
-    let disk_bytes = disk.map_or(u64::MAX, |it| it.f_blocks.saturating_mul(it.f_frsize));
-    // `start_small` and `fill_disk_closely` make the journal allocate disk space in small steps. With
-    // `Check::Tail`, an opening checks the records of only the last segments.
-    let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail).keep_from(from);
-    // The log keeps old files for reuse, but no more than fit into a 64th of the disk.
-    let kept_bytes = KEPT_BYTES.min(disk_bytes / 64);
-    options.retention(Retention::Size(kept_bytes))
+/// Returns the size of the file system that holds this directory's parent, if it can be found out.
+fn size_of_disk(directory: &Path) -> Option<u64> {
+    let disk = rustix::fs::statvfs(directory.parent()?).ok()?;
+    Some(disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
-/// Joins the chunks since `from` into records, and passes each to `load` with the sequence of its first
-/// chunk.
+/// Returns the options of a log in this directory that keeps its records since `first_needed`.
+fn journal_options(directory: &Path, first_needed: Sequence) -> Options {
+    let disk_bytes = size_of_disk(directory).unwrap_or(u64::MAX);
+    // `start_small` and `fill_disk_closely` make the journal allocate disk space in small steps. With
+    // `Check::Tail`, an opening checks the records of only the last segments.
+    let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail);
+    // Retention also keeps older files, so that the log can reuse them. They take at most a 64th of the disk.
+    let kept_bytes = KEPT_BYTES.min(disk_bytes / 64);
+    options.keep_from(first_needed).retention(Retention::Size(kept_bytes))
+}
+
+/// Joins the chunks since `first_needed` into records, and passes each to `load` with the sequence of its
+/// first chunk.
 fn read_records(
     journal: &Suspended,
-    from: Sequence,
+    first_needed: Sequence,
     mut load: impl FnMut(Sequence, Record),
 ) -> io::Result<()> {
-    let mut chunks = journal.tail().follow(from).map_err(failure)?;
+    let mut chunks = journal.tail().follow(first_needed).map_err(to_io_error)?;
     let mut record = Vec::new();
-    let mut first_chunk = from;
-    while let Some(chunk) = chunks.next_event().map_err(failure)? {
+    let mut first_chunk = first_needed;
+    while let Some(chunk) = chunks.next_event().map_err(to_io_error)? {
         let (flags, bytes) = chunk.bytes.split_first().ok_or(ErrorKind::InvalidData)?;
         if flags & FIRST != 0 {
             // This also drops an earlier record that a crash left incomplete. Nobody has relied on that one.
@@ -273,13 +307,13 @@ fn append_chunks(journal: &mut Journal, record: &[u8], is_last_record: bool) -> 
             into.put(chunk);
             Ok(())
         };
-        journal.append_with(is_last_record && is_last_chunk, put).map_err(failure)?;
+        journal.append_with(is_last_record && is_last_chunk, put).map_err(to_io_error)?;
     }
     Ok(())
 }
 
-/// Removes all the files that a closed journal with these options may give up, by opening it once with a
-/// retention that keeps nothing.
+/// Deletes the files that a closed journal no longer needs, by opening it once with a retention age of zero.
+/// The records that `options` protects with `keep_from` stay.
 fn erase_files(options: Options, directory: &Path) -> Result<(), Error> {
     let keep_nothing = options.retention(Retention::Age(Duration::ZERO));
     let mut journal = keep_nothing.open(directory)?;
@@ -288,27 +322,26 @@ fn erase_files(options: Options, directory: &Path) -> Result<(), Error> {
 }
 
 impl Wal {
-    /// Opens or creates a log, and returns it with its end. `load` gets each record since `from`, with the
-    /// sequence of its first chunk. A log that ends before `known_end` counts as damaged.
+    /// Opens or creates a log, and returns it with its end. `load` gets each record from `first_needed` on,
+    /// with the sequence at which the record begins. The log is known to have reached `known_end` earlier, so
+    /// it counts as damaged if it is shorter now.
     pub(crate) fn open(
         directory: &Path,
-        from: Sequence,
+        first_needed: Sequence,
         known_end: Sequence,
         open_logs: &Arc<OpenLogs>,
         load: impl FnMut(Sequence, Record),
     ) -> io::Result<(Self, Sequence)> {
-        let options = journal_options(directory, from);
-        let mut journal = open_journal(&options, directory, from).map_err(failure)?;
+        let options = journal_options(directory, first_needed);
+        let journal = open_journal(&options, directory, first_needed).map_err(to_io_error)?;
         let end = journal.next_sequence();
         if end < known_end {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log is shorter than it was"));
         }
-        if from < end {
-            read_records(&journal, from, load)?;
+        if first_needed < end {
+            read_records(&journal, first_needed, load)?;
         }
-        // Close the journal's lock file too. The lock of the replica's stream protects this directory.
-        journal.unlock();
-        let files = Some(Files::Suspended(Box::new(journal)));
+        let files = Some(Files::suspended_without_lock(journal));
         let open_logs = Arc::downgrade(open_logs);
         let directory = directory.to_owned();
         Ok((Self { files, open_logs, buffer: Vec::new(), directory, options, erased_at: None }, end))
@@ -318,15 +351,19 @@ impl Wal {
     /// `has_events` says whether any of the records holds events of the stream.
     pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
         let was_suspended = matches!(self.files, Some(Files::Suspended(_)));
-        // If the write fails, `files` stays `None`, so that a failed sync is never retried. `counted_as_open`
-        // is a clone of the `Arc` whose reference count is the number of open logs.
-        let (mut journal, counted_as_open) = match self.files.take().ok_or_else(closed)? {
-            Files::Open(journal, counted_as_open) => (journal, counted_as_open),
-            Files::Suspended(it) => (Box::new(it.reopen().map_err(failure)?), self.open_logs.upgrade()),
+        // If the write fails, `self.files` stays `None`, so that a failed sync is never retried.
+        let files = self.files.take().ok_or_else(closed)?;
+        // A log counts as open for as long as it holds `open_token`, a strong reference to `open_logs`.
+        let (mut journal, open_token) = match files {
+            Files::Open(journal, open_token) => (journal, open_token),
+            Files::Suspended(suspended) => {
+                let journal = Box::new(suspended.reopen().map_err(to_io_error)?);
+                (journal, self.open_logs.upgrade())
+            }
         };
         self.append_records(&mut journal, records)?;
         let end = journal.next_sequence();
-        self.files = Some(Files::Open(journal, counted_as_open));
+        self.files = Some(Files::Open(journal, open_token));
         // A log that was opened only for a write without events, such as a vote, is idle. If too many logs
         // are open, suspend it again, so that the node doesn't run out of files.
         let is_idle = was_suspended && !has_events;
@@ -336,8 +373,9 @@ impl Wal {
         Ok(end)
     }
 
+    /// Whether the node has more open logs than `OpenLogs::max`.
     fn are_too_many_open(&self) -> bool {
-        // Each open log holds one strong reference.
+        // Each open log holds one strong reference. Count them before `upgrade` adds another.
         let open = self.open_logs.strong_count();
         self.open_logs.upgrade().is_some_and(|logs| open > logs.max)
     }
@@ -351,45 +389,46 @@ impl Wal {
             append_chunks(journal, &self.buffer, is_last_record)?;
         }
         // Don't keep the memory that an unusually large record has needed.
-        if self.buffer.capacity() > 8 * CHUNK_BYTES {
+        if self.buffer.capacity() > MAX_KEPT_BUFFER_BYTES {
             self.buffer = Vec::new();
         }
         Ok(())
     }
 
     /// Lets retention remove the records before this one.
-    pub(crate) fn release(&self, from: Sequence) {
+    pub(crate) fn allow_removal_before(&self, first_needed: Sequence) {
         match &self.files {
-            Some(Files::Open(journal, _)) => journal.tail().keep_from(from),
-            Some(Files::Suspended(journal)) => journal.tail().keep_from(from),
+            Some(Files::Open(journal, _)) => journal.tail().keep_from(first_needed),
+            Some(Files::Suspended(journal)) => journal.tail().keep_from(first_needed),
             None => {}
         }
     }
 
-    /// Removes the records before `from`, and the spare files, from the disk. A quiet log would otherwise
-    /// keep events long after their stream has removed them for being older than `retention_age`. Does
-    /// nothing if the last erasure was recent, compared with that age.
-    pub(crate) fn erase(&mut self, from: Sequence, retention_age: Duration) -> io::Result<()> {
+    /// Removes the records before `first_needed`, and the spare files, from the disk. Does nothing if the
+    /// last erasure was recent, compared with the stream's `retention_age`.
+    pub(crate) fn erase_if_due(&mut self, first_needed: Sequence, retention_age: Duration) -> io::Result<()> {
         if self.erased_at.is_some_and(|at| at.elapsed() < retention_age / ERASURES_PER_RETENTION_AGE) {
             return Ok(());
         }
         self.erased_at = Some(Instant::now());
-        self.while_closed(from, |options, directory| erase_files(options, directory).map_err(failure))
+        self.while_closed(first_needed, |options, directory| {
+            erase_files(options, directory).map_err(to_io_error)
+        })
     }
 
-    /// Removes a damaged segment that this suspended log has prepared, but not used. Returns its path, or
-    /// `None` if there is no such segment. Retention keeps the records since `from` when the log is reopened.
+    /// Removes a damaged *spare*, a file that is prepared for later records, and returns its path. Returns
+    /// `None` if there is none. The log must be suspended. It keeps its records from `first_needed` on.
     ///
-    /// This log knows where its records end, so it can tell that the segment has none. The next opening
+    /// This log knows where its records end, so it can tell that the file has no records. The next opening
     /// couldn't tell that, and would have to assume that acknowledged records are lost.
-    pub(crate) fn remove_damaged_spare(&mut self, from: Sequence) -> io::Result<Option<PathBuf>> {
+    pub(crate) fn remove_damaged_spare(&mut self, first_needed: Sequence) -> io::Result<Option<PathBuf>> {
         let end = self.end().ok_or_else(closed)?;
         let Some(spare) = find_damaged_spare(&self.directory, end) else { return Ok(None) };
         let remove = |_, _: &Path| {
             std::fs::remove_file(&spare)?;
             disruptor_engine::files::sync_parent(&spare)
         };
-        self.while_closed(from, remove)?;
+        self.while_closed(first_needed, remove)?;
         if self.end() != Some(end) {
             // The reopened log has another end, so more damage has appeared meanwhile. Close the log, so that
             // no record is appended after the lost ones.
@@ -400,33 +439,32 @@ impl Wal {
     }
 
     /// Closes the journal, lets `change` work on its files, and opens the journal again as suspended.
-    /// `change` gets options with which retention keeps the records since `from`.
+    /// `change` gets options with which retention keeps the records since `first_needed`.
     fn while_closed(
         &mut self,
-        from: Sequence,
+        first_needed: Sequence,
         change: impl FnOnce(Options, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
         self.suspend()?;
         let suspended = self.files.take().ok_or_else(closed)?;
         drop(suspended);
-        let options = self.options.clone().keep_from(from);
+        let options = self.options.clone().keep_from(first_needed);
         let changed = change(options.clone(), &self.directory);
         // Open the journal again even if the change has failed, so that the log stays usable.
-        let mut journal = options.open_suspended(&self.directory).map_err(failure)?;
-        // Close the journal's lock file too. The lock of the replica's stream protects this directory.
-        journal.unlock();
-        self.files = Some(Files::Suspended(Box::new(journal)));
+        let journal = options.open_suspended(&self.directory).map_err(to_io_error)?;
+        self.files = Some(Files::suspended_without_lock(journal));
         changed
     }
 
     /// Frees the log's thread, buffers and open files, until the next write.
     pub(crate) fn suspend(&mut self) -> io::Result<()> {
-        if let Some(Files::Open(journal, _)) = self.files.take_if(|files| matches!(files, Files::Open(..))) {
-            let mut journal = journal.suspend().map_err(failure)?;
-            // Close the journal's lock file too. The lock of the replica's stream protects this directory.
-            journal.unlock();
-            self.files = Some(Files::Suspended(Box::new(journal)));
-            self.buffer = Vec::new();
+        match self.files.take() {
+            Some(Files::Open(journal, _)) => {
+                let journal = journal.suspend().map_err(to_io_error)?;
+                self.files = Some(Files::suspended_without_lock(journal));
+                self.buffer = Vec::new();
+            }
+            suspended_or_closed => self.files = suspended_or_closed,
         }
         Ok(())
     }

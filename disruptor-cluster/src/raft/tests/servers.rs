@@ -112,9 +112,9 @@ impl Image {
     /// Records that the replica on NATS has acknowledged other events than another replica.
     pub(super) fn diverge_on_nats(&self) {
         let directory = self.directory.join("orders");
-        let mut checkpoint = NatsCheckpoint::read(&directory, key().id).expect("read");
+        let mut checkpoint = NatsCheckpoint::read_or_create(&directory, key().id).expect("read");
         let nodes = ["a".to_owned(), "b".to_owned()];
-        checkpoint.divergence = Some(Divergence { nodes, from: 0, ballot: checkpoint.ballot() });
+        checkpoint.divergence = Some(Divergence { nodes, from: 0, ballot: checkpoint.accepted_ballot() });
         checkpoint.write(&directory).expect("written");
     }
 
@@ -208,7 +208,7 @@ impl Servers {
         machine.disk.send_replace(Disk::Healthy);
         self.stopping.spawn(async move {
             node.close(Duration::from_secs(30)).await;
-            assert_eq!(*node.turns.groups.borrow(), 0, "a replica doesn't stop");
+            assert_eq!(*node.turns.running_groups.borrow(), 0, "a replica doesn't stop");
             fs::remove_dir_all(used.directory).expect("removed");
         });
         image

@@ -609,7 +609,8 @@ fn a_replica_catches_up_from_the_next_leader_if_the_disk_of_the_first_hangs() {
         // Each step of the catch-up then lasts for many ticks.
         servers.running[behind].machine.disk.send_replace(Disk::Crawling);
         let node = servers.running[behind].node.clone();
-        let is_installing = || node.replica(&key()).is_ok_and(|it| it.machine.state().installing.is_some());
+        let is_installing =
+            || node.replica(&key()).is_ok_and(|it| it.machine.state().copying_up_to.is_some());
         let deadline = tokio::time::Instant::now() + Duration::from_secs(120);
         while !is_installing() {
             assert!(tokio::time::Instant::now() < deadline, "the replica gets no snapshot");

@@ -92,7 +92,7 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
     store.close(|| ());
-    site.open(Repair::Restart(7), &mut drop).expect("restarted").close(|| ());
+    site.open(Repair::ReplaceStream(7), &mut drop).expect("restarted").close(|| ());
 
     fs::write(node.directory.path().join("stream.aside-9000000000.tar.gz"), b"").expect("written");
     for has_log_moved in [false, true] {
@@ -129,9 +129,9 @@ async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
     store.close(|| ());
 
     // The marker tells this log from a new one with the same name.
-    let log = site.raft().join(log_name(replica));
+    let log = site.raft_directory().join(log_name(replica));
     fs::write(log.join("marker"), b"").expect("written");
-    let next = site.raft().join("next");
+    let next = site.raft_directory().join("next");
     let checkpoint = site.checkpoint_path();
     let next_checkpoint = next.join(checkpoint.strip_prefix(&site.directory).expect("it is inside"));
     for state in ["intact", "damaged", "missing"] {
@@ -162,7 +162,7 @@ fn obstruct(path: &Path) {
 fn write_former_log(site: &Site) -> PathBuf {
     site.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
     // No replica draws the id 0.
-    let log = site.raft().join(log_name(0));
+    let log = site.raft_directory().join(log_name(0));
     let (mut wal, _) = Wal::open(&log, 0, 0, &site.storage.open_logs, |_, _| ()).expect("created");
     let batch = Batch::from_lengths(0, &[1, 1], b"ab").expect("the lengths are right");
     let content = Content::Change(Change::Events(Events(Arc::new(batch))));
@@ -178,7 +178,7 @@ async fn a_restart_keeps_events_that_only_a_former_log_has() {
     let node = TestNode::start();
     let site = node.site("stream");
     write_former_log(&site);
-    site.open(Repair::Restart(0), &mut drop).expect("restarted").close(|| ());
+    site.open(Repair::ReplaceStream(0), &mut drop).expect("restarted").close(|| ());
     let [aside] = &moved_aside(&site.directory)[..] else { panic!("the replica isn't moved aside") };
     assert!(aside.join("raft").join(log_name(0)).exists());
 }
@@ -191,7 +191,7 @@ async fn only_damage_makes_a_former_log_count_as_lost() {
     let files: Vec<_> = fs::read_dir(&log).expect("listed").map(|it| it.expect("listed").path()).collect();
     let salvaged_end = || {
         let store = site.open(Repair::Nothing, &mut drop).expect("opened");
-        let end = store.salvaged.map(|it| it.next);
+        let end = store.salvaged_end.map(|it| it.next);
         store.close(|| ());
         end
     };
@@ -200,7 +200,7 @@ async fn only_damage_makes_a_former_log_count_as_lost() {
     fs::rename(&log, &hidden).expect("moved");
     obstruct(&log);
     assert!(site.open(Repair::Forget("a test says so"), &mut drop).is_err(), "the directory doesn't open");
-    assert_eq!(site.logs().len(), 2, "a failed attempt creates no log");
+    assert_eq!(site.list_logs().expect("listed").len(), 2, "a failed attempt creates no log");
 
     fs::remove_file(&log).expect("removed");
     fs::create_dir(&log).expect("created");
@@ -247,13 +247,13 @@ async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
     let site = node.site("stream");
     site.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
 
-    let next = site.raft().join("next");
+    let next = site.raft_directory().join("next");
     obstruct(&next);
     assert!(site.open(Repair::Nothing, &mut drop).is_err(), "a prepared replica may have the log");
     fs::remove_file(&next).expect("removed");
 
-    obstruct(&site.partial_path());
-    site.is_partial().expect_err("a catch-up may have begun");
+    obstruct(&site.catch_up_mark_path());
+    site.is_mid_catch_up().expect_err("a catch-up may have begun");
 
     let journal = site.directory.join("journal");
     let damage = Error::Journal(JournalError::NoJournal { path: journal.clone() }).damage().expect("damage");
@@ -277,7 +277,7 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
         let store = site.open(Repair::Nothing, &mut drop).expect("opened");
         let has_events = true;
         let end = store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
-        let log = site.raft().join(log_name(store.replica));
+        let log = site.raft_directory().join(log_name(store.replica));
         assert_eq!(find_damage(&log, end).expect("read"), None, "an intact log needn't be suspended");
         assert!(!site.scrub(&store.machine, &mut drop).expect("checked"));
 
@@ -302,7 +302,7 @@ async fn a_scrub_removes_a_damaged_spare_segment_and_the_replica_keeps_its_vote(
     let write = || store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
     let end = write();
     store.machine.log.wal().suspend().expect("suspended");
-    let spare = site.raft().join(log_name(replica)).join("00000000000000000002.segment");
+    let spare = site.raft_directory().join(log_name(replica)).join("00000000000000000002.segment");
     fs::write(&spare, [7; 8192]).expect("damaged");
 
     let mut lines = Vec::new();

@@ -26,10 +26,11 @@ impl Learned {
     /// Reads the stored addresses. `own` is this node's address. A missing or damaged file counts as empty,
     /// and is rewritten once the addresses are learned again.
     pub(crate) fn read(directory: &Path, own: &str) -> Self {
-        let stored = read_file::<Self>(&directory.join(FILE)).ok().flatten();
-        let empty = || Self { own: own.to_owned(), peers: BTreeMap::new() };
-        // Ignore a file from a node with another address, so that a cloned cluster doesn't dial its original.
-        stored.filter(|stored| stored.own == own).unwrap_or_else(empty)
+        match read_file::<Self>(&directory.join(FILE)) {
+            // Use only a file with this node's address, so that a cloned cluster doesn't dial its original.
+            Ok(Some(stored)) if stored.own == own => stored,
+            _ => Self { own: own.to_owned(), peers: BTreeMap::new() },
+        }
     }
 
     pub(crate) fn write(&self, directory: &Path) -> io::Result<()> {

@@ -77,12 +77,12 @@ impl NetStreamAppend<Types> for Client {
                 client: self,
                 link: self.link().map_err(unreachable)?,
                 input,
-                flights: VecDeque::new(),
+                in_flight: VecDeque::new(),
                 bytes_in_flight: 0,
                 oldest_since: Instant::now(),
                 encoding: None,
-                held: None,
-                announced: None,
+                delayed_announcement: None,
+                last_announced_at: None,
                 trailing: None,
                 timer: Box::pin(tokio::time::sleep(APPEND_TIMEOUT)),
                 has_failed: false,
@@ -96,8 +96,9 @@ impl NetStreamAppend<Types> for Client {
 struct Flight {
     reply: Pending,
     vote: Ballot,
-    /// What the follower had acknowledged when the request was sent.
-    acknowledged: u64,
+    /// The index after the last entry that the follower had acknowledged when the request was sent. If the
+    /// reply reports a conflict below that index, the follower has lost entries.
+    acknowledged_end: u64,
     bytes: usize,
 }
 
@@ -107,11 +108,11 @@ struct Flight {
 struct Trailing<'a> {
     _permit: SemaphorePermit<'a>,
     /// It gets no entries before this time.
-    until: Option<Instant>,
+    paused_until: Option<Instant>,
 }
 
 /// A request without entries, which waits for one with entries to replace it.
-struct Held {
+struct DelayedAnnouncement {
     request: AppendEntriesRequest<Types>,
     due: Instant,
 }
@@ -121,15 +122,15 @@ struct Appends<'a, S> {
     client: &'a Client,
     link: Arc<Link>,
     input: futures_util::stream::Fuse<S>,
-    flights: VecDeque<Flight>,
+    in_flight: VecDeque<Flight>,
     bytes_in_flight: usize,
     /// When the oldest flight became the oldest. Its timeout counts from then.
     oldest_since: Instant,
     /// The job that encodes and queues a large request. No later request may be sent before it has ended.
     encoding: Option<BoxFuture<'static, ()>>,
-    held: Option<Held>,
+    delayed_announcement: Option<DelayedAnnouncement>,
     /// When a request last announced a commit.
-    announced: Option<Instant>,
+    last_announced_at: Option<Instant>,
     trailing: Option<Trailing<'a>>,
     timer: Pin<Box<Sleep>>,
     /// Whether the stream has yielded an error, after which it must end. On a former leader, openraft polls
@@ -148,42 +149,43 @@ fn commit_delay(request: &AppendEntriesRequest<Types>) -> Duration {
 #[inline]
 fn has_uncommitted(request: &AppendEntriesRequest<Types>) -> bool {
     let Some(last) = request.entries.last() else { return false };
-    request.leader_commit.is_none_or(|commit| last.log_id > commit)
+    let Some(last_committed) = request.leader_commit else { return true };
+    last.log_id > last_committed
 }
 
 impl<S> Appends<'_, S> {
-    /// Sends an append request, and adds it to `flights`, where it awaits its reply.
+    /// Sends an append request, which is then in flight until its reply arrives.
     fn send(&mut self, request: AppendEntriesRequest<Types>) {
         assert!(self.encoding.is_none(), "no append overtakes a large one");
         let vote = request.vote.into();
         let bytes: usize = request.entries.iter().map(content_bytes).sum();
         let delay = commit_delay(&request);
         let now = Instant::now();
-        // This request goes out in any case. The pause holds back only later ones.
+        // If commits don't need this follower, its next request may have to wait. This one is sent anyway.
         self.pause_if_trailing(&request, bytes, now + delay);
-        let committed = self.announce_commit(&request, now, delay);
+        let committed = self.announce_commit_if_due(&request, now, delay);
         let previous = request.prev_log_id.map(Into::into);
         let entries = request.entries.into_iter().map(Into::into).collect();
-        // `checked` is the range of calls whose outputs a service has checked on the leader. The follower
-        // needn't check those again.
+        // This matters only for a service's stream. `checked` is the range of events whose outputs the
+        // service has checked on the leader, so that the follower needn't check them again.
         let checked = self.client.network.log.stream().checked();
         let append = Protocol::Append { vote, previous, entries, committed, checked };
         let reply =
-            if bytes < LARGE_BYTES { self.client.send(&self.link, append) } else { self.send_in_job(append) };
-        if self.flights.is_empty() {
+            if bytes < LARGE_BYTES { self.client.send(&self.link, append) } else { self.send_large(append) };
+        if self.in_flight.is_empty() {
             // This request is now the oldest in flight, so its timeout starts.
             self.oldest_since = now;
         }
-        // `settle` compares a conflict with `acknowledged`, to detect a follower that has lost entries.
-        self.flights.push_back(Flight { reply, vote, acknowledged: self.client.acknowledged(vote), bytes });
+        let acknowledged_end = self.client.acknowledged_end(vote);
+        self.in_flight.push_back(Flight { reply, vote, acknowledged_end, bytes });
         self.bytes_in_flight += bytes;
-        // This request replaces any request without entries that was held back.
-        self.held = None;
+        // This request takes the place of any that was waiting only to announce a commit.
+        self.delayed_announcement = None;
     }
 
     /// Encodes and queues a large append on another thread, and returns the future of the reply. On Raft's
     /// thread, the encoding would hold up all groups and connections of this node.
-    fn send_in_job(&mut self, append: Protocol) -> Pending {
+    fn send_large(&mut self, append: Protocol) -> Pending {
         let request = self.client.request(append);
         let link = Arc::clone(&self.link);
         let (number, reply) = link.begin_call();
@@ -195,70 +197,78 @@ impl<S> Appends<'_, S> {
     /// Polls the job that encodes a large request, and returns true if it has ended or there is none.
     /// Otherwise the job's end wakes this task.
     fn poll_encoding_done(&mut self, context: &mut Context<'_>) -> bool {
-        self.encoding.take_if(|job| job.poll_unpin(context).is_ready());
+        if let Some(job) = &mut self.encoding
+            && job.poll_unpin(context).is_ready()
+        {
+            self.encoding = None;
+        }
         self.encoding.is_none()
     }
 
-    /// Holds back a trailing follower's next entries until `end`. It does so only if `request` ends with the
-    /// log's last entry, and its size, `bytes`, is below `MAX_TRAILING_BYTES`.
+    /// Decides whether the requests after `request` must wait until `end`. `bytes` is the size of `request`.
+    ///
+    /// Only a *trailing* follower is paused: one that the leader doesn't need for its commits. After the
+    /// pause, that follower gets several batches in one request.
     #[inline]
     fn pause_if_trailing(&mut self, request: &AppendEntriesRequest<Types>, bytes: usize, end: Instant) {
         let Some(trailing) = &mut self.trailing else { return };
         let log = &self.client.network.log;
-        let is_caught_up =
-            request.entries.last().is_some_and(|it| Some(it.log_id.into()) == log.state().last());
-        trailing.until = if is_caught_up && bytes < MAX_TRAILING_BYTES { Some(end) } else { None };
+        let reaches_end_of_log =
+            request.entries.last().is_some_and(|last| Some(last.log_id.into()) == log.state().last());
+        let is_small = bytes < MAX_TRAILING_BYTES;
+        trailing.paused_until = if reaches_end_of_log && is_small { Some(end) } else { None };
     }
 
-    /// Returns the commit that this request announces, if any, and notes the time of the announcement.
+    /// Decides whether `request` tells the follower how far the leader has committed. If so, returns the id
+    /// of the last committed entry, which the caller puts into the message.
     #[inline]
-    fn announce_commit(
+    fn announce_commit_if_due(
         &mut self,
         request: &AppendEntriesRequest<Types>,
         now: Instant,
         delay: Duration,
     ) -> Option<Id> {
-        // An announcement wakes the follower, so skip it if the last one was within `delay`. That is safe
-        // only if this request has uncommitted entries, because their commit causes another request.
-        if has_uncommitted(request) && self.announced.is_some_and(|at| now - at < delay) {
+        // Each announcement wakes the follower, so skip this one if the last was less than `delay` ago. That
+        // is safe only if another request will follow, as it does once this one's entries are committed.
+        let will_another_follow = has_uncommitted(request);
+        if will_another_follow && self.last_announced_at.is_some_and(|at| now - at < delay) {
             return None;
         }
-        self.announced = Some(now);
+        self.last_announced_at = Some(now);
         request.leader_commit.map(Into::into)
     }
 
     /// Makes the stream end at its next poll, and converts the error for openraft.
-    fn fail(&mut self, error: io::Error) -> RPCError<Types> {
+    fn end_with_error(&mut self, error: io::Error) -> RPCError<Types> {
         self.has_failed = true;
         unreachable(error).into()
     }
 
     fn paused_until(&self) -> Option<Instant> {
-        self.trailing.as_ref()?.until
+        self.trailing.as_ref()?.paused_until
     }
 
-    /// Removes the oldest request from `flights`, and converts its reply for openraft. The inner error is a
+    /// Removes the oldest request in flight, and converts its reply for openraft. The inner error is a
     /// refusal by the follower, and the outer error is a failure of the request.
-    fn settle(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
-        let Flight { vote, acknowledged, bytes, .. } = self.flights.pop_front().expect("it has replied");
+    fn finish_oldest(&mut self, reply: io::Result<Reply>) -> io::Result<AppendResult<Types>> {
+        let Flight { vote, acknowledged_end, bytes, .. } =
+            self.in_flight.pop_front().expect("it has replied");
         self.bytes_in_flight -= bytes;
         // The next request, if there is one, is now the oldest in flight, so its timeout starts.
         self.oldest_since = Instant::now();
         assert!(
-            self.bytes_in_flight == 0 || !self.flights.is_empty(),
+            self.bytes_in_flight == 0 || !self.in_flight.is_empty(),
             "only appends in flight count as bytes"
         );
-        // `check` fails, and makes this replica reopen, if the reply says that a newer Raft log has replaced
-        // this replica's.
-        match self.client.check(reply?)? {
+        match self.client.fail_if_superseded(reply?)? {
             Reply::Appended(last) => {
-                self.client.acknowledge(vote, last);
+                self.client.record_acknowledged(vote, last);
                 self.decide_trailing(last);
                 Ok(Ok(last.map(Into::into)))
             }
-            // The follower has lost entries that it had acknowledged. openraft must not see this conflict: it
-            // would panic, or rely on a replica that forgets.
-            Reply::Conflict(id) if id.index < acknowledged => {
+            // The follower has lost entries that it had acknowledged. Hide this conflict from openraft, which
+            // would either panic, or go on relying on this follower.
+            Reply::Conflict(id) if id.index < acknowledged_end => {
                 // Tell the follower to reopen with a new id, and don't wait for its reply.
                 drop(self.client.send(&self.link, Protocol::Forgot));
                 Err(io::Error::other("the follower has lost entries that it had acknowledged"))
@@ -269,20 +279,21 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Decides whether the follower trails, which means that it gets its entries less often. `last` is
-    /// the last entry that the follower has acknowledged.
-    fn decide_trailing(&mut self, last: Option<Id>) {
-        let Network { endpoint, log, trailing: permits, .. } = &self.client.network;
-        // If `last` was committed before this reply, the other replicas are a majority without this follower.
-        let may_trail = endpoint.has_few_cores && last <= log.state().committed;
+    /// Decides, after a reply, whether this follower *trails*. A trailing follower gets its entries less
+    /// often, in larger requests, which saves work if the leader has few cores.
+    fn decide_trailing(&mut self, last_acknowledged: Option<Id>) {
+        let Network { endpoint, log, trailing_permit, .. } = &self.client.network;
+        // A follower may trail only if the leader can commit without it. If the acknowledged entry is
+        // committed already, the other replicas have formed a majority without this follower.
+        let may_trail = endpoint.has_few_cores && last_acknowledged <= log.state().committed;
         if !may_trail {
             self.trailing = None;
             return;
         }
         // All followers share one permit, so that only one of them trails. If this follower holds the permit
         // already, `try_acquire` fails, and `self.trailing` stays as it is.
-        if let Ok(_permit) = permits.try_acquire() {
-            self.trailing = Some(Trailing { _permit, until: None });
+        if let Ok(permit) = trailing_permit.try_acquire() {
+            self.trailing = Some(Trailing { _permit: permit, paused_until: None });
         }
     }
 
@@ -294,20 +305,20 @@ impl<S> Appends<'_, S> {
     {
         while self.poll_encoding_done(context)
             && self.paused_until().is_none()
-            && self.flights.len() < MAX_IN_FLIGHT_APPENDS
+            && self.in_flight.len() < MAX_IN_FLIGHT_APPENDS
             && self.bytes_in_flight < MAX_IN_FLIGHT_BYTES
             && let Poll::Ready(Some(request)) = self.input.poll_next_unpin(context)
         {
-            // A request without entries only announces a commit. Hold it back briefly, in case a request with
+            // A request without entries only announces a commit. Delay it briefly, in case a request with
             // entries follows and replaces it.
             if request.entries.is_empty() {
-                let due = match self.held.take() {
+                let due = match self.delayed_announcement.take() {
                     // Keep the earlier due time, so that a series of requests without entries can't delay the
                     // announcement forever.
                     Some(replaced) => replaced.due,
                     None => Instant::now() + COMMIT_DELAY,
                 };
-                self.held = Some(Held { request, due });
+                self.delayed_announcement = Some(DelayedAnnouncement { request, due });
             } else {
                 self.send(request);
             }
@@ -316,7 +327,7 @@ impl<S> Appends<'_, S> {
 
     /// Returns when the oldest request in flight times out.
     fn reply_deadline(&self) -> Option<Instant> {
-        let oldest = self.flights.front()?;
+        let oldest = self.in_flight.front()?;
         // Allow a microsecond for each byte.
         let transfer_time = Duration::from_micros(oldest.bytes as u64);
         Some(self.oldest_since + APPEND_TIMEOUT + transfer_time)
@@ -325,7 +336,7 @@ impl<S> Appends<'_, S> {
     /// Polls the reply to the oldest request in flight. Stays pending if there is no such request.
     #[inline]
     fn poll_oldest_reply(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Reply>> {
-        match self.flights.front_mut() {
+        match self.in_flight.front_mut() {
             Some(oldest) => oldest.reply.poll_unpin(context),
             None => Poll::Pending,
         }
@@ -334,8 +345,8 @@ impl<S> Appends<'_, S> {
     /// Returns the earliest time at which `do_due_work` has something to do.
     #[inline]
     fn next_due(&self) -> Option<Instant> {
-        let held_until = self.held.as_ref().map(|held| held.due);
-        [self.reply_deadline(), held_until, self.paused_until()].into_iter().flatten().min()
+        let announcement_due = self.delayed_announcement.as_ref().map(|delayed| delayed.due);
+        [self.reply_deadline(), announcement_due, self.paused_until()].into_iter().flatten().min()
     }
 
     /// Does whatever is due at `now`. Fails if the oldest request in flight has timed out.
@@ -344,13 +355,12 @@ impl<S> Appends<'_, S> {
             return Err(io::ErrorKind::TimedOut.into());
         }
         if let Some(trailing) = &mut self.trailing
-            && trailing.until.is_some_and(|until| until <= now)
+            && trailing.paused_until.is_some_and(|until| until <= now)
         {
-            // The follower's pause is over, so `send_ready_requests` takes requests again.
-            trailing.until = None;
+            trailing.paused_until = None;
         }
-        if let Some(held) = self.held.take_if(|held| held.due <= now) {
-            self.send(held.request);
+        if let Some(delayed) = self.delayed_announcement.take_if(|delayed| delayed.due <= now) {
+            self.send(delayed.request);
         }
         Ok(())
     }
@@ -372,7 +382,7 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
     type Item = Appended;
 
     /// Sends the requests that openraft has ready, and returns the next reply. While it waits for that reply,
-    /// it sends a held request that is due, ends a trailing follower's pause, and checks the timeout.
+    /// it also does the timed work: it checks the reply's timeout, and sends the requests that were delayed.
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = &mut *self;
         if this.has_failed {
@@ -381,16 +391,16 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
         loop {
             this.send_ready_requests(context);
             if let Poll::Ready(reply) = this.poll_oldest_reply(context) {
-                let appended = this.settle(reply).map_err(|error| this.fail(error));
+                let appended = this.finish_oldest(reply).map_err(|error| this.end_with_error(error));
                 return Poll::Ready(Some(appended));
             }
             let Some(due) = this.next_due() else {
-                // Nothing is in flight or held back, so only openraft can bring more work.
+                // Nothing is in flight or delayed, so only openraft can bring more work.
                 return if this.input.is_done() { Poll::Ready(None) } else { Poll::Pending };
             };
             ready!(this.poll_timer(due, context));
             if let Err(timeout) = this.do_due_work(Instant::now()) {
-                return Poll::Ready(Some(Err(this.fail(timeout))));
+                return Poll::Ready(Some(Err(this.end_with_error(timeout))));
             }
         }
     }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 
 use super::endpoint::Endpoint;
 use super::greeting::{Greeting, read_greeting, write_greeting};
-use super::link::{Link, PING, lost};
+use super::link::{Link, PING, not_connected};
 use super::peers::{Address, Peer};
 use crate::raft::formats::types::Member;
 use crate::raft::world::{Opening, Socket};
@@ -58,23 +58,25 @@ impl Endpoint {
         F: Future<Output = ()> + Send + 'static,
     {
         self.spawn(Arc::clone(self).keep_accepting(respond));
-        // The learned addresses are those of members that aren't in the settings. `keep_learning` saves them
-        // in a file, so that this node finds those members after a restart.
-        let learned = lock(&self.learned).peers.clone();
+        // These are the stored addresses of members that aren't in the settings.
+        let learned = lock(&self.learned_addresses).peers.clone();
         for address in self.settings.peers.values().chain(learned.values()) {
-            self.add_address(address);
+            self.ensure_dialling(address);
         }
-        self.spawn(Arc::clone(self).keep_learning());
+        self.spawn(Arc::clone(self).keep_saving_learned_addresses());
     }
 
     /// Starts a task that keeps a connection to this address. Does nothing if the address has such a task
     /// already, or is this node's own.
-    fn add_address(self: &Arc<Self>, address: &str) {
+    fn ensure_dialling(self: &Arc<Self>, address: &str) {
         let mut addresses = lock(&self.peers.addresses);
-        if address != self.address && !addresses.contains_key(address) {
-            let retry = Arc::clone(&addresses.entry(address.to_owned()).or_default().retry);
-            self.spawn(Arc::clone(self).keep_dialling(address.to_owned(), retry));
+        if address == self.address || addresses.contains_key(address) {
+            return;
         }
+        let state = Address::default();
+        let retry = Arc::clone(&state.retry);
+        addresses.insert(address.to_owned(), state);
+        self.spawn(Arc::clone(self).keep_dialling(address.to_owned(), retry));
     }
 
     /// Dials the address, and dials it again whenever its connection ends. Gives up after `ADDRESS_LIFETIME`
@@ -83,16 +85,15 @@ impl Endpoint {
     async fn keep_dialling(self: Arc<Self>, address: String, retry: Arc<Notify>) {
         let is_configured = self.settings.peers.values().any(|known| *known == address);
         let mut backoff = DIAL_BACKOFF;
-        let mut useful_at = Instant::now();
-        while is_configured || useful_at.elapsed() < ADDRESS_LIFETIME || self.has_member_at(&address) {
+        let mut down_since = Instant::now();
+        while is_configured || down_since.elapsed() < ADDRESS_LIFETIME || self.has_member_at(&address) {
             match self.dial(&address, self.settings.lease).await {
                 Ok((socket, greeting)) => {
-                    // This returns only when the connection has ended.
-                    self.keep_peer(&address, socket, &greeting).await;
+                    self.run_dialled_connection(&address, socket, &greeting).await;
                     backoff = DIAL_BACKOFF;
-                    useful_at = Instant::now();
+                    down_since = Instant::now();
                 }
-                Err(error) => self.peers.update(&address, |it| it.failure = Some(error)),
+                Err(error) => self.peers.update(&address, |state| state.failure = Some(error)),
             }
             let _ = timeout(backoff.next_delay(), retry.notified()).await;
         }
@@ -101,7 +102,7 @@ impl Endpoint {
 
     /// Runs a connection that this node has dialled, until it fails. Meanwhile the peer is listed in
     /// `peers.connected`, where other tasks find it to send it requests.
-    async fn keep_peer(&self, address: &str, socket: Socket, greeting: &Greeting) {
+    async fn run_dialled_connection(&self, address: &str, socket: Socket, greeting: &Greeting) {
         let link = Arc::<Link>::default();
         tracing::info!(node = self.settings.node, peer = greeting.name, "connected");
         let peer = Peer {
@@ -111,23 +112,27 @@ impl Endpoint {
             address: address.to_owned(),
             bulk: Default::default(),
         };
-        self.peers.update(address, |it| it.failure = None);
-        self.peers.connected.send_modify(|all| _ = all.insert(address.to_owned(), Arc::new(peer)));
-        // Only replies arrive on a dialled connection. `settle` passes each one to the task that awaits it.
-        let error = self.run_link(&link, socket, greeting, |number, reply| link.settle(number, reply)).await;
-        self.peers.connected.send_modify(|all| _ = all.remove(address));
-        *lock(&self.peers.last_loss) = Some(Instant::now());
+        self.peers.update(address, |state| state.failure = None);
+        self.peers.connected.send_modify(|connected| {
+            connected.insert(address.to_owned(), Arc::new(peer));
+        });
+        // Only replies arrive on a dialled connection.
+        let deliver_reply = |number, reply| link.deliver_reply(number, reply);
+        let error = self.run_link(&link, socket, greeting, deliver_reply).await;
+        self.peers.connected.send_modify(|connected| {
+            connected.remove(address);
+        });
+        *lock(&self.peers.last_disconnect) = Some(Instant::now());
         tracing::info!(node = self.settings.node, peer = greeting.name, %error, "disconnected");
     }
 
     /// Returns this node's greeting. It names the addresses that are connected or have dialled this node
-    /// lately, so that the peer dials them too. `timeout` is how long the connection may be silent.
-    /// `is_outdated` tells the peer that the peer's disk is an outdated copy.
-    fn greeting(&self, timeout: Duration, is_outdated: bool) -> Greeting {
+    /// lately, so that the peer dials them too.
+    fn greeting(&self, max_silence: Duration, is_peer_outdated: bool) -> Greeting {
         let connected = self.peers.connected.borrow();
         let mut known = Vec::new();
         for (address, state) in lock(&self.peers.addresses).iter() {
-            if connected.contains_key(address) || was_heard_lately(state) {
+            if connected.contains_key(address) || has_dialled_in_lately(state) {
                 known.push(address.clone());
             }
         }
@@ -138,44 +143,42 @@ impl Endpoint {
             address: self.address.clone(),
             lineage: self.identity.lineage(),
             known,
-            timeout,
-            is_outdated,
+            timeout: max_silence,
+            is_outdated: is_peer_outdated,
         }
     }
 
-    /// Connects, exchanges greetings, and checks that neither disk is outdated. `silence` is how long the
-    /// connection may be silent afterwards.
-    async fn dial(self: &Arc<Self>, address: &str, silence: Duration) -> io::Result<(Socket, Greeting)> {
+    /// Connects, exchanges greetings, and checks that neither node's disk is an outdated copy.
+    async fn dial(self: &Arc<Self>, address: &str, max_silence: Duration) -> io::Result<(Socket, Greeting)> {
         let opening = self.world.dial(address).await?;
         // This node greets first, so it can't have judged the peer's disk yet.
         let is_peer_outdated = false;
-        let own = self.greeting(silence, is_peer_outdated);
+        let own = self.greeting(max_silence, is_peer_outdated);
         let (socket, peer) = exchange_greetings(opening, &own).await?;
-        // Refuse a node of another cluster, and this node itself or a clone of it.
-        self.check_cluster_and_id(&peer)?;
-        self.check_disks(&own, &peer)?;
-        // The peer has found nothing wrong with this node's disk, so it *vouches* for the disk. A node that
-        // suspects its disk to be a copy keeps its id only if all voters vouch for it.
-        self.identity.add_voucher(peer.lineage.disk);
+        self.refuse_other_cluster_or_same_id(&peer)?;
+        self.refuse_outdated_disks(&own, &peer)?;
+        // The peer doesn't consider this node's disk outdated. Record that, because a disk that is suspected
+        // of being a copy keeps its id only if every voter has said so.
+        self.identity.record_vouched_by(peer.lineage.disk);
         for address in &peer.known {
-            self.add_address(address);
+            self.ensure_dialling(address);
         }
         Ok((socket, peer))
     }
 
-    /// Fails if the disk of this node, or of the peer that it has dialled, is an outdated copy. If the peer
-    /// reports this node's disk as outdated, that disk takes a new id.
-    fn check_disks(&self, own: &Greeting, peer: &Greeting) -> io::Result<()> {
+    /// Checks the two greetings of a dialled connection, and fails if either node's disk is *outdated*: an
+    /// older copy, such as a restored backup. If this node's disk is outdated, the disk takes a new id.
+    fn refuse_outdated_disks(&self, own: &Greeting, peer: &Greeting) -> io::Result<()> {
         // A greeting's `is_outdated` is about the disk of its receiver.
         let is_own_disk_outdated = peer.is_outdated;
         if is_own_disk_outdated {
-            self.identity.renew(own.lineage.disk);
+            self.identity.replace_disk_id(own.lineage.disk);
         }
-        // `admit` compares the peer's lineage with the last stamp seen from it. This node's greeting is
-        // already sent, so an outdated peer learns the result only when it dials this node.
-        let is_peer_outdated = !self.identity.admit(&peer.lineage);
-        // This node's disk may have taken a new id above, or because of another connection. The greeting that
-        // it has sent then names the wrong id.
+        // This node has already sent its greeting, so it can't tell the peer the result of this check. An
+        // outdated peer finds out when it dials this node.
+        let is_peer_outdated = !self.identity.remember_unless_outdated(&peer.lineage);
+        // This node's disk may have taken a new id above, or because of another connection. The `own`
+        // greeting then names the wrong id.
         if is_peer_outdated || self.has_new_id_since(own) {
             return Err(io::Error::other("one of the two disks is an outdated copy"));
         }
@@ -187,20 +190,19 @@ impl Endpoint {
         own.lineage.disk != self.identity.id()
     }
 
-    /// Fails if the peer belongs to another cluster, or has the id of this node's disk. In the second case,
-    /// this disk also takes a new id if the peer is another server and this disk is known to be the copy.
-    fn check_cluster_and_id(&self, peer: &Greeting) -> io::Result<()> {
+    /// Fails if the peer belongs to another cluster, or if both nodes have the same disk id. Equal ids mean
+    /// that this node has dialled itself, or that one disk is a clone of the other.
+    fn refuse_other_cluster_or_same_id(&self, peer: &Greeting) -> io::Result<()> {
         if peer.cluster != self.settings.cluster {
             let reason = format!("it belongs to the cluster `{}`", peer.cluster.escape_debug());
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         if peer.lineage.disk == self.identity.id() {
             let is_other_server = peer.name != self.settings.node;
-            // A disk is *in doubt* if its directory's birth time has changed, which shows that it is a copy.
-            // Then this node is the clone, and gives up the shared id. If neither disk is in doubt, the other
-            // nodes have to tell the clone from its original.
+            // `is_in_doubt` means that this node's directory has a changed creation time. So this disk is the
+            // clone, and takes a new id. If neither disk is in doubt, the other nodes must find the clone.
             if is_other_server && self.identity.is_in_doubt() {
-                self.identity.renew(peer.lineage.disk);
+                self.identity.replace_disk_id(peer.lineage.disk);
             }
             return Err(io::Error::other("it is this server, or a clone of it"));
         }
@@ -216,10 +218,11 @@ impl Endpoint {
         peer: &Greeting,
         mut receive: impl FnMut(u64, Bytes),
     ) -> io::Error {
-        // Each ping carries this disk's current stamp, by which the peer can later recognise an older copy.
-        let write_ping = || self.identity.stamp();
+        // Each ping carries the *stamp* of this node's disk, a counter that keeps rising. The peer remembers
+        // the stamp, so that it notices if this node later comes back with an older copy of the disk.
+        let make_ping = || self.identity.stamp();
         let read_message = |number: u64, body: Bytes| match number {
-            PING => self.read_ping(peer, &body),
+            PING => self.remember_stamp_in_ping(peer, &body),
             _ => receive(number, body),
         };
         // The peer knows this node by the id in its greeting, so a new id needs a new connection.
@@ -227,30 +230,30 @@ impl Endpoint {
         let max_silence = peer.timeout.max(self.settings.lease);
         tokio::select! {
             biased;
-            error = link.run(socket, max_silence, write_ping, read_message) => error,
+            error = link.run(socket, max_silence, make_ping, read_message) => error,
             _ = own_id.changed() => io::Error::other("this server has a new id"),
         }
     }
 
     /// Remembers the stamp in a peer's ping. It lets this node recognise an older copy of the peer's disk.
-    fn read_ping(&self, peer: &Greeting, body: &[u8]) {
+    fn remember_stamp_in_ping(&self, peer: &Greeting, body: &[u8]) {
         if let Ok(stamp) = postcard::from_bytes(body) {
-            self.identity.note(peer.lineage.disk, stamp);
+            self.identity.remember_stamp(peer.lineage.disk, stamp);
         }
     }
 
     /// Returns the connection for bulk data to a peer, and dials it first if none is open. It is a second
     /// connection, beside the peer's `link`.
-    pub(crate) async fn bulk(self: &Arc<Self>, peer: &Peer) -> io::Result<Arc<Link>> {
+    pub(crate) async fn bulk_link(self: &Arc<Self>, peer: &Peer) -> io::Result<Arc<Link>> {
         let mut bulk = peer.bulk.lock().await;
         if let Some(link) = bulk.as_ref().filter(|link| !link.is_closed()) {
             return Ok(Arc::clone(link));
         }
         let (socket, greeting) = self.dial(&peer.address, BULK_TIMEOUT).await?;
-        // Another node may have this address by now, or the peer may have taken a new id.
+        // Another node may have this address by now, or the peer's disk may have taken a new id.
         let is_same_disk = greeting.lineage.disk == peer.member.disk;
         if !is_same_disk {
-            return Err(lost());
+            return Err(not_connected());
         }
         let link = Arc::<Link>::default();
         *bulk = Some(Arc::clone(&link));
@@ -260,8 +263,9 @@ impl Endpoint {
 
     /// Runs a connection for bulk data until it fails, or nothing uses it any more.
     async fn run_bulk_link(self: Arc<Self>, link: Arc<Link>, socket: Socket, peer: Greeting) {
-        let pass_reply = |number, reply| link.settle(number, reply);
-        // The other references belong to the `Peer`, and to the transfers that use the link.
+        let deliver_reply = |number, reply| link.deliver_reply(number, reply);
+        // This function holds one reference to `link`. Any further reference belongs to a user of the link:
+        // the `Peer`, or a transfer.
         let wait_until_unused = async {
             while Arc::strong_count(&link) > 1 {
                 tokio::time::sleep(BULK_TIMEOUT).await;
@@ -269,7 +273,7 @@ impl Endpoint {
         };
         tokio::select! {
             biased;
-            _ = self.run_link(&link, socket, &peer, pass_reply) => {}
+            _ = self.run_link(&link, socket, &peer, deliver_reply) => {}
             () = wait_until_unused => {}
         }
     }
@@ -281,66 +285,67 @@ impl Endpoint {
         R: Fn(Incoming) -> F + Clone + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
-        // A connection holds a permit until its greeting is done. That limits the unauthenticated ones.
-        let opening = Arc::new(Semaphore::new(MAX_OPENING));
+        // Limit the number of unauthenticated connections: each holds a permit until its greeting is done.
+        let permits = Arc::new(Semaphore::new(MAX_OPENING));
         loop {
-            let permit = Arc::clone(&opening).acquire_owned().await.expect("it is never closed");
-            let Ok(socket) = self.world.accept().await else {
-                // The process has run out of file descriptors. Pause, because another attempt would fail at
-                // once.
+            let permit = Arc::clone(&permits).acquire_owned().await.expect("it is never closed");
+            let Ok(opening) = self.world.accept().await else {
+                // The process may have run out of file descriptors. Pause, because another attempt would then
+                // fail at once.
                 tokio::time::sleep(self.settings.lease).await;
                 continue;
             };
             let endpoint = Arc::clone(&self);
             let respond = respond.clone();
             self.spawn(async move {
-                let greeted = timeout(OPEN_TIMEOUT, endpoint.greet(socket)).await;
+                let greeted = timeout(OPEN_TIMEOUT, endpoint.greet_accepted(opening)).await;
                 drop(permit);
                 if let Ok(Ok((socket, greeting))) = greeted {
-                    endpoint.answer(socket, &greeting, respond).await;
+                    endpoint.answer_requests(socket, &greeting, respond).await;
                 }
             });
         }
     }
 
-    /// Exchanges greetings on an accepted connection, and makes this node dial the peer in turn. Fails if the
-    /// peer belongs to another cluster or has this disk's id, if the peer's disk is an outdated copy, or if
-    /// this node takes a new id meanwhile.
-    async fn greet(self: &Arc<Self>, socket: Opening) -> io::Result<(Socket, Greeting)> {
-        let mut socket = socket.await?;
+    /// Exchanges greetings on an accepted connection, and makes this node dial the peer in turn. A peer that
+    /// is refused gets a greeting too, from which it learns why.
+    async fn greet_accepted(self: &Arc<Self>, opening: Opening) -> io::Result<(Socket, Greeting)> {
+        let mut socket = opening.await?;
         let peer = read_greeting(&mut socket).await?;
         let max_silence = peer.timeout.max(self.settings.lease);
-        if let Err(refusal) = self.check_cluster_and_id(&peer) {
-            // Even a peer that is refused gets a greeting, from which it learns why.
+        if let Err(refusal) = self.refuse_other_cluster_or_same_id(&peer) {
             let is_peer_outdated = false;
             let own = self.greeting(max_silence, is_peer_outdated);
             write_greeting(&mut socket, &own).await?;
             return Err(refusal);
         }
-        // `admit` compares the peer's lineage with the last stamp seen from it. An outdated peer still gets
-        // the greeting, which tells it to take a new id.
-        let is_peer_outdated = !self.identity.admit(&peer.lineage);
+        // A peer whose disk is an outdated copy still gets the greeting, which tells it to take a new id.
+        let is_peer_outdated = !self.identity.remember_unless_outdated(&peer.lineage);
         let own = self.greeting(max_silence, is_peer_outdated);
         write_greeting(&mut socket, &own).await?;
         self.dial_back(&peer.address, is_peer_outdated);
-        if is_peer_outdated || self.has_new_id_since(&own) { Err(lost()) } else { Ok((socket, peer)) }
+        // If this node has taken a new id meanwhile, the greeting that it has sent names the wrong id.
+        if is_peer_outdated || self.has_new_id_since(&own) {
+            return Err(not_connected());
+        }
+        Ok((socket, peer))
     }
 
     /// Notes that a peer with this address has dialled this node, and keeps a connection to it in turn.
     fn dial_back(self: &Arc<Self>, address: &str, is_peer_outdated: bool) {
-        self.add_address(address);
-        self.peers.update(address, |it| {
-            it.heard = Some(Instant::now());
+        self.ensure_dialling(address);
+        self.peers.update(address, |state| {
+            state.dialled_in_at = Some(Instant::now());
             // The peer is evidently up, so end the backoff and dial it at once. Don't do so for an outdated
             // peer: two nodes that refuse each other would make each other dial without a pause.
             if !is_peer_outdated {
-                it.retry.notify_one();
+                state.retry.notify_one();
             }
         });
     }
 
     /// Runs an accepted connection, with a task for each request. The tasks end with the connection.
-    async fn answer<F>(&self, socket: Socket, peer: &Greeting, respond: impl Fn(Incoming) -> F)
+    async fn answer_requests<F>(&self, socket: Socket, peer: &Greeting, respond: impl Fn(Incoming) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -358,8 +363,8 @@ impl Endpoint {
 }
 
 /// Whether the node at this address has dialled this one within `ADDRESS_LIFETIME`.
-fn was_heard_lately(address: &Address) -> bool {
-    address.heard.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
+fn has_dialled_in_lately(address: &Address) -> bool {
+    address.dialled_in_at.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
 }
 
 /// Finishes opening a dialled connection, sends the `own` greeting, and returns the socket with the peer's

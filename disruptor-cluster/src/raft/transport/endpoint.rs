@@ -32,7 +32,7 @@ pub(crate) struct Endpoint {
     pub(crate) has_few_cores: bool,
     pub(crate) identity: Arc<Identity>,
     pub(crate) peers: Peers,
-    pub(super) learned: Mutex<Learned>,
+    pub(super) learned_addresses: Mutex<Learned>,
     may_be_member: MayBeMember,
     pub(crate) runtime: Handle,
     is_closed: watch::Sender<bool>,
@@ -55,7 +55,7 @@ impl Endpoint {
             settings,
             world,
             peers: Peers::default(),
-            learned: Mutex::new(learned),
+            learned_addresses: Mutex::new(learned),
             may_be_member,
             runtime,
             is_closed: watch::Sender::default(),
@@ -94,49 +94,65 @@ impl Endpoint {
         let request = Request::Group(key.clone(), history, Call::Survey { is_first });
         let calls =
             peers.iter().map(|peer| tokio::time::timeout(self.settings.lease, peer.link.call(&request)));
-        let standing = |reply| if let Ok(Ok(Reply::Standing(it))) = reply { Some(*it) } else { None };
-        join_all(calls).await.into_iter().filter_map(standing).collect()
+        let mut standings = Vec::new();
+        for outcome in join_all(calls).await {
+            // The outer error is the timeout, and the inner error is a failed call.
+            if let Ok(Ok(Reply::Standing(standing))) = outcome {
+                standings.push(*standing);
+            }
+        }
+        standings
     }
 
     /// Returns the problem's text, followed by any known reasons why this node lacks connections.
     pub(crate) fn with_causes(&self, problem: String) -> String {
-        let mut causes = Vec::from_iter(self.world.obstacle());
-        causes.extend(self.peers.failures(|_| true));
+        let mut causes = Vec::new();
+        if let Some(obstacle) = self.world.obstacle() {
+            causes.push(obstacle);
+        }
+        let any_error = |_: &io::Error| true;
+        causes.extend(self.peers.failures(any_error));
         if causes.is_empty() { problem } else { format!("{problem} ({})", causes.join("; ")) }
     }
 
     /// Whether this is the learned address of a node that may still belong to the cluster.
     pub(super) fn has_member_at(&self, address: &str) -> bool {
-        let learned = lock(&self.learned).peers.clone();
+        let learned = lock(&self.learned_addresses).peers.clone();
         learned.into_iter().any(|(disk, known)| known == address && (self.may_be_member)(disk))
     }
 
     /// Updates the learned addresses in memory, and returns them. Forgets the addresses of former members,
-    /// and adds those of the connected peers. An address that the settings name is never kept.
-    fn update_learned(&self) -> Learned {
-        let mut learned = lock(&self.learned).clone();
+    /// and adds those of the connected peers. Addresses that are already in the settings are left out.
+    fn update_learned_addresses(&self) -> Learned {
+        let mut learned = lock(&self.learned_addresses).clone();
         learned.peers.retain(|disk, _| (self.may_be_member)(*disk));
         for peer in self.peers.all() {
             learned.peers.insert(peer.member.disk, peer.address.clone());
         }
         let is_in_settings = |address: &String| self.settings.peers.values().any(|known| known == address);
         learned.peers.retain(|_, address| !is_in_settings(address));
-        lock(&self.learned).clone_from(&learned);
+        lock(&self.learned_addresses).clone_from(&learned);
         learned
     }
 
-    /// Keeps a file with those addresses of the cluster's members that aren't in the settings, so that this
-    /// node finds them after a restart. Runs for as long as the node does.
-    pub(super) async fn keep_learning(self: Arc<Self>) {
+    /// Saves the learned addresses to a file whenever they change, for as long as the node runs. These are
+    /// the addresses of members that aren't in the settings. After a restart, this node needs the file to
+    /// find those members again.
+    pub(super) async fn keep_saving_learned_addresses(self: Arc<Self>) {
         let mut connected = self.peers.connected.subscribe();
-        let mut stored = lock(&self.learned).clone();
+        let mut stored = lock(&self.learned_addresses).clone();
         loop {
-            let learned = self.update_learned();
+            let learned = self.update_learned_addresses();
             if learned != stored {
                 let directory = self.settings.directory.clone();
-                let write = move || learned.write(&directory).map(|()| learned);
+                let write = move || -> io::Result<Learned> {
+                    learned.write(&directory)?;
+                    Ok(learned)
+                };
                 // After a failure, the next change of a connection tries again.
-                stored = self.world.unblock(write).await.unwrap_or(stored);
+                if let Ok(written) = self.world.unblock(write).await {
+                    stored = written;
+                }
             }
             connected.changed().await.expect("the node has the sender");
         }

@@ -18,11 +18,17 @@ use crate::raft::formats::types::{LARGE_BYTES, encode};
 
 const HEAD_BYTES: usize = 16;
 
+/// The size of the first field in a head, which is the body's length.
+const LENGTH_BYTES: usize = 8;
+
 /// How much a connection reads or writes before the other tasks get a turn.
 const STEP_BYTES: usize = 1 << 20;
 
 /// Small frames share a buffer of this size. A larger frame gets a buffer of its own.
 const BUFFER_BYTES: usize = 64 << 10;
+
+/// The least room in the buffer that is worth a read.
+const MIN_READ_BYTES: usize = BUFFER_BYTES / 16;
 
 /// The buffer for a frame grows by at most this much at a time, so that a wrong length in a head can't cause
 /// a huge allocation. The limit exceeds the largest event, because growing again may copy the buffer.
@@ -40,11 +46,13 @@ impl Output {
         // Append to the last buffer while it is small, so that small frames share one write.
         let mut buffer = self.buffers.pop_if(|last| last.len() < BUFFER_BYTES).unwrap_or_default();
         let start = buffer.len();
+        let length_field = start..start + LENGTH_BYTES;
         // The length is filled in once the body is encoded.
-        buffer.extend([[0; 8], number.to_le_bytes()].as_flattened());
+        let head = [[0; LENGTH_BYTES], number.to_le_bytes()];
+        buffer.extend(head.as_flattened());
         let mut buffer = encode(body, buffer);
-        let length = (buffer.len() - start - HEAD_BYTES) as u64;
-        buffer[start..start + 8].copy_from_slice(&length.to_le_bytes());
+        let body_bytes = (buffer.len() - start - HEAD_BYTES) as u64;
+        buffer[length_field].copy_from_slice(&body_bytes.to_le_bytes());
         self.buffers.push(buffer);
     }
 
@@ -59,7 +67,7 @@ impl Output {
         for buffer in self.buffers.drain(..) {
             for step in buffer.chunks(STEP_BYTES) {
                 socket.write_all(step).await?;
-                steps.advance(step.len()).await;
+                steps.yield_if_due(step.len()).await;
             }
         }
         socket.flush().await
@@ -73,21 +81,21 @@ struct Steps {
 }
 
 impl Steps {
-    async fn advance(&mut self, bytes: usize) {
+    /// Counts `bytes` as read or written, and lets the other tasks run after every `STEP_BYTES`.
+    async fn yield_if_due(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= STEP_BYTES {
             self.bytes = 0;
-            // tokio runs its timers before it continues this task, so the pings that are due get sent.
+            // tokio runs its timers before it resumes this task. So a long transfer doesn't hold up pings.
             yield_now().await;
         }
     }
 }
 
-/// Passes each frame's number and body to `receive`, until the connection fails. `heard` is called whenever
-/// bytes arrive.
+/// Passes each frame's number and body to `receive`, until the connection fails.
 pub(crate) async fn read(
     mut socket: impl AsyncRead + Unpin,
-    heard: impl Fn(),
+    on_bytes_read: impl Fn(),
     mut receive: impl FnMut(u64, Bytes),
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
@@ -99,23 +107,26 @@ pub(crate) async fn read(
         if read_bytes == 0 {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it has closed the connection"));
         }
-        heard();
-        steps.advance(read_bytes).await;
+        on_bytes_read();
+        steps.yield_if_due(read_bytes).await;
     }
 }
 
 /// Makes room in the buffer for the next read. `missing_bytes` is how much the next frame still lacks.
 fn make_room(buffer: &mut BytesMut, missing_bytes: usize) {
     let room = buffer.capacity() - buffer.len();
-    // Reserving may copy the buffer, so it waits until the room is too small for a useful read.
-    let smallest_read = BUFFER_BYTES / 16;
-    let useful_read = missing_bytes.clamp(smallest_read, BUFFER_BYTES);
-    if room < useful_read {
-        // Reserve a little more than a large frame needs. Otherwise the room would fall below `smallest_read`
-        // just before the frame is whole, and the large buffer would grow, and may be copied, once more.
-        let spare_bytes = if missing_bytes >= LARGE_BYTES { smallest_read } else { 0 };
-        buffer.reserve(missing_bytes.max(BUFFER_BYTES) + spare_bytes);
+    let next_read_bytes = missing_bytes.clamp(MIN_READ_BYTES, BUFFER_BYTES);
+    // Reserving may copy the buffer, so avoid it for as long as the next read fits.
+    if room >= next_read_bytes {
+        return;
     }
+    let mut wanted_room = missing_bytes.max(BUFFER_BYTES);
+    if missing_bytes >= LARGE_BYTES {
+        // Even the frame's last read needs `MIN_READ_BYTES` of room. Reserve that now, because reserving it
+        // later could copy the large buffer.
+        wanted_room += MIN_READ_BYTES;
+    }
+    buffer.reserve(wanted_room);
 }
 
 /// Removes the whole frames from the buffer, and passes them to `receive`. Returns how many bytes the next
@@ -128,8 +139,10 @@ fn receive_whole_frames(buffer: &mut BytesMut, receive: &mut impl FnMut(u64, Byt
         if buffer.len() < frame_bytes {
             return frame_bytes - buffer.len();
         }
-        receive(number, buffer.split_to(frame_bytes).freeze().slice(HEAD_BYTES..));
-        if frame_bytes > 16 * BUFFER_BYTES {
+        let body = buffer.split_to(frame_bytes).freeze().slice(HEAD_BYTES..);
+        receive(number, body);
+        let is_huge_frame = frame_bytes > 16 * BUFFER_BYTES;
+        if is_huge_frame {
             // Copy the remaining bytes into a new buffer. They share an allocation with the large frame, and
             // would keep that memory from being freed.
             *buffer = BytesMut::from(&buffer[..]);

@@ -38,9 +38,12 @@ impl Greeting {
     }
 }
 
+/// Sends `MAGIC`, the greeting's length, and the greeting.
 pub(crate) async fn write_greeting(socket: &mut Socket, greeting: &Greeting) -> io::Result<()> {
     let body = encode(greeting, Vec::new());
-    socket.write_all(&[&MAGIC[..], &(body.len() as u32).to_le_bytes(), &body].concat()).await?;
+    let length = (body.len() as u32).to_le_bytes();
+    let message = [&MAGIC[..], &length[..], &body[..]].concat();
+    socket.write_all(&message).await?;
     socket.flush().await
 }
 

@@ -73,10 +73,10 @@ impl Link {
         self.queue(|output| output.push(number, body));
     }
 
-    /// Like `send`, for a frame that may be large. Don't call it on the thread that runs the node's
-    /// connections, because the encoding may take long. It encodes before it takes the lock, so that pings
-    /// aren't held up.
+    /// Encodes and queues a frame that may be large. The encoding may take long, so don't call this on the
+    /// thread that runs the node's connections.
     pub(crate) fn send_large(&self, number: u64, body: &impl Serialize) {
+        // Encode before `queue` takes the link's lock, which is also needed to send pings.
         let mut frame = Output::default();
         frame.push(number, body);
         self.queue(|output| output.append(frame));
@@ -94,10 +94,10 @@ impl Link {
     pub(crate) fn begin_call(&self) -> (u64, Pending) {
         let (sender, reply) = oneshot::channel();
         let mut state = lock(&self.state);
-        // The first call gets the number 1, because 0 is for pings. On a closed link, `sender` is dropped
-        // instead of stored, so the future fails.
+        // The first call gets the number 1, because 0 is for pings.
         state.last_call += 1;
         let number = state.last_call;
+        // If the link is closed, `sender` is dropped, which makes the returned future fail.
         if !state.is_closed {
             state.calls.insert(number, sender);
         }
@@ -117,17 +117,17 @@ impl Link {
             return world.unblock(move || postcard::from_bytes(&request)).await;
         }
         let decoded = postcard::from_bytes(&request)?;
-        // Take the lock and release it at once, to wait until the earlier large requests are decoded. The
-        // wait can be long, because a disk that hangs can block all threads that could decode. So only Raft's
-        // messages wait.
+        // Only Raft's messages wait for their turn, because the wait can be long: a disk that hangs can block
+        // all the threads that decode large requests.
         if matches!(decoded, Request::Group(_, _, Call::Raft(..))) {
+            // The lock is released at once. Getting it shows that the earlier large requests are decoded.
             let _turn = self.raft_order.lock().await;
         }
         Ok(decoded)
     }
 
     /// Passes a reply to its caller.
-    pub(crate) fn settle(&self, number: u64, reply: Bytes) {
+    pub(crate) fn deliver_reply(&self, number: u64, reply: Bytes) {
         if let Some(caller) = lock(&self.state).calls.remove(&number) {
             // The caller may have lost interest.
             let _ = caller.send(reply);
@@ -139,25 +139,24 @@ impl Link {
     }
 
     /// Runs the connection until it fails, or the peer is silent for `timeout`, and returns the reason. Then
-    /// all its calls fail. `ping` makes the body of each ping, and `receive` gets the number and the body of
-    /// each frame that arrives.
+    /// all its calls fail. `receive` gets the number and the body of each frame that arrives.
     pub(crate) async fn run<P: Serialize>(
         &self,
         socket: Socket,
         timeout: Duration,
-        ping: impl Fn() -> P,
+        make_ping: impl Fn() -> P,
         receive: impl FnMut(u64, Bytes),
     ) -> io::Error {
         let _closing = CloseOnDrop(self);
         let (reader, writer) = tokio::io::split(socket);
         let silent_pings = AtomicU32::new(0);
         // Relaxed: only this task uses the counter.
-        let heard = || silent_pings.store(0, Ordering::Relaxed);
+        let reset_silence = || silent_pings.store(0, Ordering::Relaxed);
         tokio::select! {
             biased;
-            Err(error) = read(reader, heard, receive) => error,
+            Err(error) = read(reader, reset_silence, receive) => error,
             Err(error) = self.write(writer) => error,
-            () = self.ping_until_silent(&ping, timeout, &silent_pings) => {
+            () = self.ping_until_silent(&make_ping, timeout, &silent_pings) => {
                 io::Error::new(io::ErrorKind::TimedOut, "it doesn't respond")
             }
         }
@@ -167,13 +166,13 @@ impl Link {
     /// the pings, and the caller resets it whenever bytes arrive.
     async fn ping_until_silent<P: Serialize>(
         &self,
-        ping: &impl Fn() -> P,
+        make_ping: &impl Fn() -> P,
         timeout: Duration,
         silent_pings: &AtomicU32,
     ) {
         // Relaxed: only this task uses the counter.
         while silent_pings.fetch_add(1, Ordering::Relaxed) < MAX_SILENT_PINGS {
-            self.send(PING, &ping());
+            self.send(PING, &make_ping());
             tokio::time::sleep(timeout / MAX_SILENT_PINGS).await;
         }
     }
@@ -196,7 +195,7 @@ pub(crate) struct Pending(oneshot::Receiver<Bytes>);
 impl Pending {
     /// Waits for the reply, and leaves its decoding to the caller.
     pub(crate) async fn raw(self) -> io::Result<Bytes> {
-        self.0.await.map_err(|_| lost())
+        self.0.await.map_err(|_| not_connected())
     }
 }
 
@@ -204,7 +203,7 @@ impl Future for Pending {
     type Output = io::Result<Reply>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|reply| decode_reply(&reply.map_err(|_| lost())?))
+        Pin::new(&mut self.0).poll(context).map(|reply| decode_reply(&reply.map_err(|_| not_connected())?))
     }
 }
 
@@ -216,7 +215,7 @@ pub(crate) fn decode_reply(bytes: &[u8]) -> io::Result<Reply> {
     }
 }
 
-pub(crate) fn lost() -> io::Error {
+pub(crate) fn not_connected() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the other server can't be reached")
 }
 

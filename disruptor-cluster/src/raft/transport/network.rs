@@ -19,7 +19,7 @@ use openraft::raft::{
 use tokio::sync::Semaphore;
 
 use super::endpoint::Endpoint;
-use super::link::{Link, Pending, lost, unexpected};
+use super::link::{Link, Pending, not_connected, unexpected};
 use super::watchers::{Watcher, Watchers};
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
 use crate::raft::formats::types::{
@@ -42,7 +42,7 @@ pub(crate) struct Network {
     on_superseded: Arc<dyn Fn() + Send + Sync>,
     acknowledged: Arc<Mutex<BTreeMap<ReplicaId, Acknowledged>>>,
     /// Has one permit. The follower whose client holds it may trail: it gets its entries with a delay.
-    pub(super) trailing: Arc<Semaphore>,
+    pub(super) trailing_permit: Arc<Semaphore>,
 }
 
 /// How far a follower has acknowledged this replica's entries. A later vote outranks more entries.
@@ -68,7 +68,7 @@ impl Network {
             watchers,
             on_superseded: Arc::new(on_superseded),
             acknowledged: Arc::default(),
-            trailing: Arc::new(Semaphore::new(1)),
+            trailing_permit: Arc::new(Semaphore::new(1)),
         }
     }
 }
@@ -100,49 +100,52 @@ pub(super) fn unreachable(error: io::Error) -> Unreachable<Types> {
 impl Client {
     /// Returns the link to the target's node, which carries the calls. Fails if that node isn't connected.
     pub(super) fn link(&self) -> io::Result<Arc<Link>> {
-        Ok(Arc::clone(&self.network.endpoint.peers.get(self.disk)?.link))
+        Ok(Arc::clone(&self.network.endpoint.peers.connected_by_disk(self.disk)?.link))
     }
 
     pub(super) fn send(&self, link: &Link, message: Protocol) -> Pending {
         link.call(&self.request(message))
     }
 
-    /// Addresses a message to the target replica. The request names this replica's Raft group (`key`) and its
-    /// history, because replicas of different histories must not exchange votes or entries.
+    /// Addresses a message to the target replica. The request names this replica's Raft group (`key`) and the
+    /// id of its Raft log (`history`). Replicas whose log ids differ must not exchange votes or entries.
     pub(super) fn request(&self, message: Protocol) -> Request {
         let history = self.network.log.state().history;
         Request::Group(self.network.key.clone(), history, Call::Raft(self.target, message))
     }
 
     async fn call(&self, message: Protocol) -> io::Result<Reply> {
-        self.send(&*self.link()?, message).await.and_then(|reply| self.check(reply))
+        self.send(&*self.link()?, message).await.and_then(|reply| self.fail_if_superseded(reply))
     }
 
-    /// Returns the reply, unless it says that a newer Raft log has replaced this replica's. In that case,
-    /// this fails, and calls `on_superseded`, which orders the replica to reopen.
-    pub(super) fn check(&self, reply: Reply) -> io::Result<Reply> {
+    /// Returns `reply`, or fails if the reply says that a newer Raft log has replaced this replica's log.
+    /// `on_superseded` then makes the replica reopen.
+    pub(super) fn fail_if_superseded(&self, reply: Reply) -> io::Result<Reply> {
         if matches!(reply, Reply::Superseded) {
             (self.network.on_superseded)();
-            return Err(lost());
+            return Err(not_connected());
         }
         Ok(reply)
     }
 
     /// Returns the index after the last entry that the follower has acknowledged under this vote, or 0.
-    /// A later conflict below that index shows that the follower has lost entries.
-    pub(super) fn acknowledged(&self, vote: Ballot) -> u64 {
-        lock(&self.network.acknowledged)
-            .get(&self.target)
-            .filter(|it| it.vote == vote)
-            .map_or(0, |it| it.next)
+    pub(super) fn acknowledged_end(&self, vote: Ballot) -> u64 {
+        match lock(&self.network.acknowledged).get(&self.target) {
+            Some(recorded) if recorded.vote == vote => recorded.next,
+            _ => 0,
+        }
     }
 
-    /// Records that the follower has acknowledged the entries up to `last`. A reply with an earlier
-    /// vote, or with fewer entries under the same vote, changes nothing.
-    pub(super) fn acknowledge(&self, vote: Ballot, last: Option<Id>) {
-        let mut all = lock(&self.network.acknowledged);
-        let known = all.entry(self.target).or_default();
-        *known = (*known).max(Acknowledged { vote, next: next_index(last) });
+    /// Records that the follower has acknowledged the entries up to `last`, which the leader sent under
+    /// `vote`. What is recorded never moves backwards.
+    pub(super) fn record_acknowledged(&self, vote: Ballot, last: Option<Id>) {
+        let mut by_follower = lock(&self.network.acknowledged);
+        let recorded = by_follower.entry(self.target).or_default();
+        let reported = Acknowledged { vote, next: next_index(last) };
+        // A later `vote` always wins. With the same `vote`, the higher `next` index wins.
+        if reported >= *recorded {
+            *recorded = reported;
+        }
     }
 
     /// Asks the target replica for its vote. A pre-vote only asks whether it would grant one, and starts no
@@ -168,31 +171,30 @@ impl Client {
     /// state machine's summary, and no events. The follower copies the stream's files itself before it
     /// replies.
     async fn send_snapshot(&self, vote: Ballot, applied: Applied) -> io::Result<SnapshotResponse<Types>> {
-        // If the follower is away, this waits for it and then fails, so that openraft retries with a current
-        // snapshot.
-        self.require_presence().await?;
+        if !self.is_follower_present() {
+            self.wait_until_follower_present().await;
+            // The snapshot has aged during the wait. The error makes openraft retry with a current one.
+            return Err(not_connected());
+        }
         let last = applied.last;
         let Reply::Vote(their_vote) = self.call(Protocol::Snapshot { vote, applied }).await? else {
             return Err(unexpected());
         };
-        // The follower has accepted the snapshot only if it replies with this leader's vote. Otherwise it has
-        // acknowledged no entries.
-        let acknowledged = if their_vote == vote { last } else { None };
-        self.acknowledge(vote, acknowledged);
+        // A vote is a term with its leader. A follower that accepts the snapshot replies with our own `vote`.
+        let has_accepted = their_vote == vote;
+        let acknowledged = if has_accepted { last } else { None };
+        self.record_acknowledged(vote, acknowledged);
         Ok(SnapshotResponse::new(their_vote.into()))
     }
 
-    /// Succeeds if the follower is present. Otherwise waits until it returns, and then fails. A follower
-    /// shows that it is present by keeping a request open at its leader, and `watchers` records these
-    /// requests.
-    async fn require_presence(&self) -> io::Result<()> {
+    /// Whether the follower is present, which it shows by keeping a request open at its leader.
+    fn is_follower_present(&self) -> bool {
+        self.network.watchers.borrow().get(&self.target).is_some_and(Watcher::is_present)
+    }
+
+    async fn wait_until_follower_present(&self) {
         let is_present = |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
-        if is_present(&self.network.watchers.borrow()) {
-            return Ok(());
-        }
         let _ = self.network.watchers.subscribe().wait_for(is_present).await;
-        // The snapshot has aged during the wait. The error makes openraft retry with a current one.
-        Err(lost())
     }
 }
 
@@ -209,7 +211,8 @@ impl NetVote<Types> for Client {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_for_vote(request, false).await
+        let is_pre_vote = false;
+        self.ask_for_vote(request, is_pre_vote).await
     }
 
     async fn pre_vote(
@@ -217,7 +220,8 @@ impl NetVote<Types> for Client {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.ask_for_vote(request, true).await
+        let is_pre_vote = true;
+        self.ask_for_vote(request, is_pre_vote).await
     }
 }
 

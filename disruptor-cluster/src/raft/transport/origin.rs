@@ -44,17 +44,18 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// Sends a request to the leader's replica, and returns the future of its reply. `history` is the id of
-    /// the Raft log to which the request belongs.
+    /// Sends a request to the leader's replica, and returns the future of its reply. The request names the
+    /// Raft group (`self.key`) and the id of its Raft log (`self.history`).
     fn send(&self, call: Call) -> Pending {
         self.link.call(&Request::Group(self.key.clone(), Some(self.history), call))
     }
 
-    /// Sends a call to the origin, and waits for the encoded reply. Fails if the origin stops leading first.
+    /// Sends a request to the leader, and waits for the encoded reply. There is no timeout, because a slow
+    /// link or disk can take arbitrarily long.
     ///
-    /// There is no timeout, because a slow link or disk can take arbitrarily long. If the origin's disk
-    /// hangs, no reply comes, yet pings keep the connection alive. Without `wait_until_deposed`, this replica
-    /// would then wait forever, and it accepts nothing from a new leader while it waits.
+    /// Fails if the leader is deposed before it replies. This matters if the leader's disk hangs: no reply
+    /// comes, yet pings keep the connection alive. This replica must not wait forever then, because it
+    /// accepts nothing from a new leader while it waits.
     async fn call(&self, call: Call) -> io::Result<Bytes> {
         tokio::select! {
             biased;
@@ -65,11 +66,12 @@ impl Origin {
         }
     }
 
-    /// Returns once the origin no longer leads, or can't be reached. This asks with a survey, a request for a
-    /// replica's status, to which the origin can respond even while its disk hangs.
+    /// Returns once the node from which this replica copies no longer leads, or can't be reached.
     async fn wait_until_deposed(&self) {
         loop {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            // A survey asks for a replica's status, and gets a reply even while that replica's disk hangs.
+            // `is_first: true` would also prompt the replica to look for a leader.
             let reply = self.send(Call::Survey { is_first: false }).await;
             let leads = matches!(reply, Ok(Reply::Standing(standing)) if standing.is_leader);
             if !leads {
@@ -107,10 +109,11 @@ impl Origin {
         self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), start_of_page).await
     }
 
-    /// Whether the leader's stream continues this replica's, so that the replica can keep its events.
+    /// Whether the leader's stream is a continuation of this replica's stream, so that this replica can keep
+    /// its events.
     ///
-    /// A replica that has started over with a new id may have events that are only in its former Raft log.
-    /// `salvaged` describes the last of them, which the leader must have too. `None` omits that check.
+    /// `salvaged` is given if this replica has started over with a new id, and some of its events are only in
+    /// its former Raft log. `salvaged` describes the last of those events, which the leader must have too.
     pub(crate) async fn continues(
         &self,
         machine: &Machine,
@@ -120,7 +123,7 @@ impl Origin {
         // replies to `ReadIndex` once it has applied them all. The reply is decoded only to detect a refusal.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
         if let Some(salvaged) = salvaged
-            && !self.has_salvaged_events(machine, salvaged).await?
+            && !self.leader_has_salvaged_events(machine, salvaged).await?
         {
             return Ok(false);
         }
@@ -128,18 +131,17 @@ impl Origin {
         if end == 0 {
             return Ok(true);
         }
-        // If the leader has older events than this replica, the replica must start again with an empty
-        // stream: a copy only appends, so it couldn't add them in front.
-        if self.has_older_events(machine).await? {
+        // Copying can only append events. To get older ones, this replica must start with an empty stream.
+        if self.leader_has_older_events(machine).await? {
             return Ok(false);
         }
         // Each event includes its time, so streams that have diverged never match again. Comparing the last
         // event is therefore enough.
-        self.has_same_event(machine, end - 1).await
+        self.leader_has_same_event(machine, end - 1).await
     }
 
     /// Whether the leader has the last of the events that were salvaged from this replica's former log.
-    async fn has_salvaged_events(&self, machine: &Machine, salvaged: SalvagedEnd) -> io::Result<bool> {
+    async fn leader_has_salvaged_events(&self, machine: &Machine, salvaged: SalvagedEnd) -> io::Result<bool> {
         let last = salvaged.next - 1;
         let compare = move |_: &Shared, reply| {
             let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
@@ -150,14 +152,14 @@ impl Origin {
 
     /// Whether the leader still has old events that this replica lacks. While the two were apart, this
     /// replica's retention may have removed more than the leader's.
-    async fn has_older_events(&self, machine: &Machine) -> io::Result<bool> {
+    async fn leader_has_older_events(&self, machine: &Machine) -> io::Result<bool> {
         let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
         let leader_first = self.first_sequence(machine).await?;
         Ok(leader_first < own_first)
     }
 
     /// Whether the leader and this replica both have the event with this sequence, with the same bytes.
-    async fn has_same_event(&self, machine: &Machine, sequence: Sequence) -> io::Result<bool> {
+    async fn leader_has_same_event(&self, machine: &Machine, sequence: Sequence) -> io::Result<bool> {
         let compare = move |machine: &Shared, reply| {
             let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
             let own = machine.read_events(sequence, FEWEST_BYTES)?;
@@ -175,56 +177,57 @@ impl Origin {
     /// Copies the timers, events, dead letters and consumers that this replica lacks. Its stream stays marked
     /// as partial until the caller ends the catch-up.
     pub(crate) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
-        let oldest = self.first_sequence(machine).await?;
-        tracing::debug!(group = self.key.name, oldest, "copying the leader's stream");
+        let leader_oldest = self.first_sequence(machine).await?;
+        tracing::debug!(group = self.key.name, oldest = leader_oldest, "copying the leader's stream");
         machine.unblock(Shared::begin_catch_up).await?;
-        // Pending timers whose events the leader no longer has must be copied separately. They come first,
-        // because the events may show that one of them has fired.
-        if Self::needs_old_timers(machine, oldest).await? {
-            self.copy_timers(machine).await?;
+        // A timer normally arrives with the event that has set it. If the leader has removed that event, the
+        // timer is copied here. Do this before the events, because they may show that the timer has fired.
+        if Self::needs_old_timers(machine, leader_oldest).await? {
+            self.copy_old_timers(machine).await?;
         }
-        self.copy_events(machine, oldest).await?;
-        // No position may pass an event or a dead letter that this replica lacks. So fetch the consumers,
-        // then copy what the leader has added meanwhile, and write the consumers last.
+        self.copy_events(machine, leader_oldest).await?;
+        // A consumer's position must never be past an event or a dead letter that this replica lacks. So
+        // fetch the consumers, then copy what the leader has added meanwhile, and write the consumers last.
         let consumers = self.fetch_consumers(machine).await?;
-        self.copy_events(machine, oldest).await?;
+        self.copy_events(machine, leader_oldest).await?;
         self.copy_dead_letters(machine).await?;
         machine.unblock(|machine| machine.replace_consumers(consumers)).await
     }
 
-    /// Whether this replica needs the timers whose events the leader's retention has removed. `oldest` is the
-    /// first event that the leader still has.
-    async fn needs_old_timers(machine: &Machine, oldest: Sequence) -> io::Result<bool> {
+    /// Whether this replica must fetch the leader's *old timers*: those whose events the leader's retention
+    /// has removed. Every other timer arrives with its event.
+    async fn needs_old_timers(machine: &Machine, leader_oldest: Sequence) -> io::Result<bool> {
         let own_events = machine.unblock(|machine| machine.read_events(0, FEWEST_BYTES)).await?;
-        // A stream with events has its timers already.
+        // Only an empty replica lacks the old timers. A replica with events has them already.
         let is_empty = own_events.ends().is_empty();
-        let leader_has_removed_events = oldest > 0;
+        let leader_has_removed_events = leader_oldest > 0;
         Ok(is_empty && leader_has_removed_events)
     }
 
-    /// Copies the leader's pending timers whose events retention has removed. All other timers come with
-    /// their events.
-    async fn copy_timers(&self, machine: &Machine) -> io::Result<()> {
-        let add = |machine: &Shared, reply| {
+    /// Copies the leader's *old timers*: pending timers that were set by events that retention has since
+    /// removed. Every other timer arrives with the event that has set it.
+    async fn copy_old_timers(&self, machine: &Machine) -> io::Result<()> {
+        let add_timers = |machine: &Shared, reply| {
             let Reply::Timers(timers) = reply else { return Err(unexpected()) };
             machine.consumers.add_timers(&timers).map_err(io::Error::other)
         };
-        self.fetch(machine, Fetch::Timers, add).await
+        self.fetch(machine, Fetch::Timers, add_timers).await
     }
 
     /// Returns the names, positions and saved states of the leader's consumers, without storing them.
     async fn fetch_consumers(&self, machine: &Machine) -> io::Result<Consumers> {
-        // A fingerprint identifies a saved state that this replica has. The leader leaves those states out.
-        let known = machine.unblock(Shared::fingerprints).await?;
-        let take =
-            |_: &Shared, reply| if let Reply::Consumers(it) = reply { Ok(it) } else { Err(unexpected()) };
-        self.fetch(machine, Fetch::Consumers(known), take).await
+        // Send a fingerprint of each saved state that this replica has, so that the leader omits it.
+        let own_fingerprints = machine.unblock(Shared::fingerprints).await?;
+        let expect_consumers = |_: &Shared, reply| {
+            let Reply::Consumers(consumers) = reply else { return Err(unexpected()) };
+            Ok(consumers)
+        };
+        self.fetch(machine, Fetch::Consumers(own_fingerprints), expect_consumers).await
     }
 
-    /// Fetches all the leader's dead letters, until a reply is empty. `add_dead_letter` skips those that this
-    /// replica has already.
+    /// Fetches all the leader's dead letters, and adds those that this replica lacks.
     async fn copy_dead_letters(&self, machine: &Machine) -> io::Result<()> {
-        let add = |machine: &Shared, reply| {
+        let add_and_count = |machine: &Shared, reply| {
             let Reply::DeadLetters(letters) = reply else { return Err(unexpected()) };
             for letter in &letters {
                 machine.add_dead_letter(letter)?;
@@ -233,28 +236,31 @@ impl Origin {
         };
         let mut from = 0;
         loop {
-            match self.fetch(machine, Fetch::DeadLetters(from), add).await? {
-                0 => return Ok(()),
-                count => from += count as Sequence,
+            let count = self.fetch(machine, Fetch::DeadLetters(from), add_and_count).await?;
+            if count == 0 {
+                return Ok(());
             }
+            from += count as Sequence;
         }
     }
 
-    /// Copies pages of events, until a page reaches the end of the leader's stream. `oldest` is the first
-    /// event that the leader still has.
-    async fn copy_events(&self, machine: &Machine, oldest: Sequence) -> io::Result<()> {
-        let add = move |machine: &Shared, reply| {
+    /// Copies pages of events, until a page reaches the end of the leader's stream.
+    ///
+    /// `leader_oldest` is the first event that the leader still has. If this replica's disk is full,
+    /// `add_page` makes room by letting retention remove the events before that one.
+    async fn copy_events(&self, machine: &Machine, leader_oldest: Sequence) -> io::Result<()> {
+        let add_page = move |machine: &Shared, reply| {
             let Reply::Events(Events(batch), leader_end) = reply else { return Err(unexpected()) };
-            // `installing` holds the end of the leader's events during a copy, for reporting this replica's
-            // lag.
-            machine.state().installing = Some(leader_end);
-            machine.add_page(&batch, oldest)?;
-            Ok(batch.end() >= leader_end)
+            // Record where the leader's events end, so that this replica can report its lag during the copy.
+            machine.state().copying_up_to = Some(leader_end);
+            machine.add_page(&batch, leader_oldest)?;
+            let is_last_page = batch.end() >= leader_end;
+            Ok(is_last_page)
         };
         loop {
-            let page = Fetch::Events(machine.stream.committed(), PAGE_BYTES);
-            let has_all = self.fetch(machine, page, add).await?;
-            if has_all {
+            let next_page = Fetch::Events(machine.stream.committed(), PAGE_BYTES);
+            let is_last_page = self.fetch(machine, next_page, add_page).await?;
+            if is_last_page {
                 return Ok(());
             }
         }

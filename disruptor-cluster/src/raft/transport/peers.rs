@@ -8,7 +8,7 @@ use disruptor_engine::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::link::{Link, lost};
+use super::link::{Link, not_connected};
 use crate::raft::formats::types::{DiskId, Member};
 
 /// A node that this one can call.
@@ -27,7 +27,7 @@ pub(crate) struct Peers {
     pub(crate) connected: watch::Sender<BTreeMap<String, Arc<Peer>>>,
     pub(super) addresses: Mutex<BTreeMap<String, Address>>,
     /// When a connection last ended.
-    pub(crate) last_loss: Mutex<Option<Instant>>,
+    pub(crate) last_disconnect: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -35,15 +35,16 @@ pub(super) struct Address {
     /// Makes the task that dials this address try again at once.
     pub(super) retry: Arc<Notify>,
     /// When the peer with this address last dialled this node.
-    pub(super) heard: Option<Instant>,
+    pub(super) dialled_in_at: Option<Instant>,
     /// Why the last attempt to connect has failed.
     pub(super) failure: Option<io::Error>,
 }
 
 impl Peers {
     /// Returns the peer whose data directory has the id `disk`. Fails if that peer isn't connected.
-    pub(crate) fn get(&self, disk: DiskId) -> io::Result<Arc<Peer>> {
-        self.connected.borrow().values().find(|peer| peer.member.disk == disk).cloned().ok_or_else(lost)
+    pub(crate) fn connected_by_disk(&self, disk: DiskId) -> io::Result<Arc<Peer>> {
+        let connected = self.connected.borrow();
+        connected.values().find(|peer| peer.member.disk == disk).cloned().ok_or_else(not_connected)
     }
 
     /// Returns the connected peers. A peer that is connected under several addresses appears once.
@@ -53,7 +54,7 @@ impl Peers {
         by_disk.into_values().cloned().collect()
     }
 
-    pub(crate) fn named(&self, name: &str) -> Option<Arc<Peer>> {
+    pub(crate) fn connected_by_name(&self, name: &str) -> Option<Arc<Peer>> {
         self.connected.borrow().values().find(|peer| peer.member.name == name).cloned()
     }
 
@@ -66,11 +67,15 @@ impl Peers {
     /// Describes each address whose last attempt to connect has failed with an error that `is_wanted`
     /// accepts.
     pub(super) fn failures(&self, is_wanted: impl Fn(&io::Error) -> bool) -> Vec<String> {
-        let describe = |(address, it): (&String, &Address)| {
-            let error = it.failure.as_ref().filter(|error| is_wanted(error))?;
-            Some(format!("the peer at {address}: {error}"))
-        };
-        lock(&self.addresses).iter().filter_map(describe).collect()
+        let mut descriptions = Vec::new();
+        for (address, state) in lock(&self.addresses).iter() {
+            if let Some(error) = &state.failure
+                && is_wanted(error)
+            {
+                descriptions.push(format!("the peer at {address}: {error}"));
+            }
+        }
+        descriptions
     }
 
     /// Changes what is known of an address. Does nothing if this node doesn't dial that address.

@@ -19,16 +19,20 @@ const WATCH_GAP: Duration = Duration::from_millis(100);
 pub(crate) struct Watcher {
     pub(crate) member: Member,
     pub(crate) report: Report,
-    /// Identifies its latest call.
-    pub(crate) call: u64,
+    /// A random number that tells its latest call from its other ones.
+    pub(crate) call_id: u64,
     /// When that call ended, or `None` while it is open.
-    pub(crate) left: Option<Instant>,
+    pub(crate) call_ended_at: Option<Instant>,
 }
 
 impl Watcher {
+    pub(crate) fn has_open_call(&self) -> bool {
+        self.call_ended_at.is_none()
+    }
+
     /// Whether the follower has a call open, or had one within the last `WATCH_GAP`.
     pub(crate) fn is_present(&self) -> bool {
-        self.left.is_none_or(|left| left.elapsed() < WATCH_GAP)
+        self.call_ended_at.is_none_or(|ended_at| ended_at.elapsed() < WATCH_GAP)
     }
 }
 

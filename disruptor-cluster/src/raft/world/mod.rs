@@ -55,7 +55,9 @@ pub(crate) trait World: Send + Sync {
     /// Returns the directory's creation time in nanoseconds, if the file system records it. A copy of the
     /// directory has another creation time, so this tells the two apart.
     fn birth(&self, directory: &Path) -> Option<u64> {
-        Some(directory.metadata().ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos() as u64)
+        let created = directory.metadata().ok()?.created().ok()?;
+        let since_1970 = created.duration_since(UNIX_EPOCH).ok()?;
+        Some(since_1970.as_nanos() as u64)
     }
 }
 
@@ -66,11 +68,16 @@ impl dyn World {
         &self,
         job: F,
     ) -> impl Future<Output = T> + Send + use<T, F> {
-        let (sender, result) = oneshot::channel();
-        self.run(Box::new(move || drop(sender.send(catch_unwind(AssertUnwindSafe(job))))));
+        let (sender, receiver) = oneshot::channel();
+        self.run(Box::new(move || {
+            let value_or_panic = catch_unwind(AssertUnwindSafe(job));
+            // The send fails only if the future was dropped.
+            drop(sender.send(value_or_panic));
+        }));
         async move {
-            match result.await {
-                Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
+            match receiver.await {
+                Ok(Ok(value)) => value,
+                Ok(Err(panic)) => resume_unwind(panic),
                 // The job was dropped without running. So the runtime is shutting down, and will drop this
                 // task, too.
                 Err(_) => std::future::pending().await,

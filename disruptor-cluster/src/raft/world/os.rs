@@ -64,9 +64,11 @@ async fn connect_to_any(
 }
 
 impl World for Os {
+    /// Looks up `address`, and returns an `Opening`: a second future, which makes the connection. The caller
+    /// puts its timeout only on the `Opening`, so a slow lookup doesn't count against it.
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Opening>> {
         Box::pin(async move {
-            // If the lookup fails, the addresses from an earlier one are used.
+            // `look_up` stores its result in `resolved`. If it fails, an earlier result there is used.
             let lookup_error = self.look_up(address).await.err();
             let found = lock(&self.resolved).get(address).cloned().unwrap_or_default();
             if found.is_empty() {
@@ -79,7 +81,6 @@ impl World for Os {
                     "it isn't on loopback, so set `secrets`",
                 ));
             }
-            // Connect in a second future, so that the caller's timeout doesn't cover the lookup.
             Ok(connect_to_any(found, lookup_error, tls).boxed())
         })
     }
@@ -88,16 +89,17 @@ impl World for Os {
     /// machine.
     fn obstacle(&self) -> Option<String> {
         let own = self.listener.local_addr().ok()?.ip();
-        let has_remote_peer = lock(&self.resolved).values().flatten().any(|it| !it.ip().is_loopback());
+        let has_remote_peer = lock(&self.resolved).values().flatten().any(|peer| !peer.ip().is_loopback());
+        let is_hidden_from_peer = own.is_loopback() && has_remote_peer;
         // Once a connection has been accepted, loopback is no obstacle: a proxy on this machine may pass the
         // connections on.
-        let is_hidden = own.is_loopback() && has_remote_peer && !self.has_accepted.load(Ordering::Relaxed);
-        is_hidden.then(|| {
-            format!(
-                "this server listens on the loopback address {own}, which other machines can't reach; make its \
-                 name in `peers` resolve to its network address, for example in /etc/hosts"
-            )
-        })
+        if !is_hidden_from_peer || self.has_accepted.load(Ordering::Relaxed) {
+            return None;
+        }
+        Some(format!(
+            "this server listens on the loopback address {own}, which other machines can't reach; make its \
+             name in `peers` resolve to its network address, for example in /etc/hosts"
+        ))
     }
 
     fn accept(&self) -> BoxFuture<'_, io::Result<Opening>> {

@@ -31,14 +31,14 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
-    /// Sets up both ends of TLS, each of which presents its key and checks the other's. Returns `None` if
-    /// there is no secret.
+    /// Sets up TLS for dialling and for accepting. In both roles, this node presents the key of its first
+    /// secret, and accepts a peer with the key of any of the `secrets`. Returns `None` if there is no secret.
     #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
     pub(crate) fn new(secrets: &[Secret]) -> Option<Self> {
-        let own = Arc::new(key(secrets.first()?));
+        let own = Arc::new(derive_key(secrets.first()?));
         let provider = Arc::new(ring::default_provider());
-        // The public keys that a peer may present. `cert` holds one raw public key, and no certificate.
-        let keys = secrets.iter().flat_map(|secret| key(secret).cert).collect();
+        // The public keys that a peer may present. Despite its name, `cert` holds one raw public key.
+        let keys = secrets.iter().flat_map(|secret| derive_key(secret).cert).collect();
         let verifier = Arc::new(Verifier { keys, algorithms: provider.signature_verification_algorithms });
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
@@ -69,13 +69,13 @@ impl Tls {
 }
 
 /// Derives an Ed25519 key pair from a secret. The raw public key takes the place of a certificate.
-fn key(secret: &Secret) -> CertifiedKey {
+fn derive_key(secret: &Secret) -> CertifiedKey {
     // The derived 32 bytes are the private key's seed. rustls takes the key in the PKCS #8 format.
     let der =
         PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &secret.derive(b"disruptor-cluster raft")].concat());
-    let key = ring::sign::any_eddsa_type(&der).expect("any 32 bytes are a seed");
-    let public = key.public_key().expect("ring knows the public key").to_vec();
-    CertifiedKey::new(vec![public.into()], key)
+    let private = ring::sign::any_eddsa_type(&der).expect("any 32 bytes are a seed");
+    let public = private.public_key().expect("ring knows the public key").to_vec();
+    CertifiedKey::new(vec![public.into()], private)
 }
 
 #[derive(Debug)]

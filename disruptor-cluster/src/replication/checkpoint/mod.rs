@@ -48,17 +48,20 @@ impl NatsRank {
     pub(crate) const LOST: Self =
         Self { ballot: (0, 0), end: 0, was_leader: false, record: u64::MAX, epoch: 0 };
 
-    /// Whether this rank comes from a term that the replica has caught up with. The ballot is `(0, 0)`
-    /// instead if the rank is `LOST`, if the replica has never caught up, or if it has given up its rank
-    /// after losing events.
+    /// Whether this rank comes from a leader's term that the replica has caught up with.
+    ///
+    /// Every other rank has the lowest ballot, like `LOST`. A replica has such a rank if its term is unknown,
+    /// if it has never caught up, or if it has given up its rank after losing events.
     pub(crate) fn is_from_term(self) -> bool {
         self.ballot != Self::LOST.ballot
     }
 
-    /// Whether this replica may have acknowledged events that the replica with the `highest` rank lacks.
+    /// `self` and `highest` are the ranks of two replicas. Returns whether this replica may have acknowledged
+    /// an event that `highest` lacks. A rank's `end` is the sequence after its replica's last event.
     pub(crate) fn may_exceed(self, highest: Self) -> bool {
         if self.is_from_term() {
-            // Ranks from terms are comparable, so `highest` has every event that this replica acknowledged.
+            // This replica has caught up with a known term, so the order of the ranks is reliable: `highest`
+            // has every event that this replica acknowledged.
             return false;
         }
         let is_lost = self.record == Self::LOST.record;
@@ -87,7 +90,8 @@ pub(crate) struct NatsCheckpoint {
     #[serde(rename = "log_id")]
     pub(crate) id: u64,
     /// The number of the last log record that has been applied to the stream on disk.
-    pub(crate) log: u64,
+    #[serde(rename = "log")]
+    pub(crate) last_record: u64,
     /// The sequence after the last event up to that record.
     pub(crate) next: Sequence,
     /// The last leader up to that record.
@@ -109,8 +113,8 @@ pub(crate) struct NatsCheckpoint {
     pub(crate) rank: Ballot,
     /// The number of the last record that this replica applied in the term of its rank, once it has accepted
     /// a later term.
-    #[serde(default)]
-    pub(crate) ranked_log: u64,
+    #[serde(default, rename = "ranked_log")]
+    pub(crate) last_record_of_earlier_term: u64,
     /// Whether an earlier term had enough voters for a quorum.
     #[serde(default)]
     pub(crate) had_quorum: bool,
@@ -118,8 +122,8 @@ pub(crate) struct NatsCheckpoint {
     #[serde(default)]
     pub(crate) divergence: Option<Divergence>,
     /// The id of the last term that this node has won.
-    #[serde(default)]
-    pub(crate) won: u64,
+    #[serde(default, rename = "won")]
+    pub(crate) last_won_term: u64,
     /// The position of each consumer, as recorded in the log.
     #[serde(default)]
     pub(crate) positions: BTreeMap<String, Sequence>,
@@ -128,8 +132,8 @@ pub(crate) struct NatsCheckpoint {
     #[serde(default)]
     pub(crate) large_states: BTreeMap<String, Sequence>,
     /// How many of this replica's dead letters, counting from the oldest, are known to be in the log.
-    #[serde(default)]
-    pub(crate) dead_letters: Sequence,
+    #[serde(default, rename = "dead_letters")]
+    pub(crate) dead_letters_in_log: Sequence,
 }
 
 impl NatsCheckpoint {
@@ -137,84 +141,82 @@ impl NatsCheckpoint {
         self.leader.as_ref().map_or(0, |leader| leader.epoch)
     }
 
-    /// Returns the ballot of the last term that this replica has accepted. Leaders of earlier versions send
-    /// no terms, and the ballot is then made from the last leader's epoch.
-    pub(crate) fn ballot(&self) -> Ballot {
+    /// Returns the ballot (the sort key) of the last term that this replica has accepted. A leader that runs
+    /// an earlier release sends no term, so the ballot is then made from that leader's epoch.
+    pub(crate) fn accepted_ballot(&self) -> Ballot {
         self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
     }
 
-    /// Returns the ballot by which elections rank this replica's [`History`](term::History).
+    /// Returns the ballot (a term's sort key) by which elections rank this replica's
+    /// [`History`](term::History).
     ///
-    /// A term's ballot counts only once this replica has caught up with the term, and the term is
-    /// established. With `quorum` consistency, that means that a majority has accepted it.
+    /// A term counts only once this replica has caught up with it, and enough replicas have accepted it (a
+    /// majority, with `quorum` consistency). So the result may belong to an earlier term than `self.term`.
     pub(crate) fn rank(&self) -> Ballot {
         match self.term {
-            // If the last term doesn't count yet, this is the ballot of an earlier term.
             Some(_) => self.rank,
-            // Leaders of earlier versions send no terms, so only the last leader's epoch counts.
-            None => self.ballot(),
+            // A leader that runs an earlier release sends no term, so only that leader's epoch counts.
+            None => self.accepted_ballot(),
         }
     }
 
-    /// Returns the key by which replicas that come from NATS are compared, or `None` if this replica has
-    /// never had a leader on NATS.
+    /// Returns the rank by which the replicas are compared when their cluster moves from NATS to Raft.
+    /// Returns `None` if this replica has never had a leader on NATS.
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
         let leader = self.leader.as_ref()?;
         if self.divergence.is_some() {
-            // Two replicas have acknowledged different events. Having the later term then doesn't prove that
-            // a replica has all acknowledged events, so this one is ranked as if its term were unknown.
+            // Two replicas have acknowledged different events, so even the replica with the latest term may
+            // lack some. `LOST` says that this replica can't be ranked by its term.
             return Some(NatsRank { epoch: leader.epoch, ..NatsRank::LOST });
         }
         let rank = self.rank();
         Some(NatsRank {
             ballot: (rank.generation, rank.epoch),
-            // Only the journal knows the end, which `ending_at` fills in later.
+            // A placeholder. Only the journal knows where the events end, so `ending_at` sets this later.
             end: 0,
-            // Having led the last term counts only if the rank comes from that term.
-            was_leader: self.is_leader() && self.is_ranked(),
-            record: self.record(),
+            // `is_leader` is about the last term, so it doesn't count while `rank` is an earlier term's.
+            was_leader: self.is_leader() && self.is_ranked_by_last_term(),
+            record: self.ranked_record(),
             epoch: leader.epoch,
         })
     }
 
-    /// Whether this replica's rank comes from its last term. That is so once the term is established, and
-    /// this replica has all the events that the term's leader had when elected.
-    pub(crate) fn is_ranked(&self) -> bool {
-        self.rank() == self.ballot()
+    /// Whether elections rank this replica by the last term that it has accepted, and not by an earlier term.
+    /// They do once enough replicas have accepted that term, and this replica has all the events that the
+    /// term's leader had when elected.
+    pub(crate) fn is_ranked_by_last_term(&self) -> bool {
+        self.rank() == self.accepted_ballot()
     }
 
-    /// Returns the number of the last log record that counts for this replica in elections. Comparing events
-    /// isn't enough, because some records add none, such as notes and changes of the voters.
-    pub(crate) fn record(&self) -> u64 {
-        if self.is_ranked() {
-            self.log
-        } else {
-            // The rank still comes from an earlier term, so take the last record of that term.
-            self.ranked_log
-        }
+    /// Returns the number of this replica's last log record, as elections see it. While elections still rank
+    /// the replica by an earlier term, the records of later terms don't count.
+    ///
+    /// Elections compare records as well as events, because some records add no event, such as a change of
+    /// the voters.
+    pub(crate) fn ranked_record(&self) -> u64 {
+        if self.is_ranked_by_last_term() { self.last_record } else { self.last_record_of_earlier_term }
     }
 
     /// Whether the log names this node as its last leader.
     pub(crate) fn is_leader(&self) -> bool {
         match &self.term {
-            // `won` is the id of the last term for which this node was elected.
-            Some(term) => term.id == self.won,
-            // Leaders of earlier versions send no terms. `instance` identifies a replica's directory.
+            Some(term) => term.id == self.last_won_term,
+            // A leader that runs an earlier release sends no term. So compare the ids of the directories.
             None => self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance),
         }
     }
 
     /// Reads `replica.json` in this directory. If the file is missing, creates it for a new replica of the
     /// log `id`.
-    pub(crate) fn read(directory: &Path, id: u64) -> Result<Self, Error> {
-        match Self::stored(directory)? {
+    pub(crate) fn read_or_create(directory: &Path, id: u64) -> Result<Self, Error> {
+        match Self::read_if_exists(directory)? {
             Some(stored) => Ok(stored),
             None => Self::create(directory, id),
         }
     }
 
-    /// Writes `replica.json` for a new replica of the log `id`, with a random instance. Any existing file is
-    /// replaced.
+    /// Writes `replica.json` for a new replica of the log `id`, and replaces any existing file. The directory
+    /// gets a random id of its own, `instance`.
     pub(crate) fn create(directory: &Path, id: u64) -> Result<Self, Error> {
         let new = Self { instance: fastrand::u64(1..), id, ..Self::default() };
         new.write(directory)?;
@@ -222,7 +224,7 @@ impl NatsCheckpoint {
     }
 
     /// Reads the file in this directory, if there is one.
-    pub(crate) fn stored(directory: &Path) -> Result<Option<Self>, Error> {
+    pub(crate) fn read_if_exists(directory: &Path) -> Result<Option<Self>, Error> {
         let path = directory.join(FILE);
         let failed = |reason: String| Error::Place { path: path.clone(), reason };
         match files::read_sealed(&path) {

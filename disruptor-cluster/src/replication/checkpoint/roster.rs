@@ -33,7 +33,7 @@ impl Roster {
 
     /// Whether the replica with this node name and instance is a voter. If the instance is unknown to the
     /// caller or to the roster, the name alone decides.
-    pub(crate) fn has(&self, node: &str, instance: Option<u64>) -> bool {
+    pub(crate) fn gives_vote_to(&self, node: &str, instance: Option<u64>) -> bool {
         if !self.has_name(node) {
             return false;
         }
@@ -43,37 +43,39 @@ impl Roster {
         }
     }
 
-    /// Whether the roster has this node's name and, if `instance` is given, that instance too. Unlike `has`,
-    /// this is false if the roster has yet to record the instance.
-    pub(crate) fn records(&self, node: &str, instance: Option<u64>) -> bool {
-        self.has_name(node) && instance.is_none_or(|it| self.instances.get(node) == Some(&it))
+    /// Whether `node` is a voter's name, and the roster has recorded `instance` (the id of a replica's
+    /// directory) for that voter. If `instance` is `None`, only the name is checked.
+    pub(crate) fn has_recorded(&self, node: &str, instance: Option<u64>) -> bool {
+        self.has_name(node) && instance.is_none_or(|given| self.instances.get(node) == Some(&given))
     }
 
-    /// Whether `node` is a voter's name, but the roster has another instance for it, as after the node's disk
-    /// was emptied.
-    pub(crate) fn is_lost(&self, node: &str, instance: u64) -> bool {
-        self.has_name(node) && !self.has(node, Some(instance))
+    /// Whether `node` is a voter's name, but the vote belongs to a directory with another id than `instance`.
+    /// That happens after the node's disk was emptied.
+    pub(crate) fn has_other_instance_for(&self, node: &str, instance: u64) -> bool {
+        self.has_name(node) && !self.gives_vote_to(node, Some(instance))
     }
 
-    /// Whether some voter may run an earlier release of this software. Such a release reports no instance, so
-    /// this is true if any voter's instance is missing, even if it just isn't recorded yet.
+    /// Whether some voter may run an earlier release of this software, which doesn't report the id of its
+    /// directory (its *instance*). This is also true if a voter's instance just isn't recorded yet.
     pub(crate) fn has_earlier_version(&self) -> bool {
         self.instances.len() < self.names.len()
     }
 
-    /// Returns the name under which the roster has this `instance`, if the replica's node is now called
-    /// `node` and has no vote under that name. A copy of a voter's directory has the same instance, so this
-    /// can't tell a renamed voter from its clone.
+    /// If `node` is a voter that was renamed, returns its old name, which the roster still has.
+    ///
+    /// The voter is recognised by `instance`, the id of its directory. A copy of the directory has the same
+    /// id, so a clone of a voter also looks like a renamed voter.
     pub(crate) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
-        let (recorded_name, _) = self.instances.iter().find(|(_, known)| Some(**known) == instance)?;
-        let votes_under_current_name = self.has(node, instance);
+        let instance = instance?;
+        let (recorded_name, _) = self.instances.iter().find(|(_, recorded)| **recorded == instance)?;
+        let votes_under_current_name = self.gives_vote_to(node, Some(instance));
         if votes_under_current_name { None } else { Some(recorded_name.as_str()) }
     }
 
-    /// Returns the roster with the voters renamed. Every vote stays with its replica. `current` maps a
-    /// voter's name in the roster to the name that its node has now, or to `None` if that name is unknown.
-    pub(crate) fn renamed<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Self {
-        let names = self.new_names(current);
+    /// Returns the roster with the voters renamed. Every vote stays with its replica. `current_name_of` maps
+    /// a voter's name in the roster to its current name, or to `None` if that is unknown.
+    pub(crate) fn renamed<'a>(&self, current_name_of: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let names = self.new_names(current_name_of);
         let mut instances = BTreeMap::new();
         for (old_name, new_name) in self.names.iter().zip(&names) {
             if let Some(instance) = self.instances.get(old_name) {
@@ -83,17 +85,16 @@ impl Roster {
         Self { names, instances }
     }
 
-    /// Returns each voter's new name, in the order of `self.names`. `current` is as in `renamed`. A voter for
-    /// which it returns `None` keeps its name, unless another voter takes that name.
-    fn new_names<'a>(&self, current: impl Fn(&str) -> Option<&'a str>) -> Vec<String> {
+    /// Returns each voter's new name, in the order of `self.names`. The result has no duplicates.
+    fn new_names<'a>(&self, current_name_of: impl Fn(&str) -> Option<&'a str>) -> Vec<String> {
         let mut names = self.names.clone();
-        for (voter, old_name) in self.names.iter().enumerate() {
-            let Some(new_name) = current(old_name) else { continue };
+        for (index, old_name) in self.names.iter().enumerate() {
+            let Some(new_name) = current_name_of(old_name) else { continue };
             match names.iter().position(|name| name == new_name) {
-                // `owner` has the wanted name so far. No two voters may share a name, so `owner` gets the
-                // name that `voter` gives up. If `voter` already has the wanted name, this changes nothing.
-                Some(owner) => names.swap(voter, owner),
-                None => new_name.clone_into(&mut names[voter]),
+                // Some voter has `new_name` already. Swap names with that voter, so that no name appears
+                // twice. If that voter is this one, the swap changes nothing.
+                Some(taken_at) => names.swap(index, taken_at),
+                None => new_name.clone_into(&mut names[index]),
             }
         }
         names
@@ -105,7 +106,9 @@ impl Roster {
         if !self.has_name(node) {
             self.names.push(node.to_owned());
         }
-        self.instances.extend(instance.map(|it| (node.to_owned(), it)));
+        if let Some(instance) = instance {
+            self.instances.insert(node.to_owned(), instance);
+        }
         self
     }
 

@@ -74,11 +74,13 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether a replica may accept this term before a majority has accepted it. `history` is the replica's
-    /// history, and `record` the number of its last record. The replica must not be ahead of where the leader
-    /// was at its election. If it is, the leader may lack acknowledged events or notes.
-    pub(crate) fn admits(&self, history: History, record: u64) -> bool {
-        // With too few voters for a quorum, the log alone decides who leads.
+    /// Whether a replica may accept this term while no majority has accepted it yet. `history` sums up the
+    /// replica's events, and `last_record` is the number of the last log record that counts for it.
+    ///
+    /// The replica must not be ahead of where the leader was at its election (`basis` and `basis_record`).
+    /// Otherwise the leader may lack something that was acknowledged.
+    pub(crate) fn is_acceptable_before_majority(&self, history: History, last_record: u64) -> bool {
+        // With so few voters, no majority is required: the log in NATS alone decides who leads.
         if self.voters.len() < MIN_QUORUM_VOTERS {
             return true;
         }
@@ -87,7 +89,7 @@ impl Term {
         let leader_record = self.basis_record.unwrap_or(u64::MAX);
         let leader_when_elected = (self.basis, leader_record);
         // The records matter only if the histories are equal.
-        (history, record) <= leader_when_elected
+        (history, last_record) <= leader_when_elected
     }
 }
 
@@ -102,8 +104,8 @@ pub(crate) mod first_fields {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Term, D::Error> {
-        // The encoding has only the voters' names, and no `basis_record`. The result therefore looks like a
-        // term from an earlier release.
+        // The encoding lacks `basis_record`, and has nothing about the voters but their names. So the result
+        // looks like a term from an earlier release.
         let (ballot, id, basis, names, is_rebuild) = Deserialize::deserialize(from)?;
         Ok(Term { ballot, id, basis, basis_record: None, voters: Roster::named(names), is_rebuild })
     }
@@ -122,12 +124,13 @@ pub(crate) struct Divergence {
 }
 
 impl Divergence {
-    /// Whether the term with this ballot ends the divergence, because an operator has resolved the stream.
+    /// Whether the term with this ballot ends the divergence. That takes a *resolve*, in which an operator
+    /// chooses the replica whose events count. Epochs serve as a clock here: a higher epoch is later.
     pub(crate) fn is_resolved_by(&self, ballot: Ballot) -> bool {
         // A ballot's `generation` is the epoch of the last resolve that its term knows of.
         let epoch_of_resolve = ballot.generation;
         let diverged_term = self.ballot;
-        // A resolve that the diverged term already knew of can't be the answer to this divergence.
+        // If the diverged term already knew of the resolve, then the resolve came before this divergence.
         let is_new_resolve = epoch_of_resolve > diverged_term.generation;
         // An operator who resolved before the diverged term began didn't know about that term's events.
         let is_after_term_began = epoch_of_resolve > diverged_term.epoch;

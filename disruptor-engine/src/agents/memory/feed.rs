@@ -32,29 +32,31 @@ const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// How often the ring is polled while messages wait in the outbox.
 const OUTBOX_PAUSE: Duration = Duration::from_micros(50);
 
+/// The value of `Batch::began_nanos` before the batch's first message. No real batch begins at this time.
+const NOT_BEGUN: u64 = 0;
+
 /// Everything that the supervisor of one agent needs.
-pub(crate) struct Place<M: MessageType> {
+pub(crate) struct Setup<M: MessageType> {
     pub(crate) settings: Arc<Settings<M>>,
     pub(crate) route: Route<M>,
     pub(crate) output: Output<M>,
     pub(crate) shared: Arc<Shared>,
     /// The agents directly or indirectly upstream. Their dead letters are withheld from this agent.
-    pub(crate) before: Vec<Arc<Shared>>,
-    /// The number of slots in the ring.
-    pub(crate) ring: usize,
+    pub(crate) upstream: Vec<Arc<Shared>>,
+    pub(crate) ring_slots: usize,
     pub(crate) notes: Arc<Notes>,
     /// The agent's last saved state.
-    pub(crate) state: Option<Vec<u8>>,
+    pub(crate) snapshot: Option<Vec<u8>>,
     /// A dead-lettered message that the poller will deliver again, with the reason.
-    pub(crate) dead: Option<(Sequence, String)>,
+    pub(crate) unreported_dead_letter: Option<(Sequence, String)>,
     /// Present if the agent handles urgent messages first.
     pub(crate) overtaking: Option<Overtaking>,
 }
 
-impl<M: MessageType> Place<M> {
+impl<M: MessageType> Setup<M> {
     /// Returns the urgent message to handle before the message at `position`.
     fn next_urgent(&self, position: Sequence) -> Option<Sequence> {
-        self.overtaking.as_ref()?.next(&self.notes, &self.settings.name, position)
+        self.overtaking.as_ref()?.next_urgent(&self.notes, &self.settings.name, position)
     }
 }
 
@@ -68,20 +70,21 @@ pub(crate) enum End {
 
 /// Restores the state of a new agent, and feeds it messages until it fails, or is told to stop or reload.
 pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
-    place: &mut Place<M>,
+    setup: &mut Setup<M>,
     mut agent: A,
     poller: &mut AgentPoller<M>,
 ) -> Result<End, BoxError> {
-    let mut feed = Feed::restore(place, &mut agent)?;
-    let mut rests = poller.rests();
+    let mut feed = Feed::restore(setup, &mut agent)?;
+    let mut rest_state = poller.rests();
     let mut was_last_poll_busy = false;
-    while !feed.place.shared.stops() {
-        let is_outbox_empty = feed.place.output.flush()?;
+    while !feed.setup.shared.is_told_to_stop() {
+        let is_outbox_empty = feed.setup.output.flush_outbox()?;
         match feed.handle_batch(poller)? {
             Found::Messages { count, control } => {
-                // After a short batch, a brief rest may let more messages gather for the next one.
-                if count < MAX_BATCH_MESSAGES {
-                    poller.rest(&mut rests, count, was_last_poll_busy);
+                let is_short_batch = count < MAX_BATCH_MESSAGES;
+                if is_short_batch {
+                    // `rest` may pause briefly, so that more messages gather for the next batch.
+                    poller.rest(&mut rest_state, count, was_last_poll_busy);
                 }
                 was_last_poll_busy = true;
                 if let Some(end) = feed.end_batch(control) {
@@ -111,41 +114,40 @@ enum Found {
 
 /// An agent, with what its loop remembers from one batch to the next.
 struct Feed<'a, M: MessageType, A> {
-    place: &'a mut Place<M>,
+    setup: &'a mut Setup<M>,
     agent: &'a mut A,
     /// True if the agent gets every message, and none overtakes another.
     gets_all_in_order: bool,
     has_state: bool,
-    /// The number of messages since the state was saved.
-    since_saved: u64,
+    messages_since_snapshot: u64,
 }
 
 impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     /// Loads the last saved state, if any, into a new agent.
-    fn restore(place: &'a mut Place<M>, agent: &'a mut A) -> Result<Self, BoxError> {
+    fn restore(setup: &'a mut Setup<M>, agent: &'a mut A) -> Result<Self, BoxError> {
         // If nothing is saved yet, ask the agent: `save` returns `None` if it has no state.
-        let has_state = place.state.is_some() || agent.save().is_some();
-        // This fails if an agent with state shares its messages among its workers by load.
-        place.route.check(has_state)?;
-        if let Some(state) = &place.state {
-            agent.load(state)?;
+        let has_state = setup.snapshot.is_some() || agent.save().is_some();
+        setup.route.refuse_state_if_by_load(has_state)?;
+        if let Some(snapshot) = &setup.snapshot {
+            agent.load(snapshot)?;
         }
-        // An agent with upstream agents may miss messages, because it doesn't get their dead letters.
-        let has_upstream = !place.before.is_empty();
-        let gets_all_in_order = !has_upstream && place.route.takes_all() && place.overtaking.is_none();
-        Ok(Self { place, agent, gets_all_in_order, has_state, since_saved: 0 })
+        // Two things can withhold a message from this agent: an upstream agent, by making the message a dead
+        // letter, and `route`, which filters messages and divides them among the workers.
+        let gets_all = setup.upstream.is_empty() && setup.route.takes_all();
+        let gets_all_in_order = gets_all && setup.overtaking.is_none();
+        Ok(Self { setup, agent, gets_all_in_order, has_state, messages_since_snapshot: 0 })
     }
 
     /// Handles the urgent messages, and then the next batch of the ring. Fails if the agent does.
     #[inline]
     fn handle_batch(&mut self, poller: &mut AgentPoller<M>) -> Result<Found, BoxError> {
-        let shared = Arc::clone(&self.place.shared);
-        let has_dead_letter_to_report = self.place.dead.is_some();
-        // A simple agent needs no checks for most messages, so `deliver` can take its fast path.
-        let is_simple = self.gets_all_in_order && !self.has_state && !has_dead_letter_to_report;
+        let shared = Arc::clone(&self.setup.shared);
+        let has_dead_letter_to_report = self.setup.unreported_dead_letter.is_some();
+        let allows_fast_path = self.gets_all_in_order && !self.has_state && !has_dead_letter_to_report;
         let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
-        let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.deliver(is_simple));
+        let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.poll_callback(allows_fast_path));
+        // A command for this agent, such as `Pause`, ends the batch, and is left in `batch.control`.
         let control = batch.control;
         // Dropping the batch adds its messages to the agent's progress.
         drop(batch);
@@ -155,31 +157,32 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
             Err(PollError::Failed { error, .. }) => return Err(error),
             Err(_) => return Ok(Found::Closed),
         };
-        self.save_state_if_first();
+        self.save_first_snapshot();
         Ok(found)
     }
 
     #[inline]
     fn new_batch<'b>(&'b mut self, shared: &'b Shared) -> Batch<'b, M, A> {
         Batch {
-            place: &mut *self.place,
+            setup: &mut *self.setup,
             agent: &mut *self.agent,
             has_state: self.has_state,
-            since_saved: &mut self.since_saved,
+            messages_since_snapshot: &mut self.messages_since_snapshot,
             control: None,
-            began_at: 0,
-            next_note: 0,
-            handled: Handled { name: &shared.name, progress: &shared.progress, count: 0 },
+            began_nanos: NOT_BEGUN,
+            // With 0, the first message goes through `handle_with_checks`, which sets the real value.
+            fast_path_end: 0,
+            tally: Tally { worker_name: &shared.name, progress: &shared.progress, handled: 0 },
         }
     }
 
-    /// Saves the state of an agent that has had none so far. An agent may return no snapshot while its state
-    /// is empty, so it must be asked again.
+    /// Takes the agent's first snapshot, once it has state. `save` returns `None` for a stateless agent, but
+    /// may also do so while the state is still empty. So this runs after each batch.
     #[inline]
-    fn save_state_if_first(&mut self) {
+    fn save_first_snapshot(&mut self) {
         if !self.has_state {
-            self.place.state = self.agent.save();
-            self.has_state = self.place.state.is_some();
+            self.setup.snapshot = self.agent.save();
+            self.has_state = self.setup.snapshot.is_some();
         }
     }
 
@@ -187,22 +190,21 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     /// leave its loop, or `None` if it goes on.
     #[inline]
     fn end_batch(&mut self, control: Option<(Sequence, Control)>) -> Option<End> {
-        self.place.shared.progress.end_batch();
-        // Forget which messages this worker has claimed from the other workers. The claims matter only when a
-        // message is delivered again, and those of a finished batch never are.
-        self.place.route.settle();
-        // `Resume` isn't published as a message. A paused agent is blocked in `wait_for_resume`, and reads no
-        // messages, so `Shared::resume` wakes it directly.
+        self.setup.shared.progress.end_batch();
+        // Workers that share messages by load remember which messages they have claimed, in case of a retry.
+        // The messages of a finished batch are never retried.
+        self.setup.route.forget_claims();
         match control {
+            // `Resume` never arrives here. A paused agent reads no messages, so the engine wakes it directly.
             None | Some((_, Control::Resume)) => None,
             Some((sequence, Control::Pause)) => {
-                self.place.shared.wait_for_resume(sequence);
+                self.setup.shared.wait_for_resume(sequence);
                 None
             }
             Some((_, Control::Drain)) => Some(End::Stop),
             // The new agent continues from the state that is saved here.
             Some((_, Control::Reload)) => {
-                self.place.state = self.agent.save();
+                self.setup.snapshot = self.agent.save();
                 Some(End::Reload)
             }
         }
@@ -211,38 +213,34 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
 
 /// The messages of one poll.
 struct Batch<'a, M: MessageType, A> {
-    place: &'a mut Place<M>,
+    setup: &'a mut Setup<M>,
     agent: &'a mut A,
     has_state: bool,
-    /// The number of messages since the state was saved.
-    since_saved: &'a mut u64,
+    messages_since_snapshot: &'a mut u64,
     /// The control message that ends the batch.
     control: Option<(Sequence, Control)>,
-    /// When the batch began, in nanoseconds after the start of the engine. It is 0 until the batch begins.
-    began_at: u64,
-    /// No message before this sequence has a note. The value is 0 until the batch begins.
-    next_note: Sequence,
-    handled: Handled<'a>,
+    /// When the batch began, in nanoseconds after the start of the engine, or `NOT_BEGUN`.
+    began_nanos: u64,
+    /// The next latency sample or control message, which needs the slow path. It is 0 until the batch begins.
+    fast_path_end: Sequence,
+    tally: Tally<'a>,
 }
 
 impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
-    /// Returns the callback that the poller calls for each message. `is_simple` is true if the agent receives
-    /// all messages in order, and has neither a state nor a dead letter to report.
+    /// Returns the callback that the poller calls for each message. The fast path passes a message straight
+    /// to the agent, without any checks. `allows_fast_path` says whether this batch may use that path.
     #[inline(always)]
-    fn deliver(
+    fn poll_callback(
         &mut self,
-        is_simple: bool,
+        allows_fast_path: bool,
     ) -> impl FnMut(&M, Sequence, bool) -> Result<ControlFlow<()>, BoxError> {
-        move |message, sequence, _| {
-            // Before `next_note`, no message is a latency sample or a control message. It starts at 0, so
-            // that the batch's first message takes the slow path, which sets it.
-            let is_ordinary = is_simple && sequence < self.next_note;
-            // The uncommon cases are in a separate function, so that this one stays small enough to be
-            // inlined into the loop.
-            if is_ordinary {
-                self.handle(message, sequence)?;
+        move |message, sequence, _end_of_batch| {
+            let takes_fast_path = allows_fast_path && sequence < self.fast_path_end;
+            if takes_fast_path {
+                self.call_handler(message, sequence)?;
                 Ok(ControlFlow::Continue(()))
             } else {
+                // This is a separate function, so that the callback is small enough to be inlined.
                 self.handle_in_order(message, sequence)
             }
         }
@@ -251,7 +249,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// Handles the urgent messages that may overtake the backlog now.
     fn handle_urgent(&mut self, poller: &mut AgentPoller<M>) -> Result<(), BoxError> {
         let position = poller.next_sequence();
-        while let Some(urgent) = self.place.next_urgent(position) {
+        while let Some(urgent) = self.setup.next_urgent(position) {
             match poller.peek(urgent, |message: &M| self.overtake(message, urgent, position)) {
                 Some(handled) => handled?,
                 // The message isn't available to this agent yet.
@@ -261,60 +259,61 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(())
     }
 
-    /// Handles the urgent message at `sequence` before the one at `position`, if it is still the next that
-    /// may overtake.
+    /// Handles the urgent message at `sequence` ahead of its turn, while the agent is still at `position`.
+    /// Does nothing if another message turns out to have precedence, so that the caller chooses again.
     fn overtake(&mut self, message: &M, sequence: Sequence, position: Sequence) -> Result<(), BoxError> {
-        // Now that this message is visible, so are the notes of all earlier messages. One of those may turn
-        // out to be urgent too, or to be a control message for this agent. It then comes first, and
-        // `handle_urgent` chooses again.
-        let is_still_next = self.place.next_urgent(position) == Some(sequence);
+        // Earlier messages may have been published since the caller chose this one, and are all visible now.
+        // An urgent one among them, or a control message for this agent, must come first.
+        let is_still_next = self.setup.next_urgent(position) == Some(sequence);
         if !is_still_next {
             return Ok(());
         }
         let flow = self.handle_with_checks(message, sequence)?;
         assert!(flow.is_continue(), "a control message isn't urgent");
-        self.place.overtaking.as_mut().expect("it has chosen the message").finish_urgent(sequence);
+        self.setup.overtaking.as_mut().expect("it has chosen the message").finish_urgent(sequence);
         Ok(())
     }
 
-    /// Handles the message at the poller's position, unless the agent has already handled it as an urgent
-    /// one. Returns `Break` to end the batch if this is a control message for the agent, or if an urgent
-    /// message waits. The next batch then begins with the urgent message.
+    /// Handles a message in its normal turn, unless it is urgent and was already handled ahead of its turn.
+    ///
+    /// Returns `Break`, which ends the batch, after a control message for this agent. Also returns `Break` if
+    /// an urgent message is waiting, so that the next batch can begin with that message.
     #[inline(never)]
     fn handle_in_order(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
-        let was_handled_as_urgent =
-            self.place.overtaking.as_mut().is_some_and(|overtaking| overtaking.arrive(sequence));
-        if was_handled_as_urgent {
-            return Ok(ControlFlow::Continue(()));
+        if let Some(overtaking) = &mut self.setup.overtaking {
+            if overtaking.take_if_handled_early(sequence) {
+                return Ok(ControlFlow::Continue(()));
+            }
+            overtaking.note_backlog_turn();
         }
         let flow = self.handle_with_checks(message, sequence)?;
-        let is_urgent_waiting = self.place.next_urgent(sequence + 1).is_some();
+        let is_urgent_waiting = self.setup.next_urgent(sequence + 1).is_some();
         Ok(if is_urgent_waiting { ControlFlow::Break(()) } else { flow })
     }
 
     /// Passes a message to the agent without any checks, and counts it if the agent succeeds.
     #[inline(always)]
-    fn handle(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
-        self.handled.progress.begin_message(sequence);
-        let mut context = Context::in_memory(sequence, &self.place.notes, &mut self.place.output);
-        context.trace(self.handled.name, |context| self.agent.handle(message, context))?;
-        self.handled.count += 1;
+    fn call_handler(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
+        self.tally.progress.begin_message(sequence);
+        let mut context = Context::in_memory(sequence, &self.setup.notes, &mut self.setup.output);
+        context.trace(self.tally.worker_name, |context| self.agent.handle(message, context))?;
+        self.tally.handled += 1;
         Ok(())
     }
 
-    /// Handles any message, with all the checks that the fast path omits. Returns `Break` if it is a control
-    /// message for this agent, which is left in `self.control`.
+    /// Handles a message, with all the checks that the fast path omits. If it is a control message for this
+    /// agent, such as `Pause`, this stores it in `self.control` and returns `Break`.
     fn handle_with_checks(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
-        let is_first_of_batch = self.began_at == 0;
+        let is_first_of_batch = self.began_nanos == NOT_BEGUN;
         if is_first_of_batch {
-            self.began_at = self.handled.progress.begin_batch(Instant::now());
+            self.began_nanos = self.tally.progress.begin_batch(Instant::now());
         }
-        // Find the next latency sample or control message. A publisher records such a message in `notes`
-        // before publishing it, so this lookup covers the whole batch.
-        self.next_note = self.place.notes.next(sequence + 1);
-        match self.place.notes.control(sequence) {
+        // Latency samples and control messages need these checks, so the fast path ends at the next one.
+        // Publishers list them in `notes` before publishing them, so none in this batch can be missed.
+        self.fast_path_end = self.setup.notes.next_sample_or_control(sequence + 1);
+        match self.setup.notes.control(sequence) {
             None => self.handle_if_wanted(message, sequence)?,
-            Some((agent, control)) if agent == self.place.settings.name => {
+            Some((agent, control)) if agent == self.setup.settings.name => {
                 self.control = Some((sequence, control));
                 return Ok(ControlFlow::Break(()));
             }
@@ -327,23 +326,24 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// Passes a message to the agent, unless it is a dead letter, is filtered out, or is for another worker.
     #[inline]
     fn handle_if_wanted(&mut self, message: &M, sequence: Sequence) -> Result<(), BoxError> {
-        if let Some(latency_sample) = self.place.notes.age(sequence, self.began_at) {
-            self.handled.progress.measure(latency_sample, 1);
+        if let Some(latency) = self.setup.notes.latency(sequence, self.began_nanos) {
+            let sampled_messages = 1;
+            self.tally.progress.measure(latency, sampled_messages);
         }
         // Mark the message as in progress before routing it, because the filter and the key function are user
         // code too, and may hang or panic.
-        self.handled.progress.begin_message(sequence);
-        // The poller delivers a message again after the agent has given up on it. It is then only reported.
-        let dead_letter = self.place.dead.take_if(|(dead_sequence, _)| *dead_sequence == sequence);
+        self.tally.progress.begin_message(sequence);
+        // A message that has just become a dead letter is delivered once more. Report it, and skip the agent.
+        let dead_letter = self.setup.unreported_dead_letter.take_if(|(dead, _)| *dead == sequence);
         if let Some((_, reason)) = dead_letter {
-            report_dead_letter(&self.place.settings, message, &reason);
+            report_dead_letter(&self.setup.settings, message, &reason);
             return Ok(());
         }
-        let is_dead_upstream = self.place.before.iter().any(|upstream| upstream.gave_up_on(sequence));
-        if is_dead_upstream || !self.place.route.takes(sequence, message) {
+        let is_dead_upstream = self.setup.upstream.iter().any(|worker| worker.has_dead_lettered(sequence));
+        if is_dead_upstream || !self.setup.route.takes(sequence, message) {
             return Ok(());
         }
-        self.handle(message, sequence)?;
+        self.call_handler(message, sequence)?;
         if self.has_state {
             self.count_towards_snapshot();
         }
@@ -353,10 +353,10 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// Counts a handled message, and saves the agent's state after every `messages_per_snapshot` of them.
     #[inline]
     fn count_towards_snapshot(&mut self) {
-        *self.since_saved += 1;
-        if *self.since_saved >= self.place.settings.messages_per_snapshot {
-            *self.since_saved = 0;
-            self.place.state = self.agent.save();
+        *self.messages_since_snapshot += 1;
+        if *self.messages_since_snapshot >= self.setup.settings.messages_per_snapshot {
+            *self.messages_since_snapshot = 0;
+            self.setup.snapshot = self.agent.save();
         }
     }
 }
@@ -372,14 +372,14 @@ fn report_dead_letter<M: MessageType>(settings: &Settings<M>, message: &M, reaso
 }
 
 /// Counts the messages of a batch, even if it ends with a panic.
-struct Handled<'a> {
-    name: &'a str,
+struct Tally<'a> {
+    worker_name: &'a str,
     progress: &'a Progress,
-    count: u64,
+    handled: u64,
 }
 
-impl Drop for Handled<'_> {
+impl Drop for Tally<'_> {
     fn drop(&mut self) {
-        self.progress.add(self.count, 0);
+        self.progress.count_events(self.handled, 0);
     }
 }

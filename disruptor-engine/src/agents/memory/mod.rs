@@ -4,6 +4,6 @@ mod feed;
 mod overtaking;
 mod supervisor;
 
-pub(super) use feed::{End, Place, handle_messages};
+pub(super) use feed::{End, Setup, handle_messages};
 pub(super) use overtaking::Overtaking;
 pub(super) use supervisor::run;

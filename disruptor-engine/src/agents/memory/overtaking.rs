@@ -9,16 +9,16 @@ use std::ops::Range;
 
 use disruptor_runtime::Sequence;
 
-use crate::agents::lanes::URGENT_IN_A_ROW;
+use crate::agents::lanes::MAX_URGENT_IN_A_ROW;
 use crate::agents::ring::Notes;
 
 /// What one agent has handled ahead of its position. It outlives the agent's restarts, as the position does.
 #[derive(Default)]
 pub(crate) struct Overtaking {
     /// The urgent messages that are done, in ascending order.
-    done: VecDeque<Sequence>,
+    handled_early: VecDeque<Sequence>,
     /// How many urgent messages the agent has handled since it last arrived at a message of the backlog.
-    in_a_row: u32,
+    urgent_in_a_row: u32,
     /// The last message that has failed. No message may overtake it until it is done, because the agent
     /// remembers attempts, outputs and a dead letter for only one message at a time.
     failed: Option<Sequence>,
@@ -26,17 +26,17 @@ pub(crate) struct Overtaking {
 
 impl Overtaking {
     /// Returns the next urgent message, if the agent may handle it before the message at `position`. `notes`
-    /// lists the ring's urgent messages and control messages, and is unrelated to a stream's notes.
-    pub(super) fn next(&self, notes: &Notes, agent: &str, position: Sequence) -> Option<Sequence> {
-        // Skip the urgent messages that are done already.
-        let from = self.done.back().map_or(position, |last_done| position.max(last_done + 1));
-        let urgent = notes.next_urgent(from)?;
-        if self.in_a_row >= URGENT_IN_A_ROW {
-            // It is the backlog's turn, so that a flood of urgent messages can't starve it.
+    /// lists the ring's urgent messages and control messages.
+    pub(super) fn next_urgent(&self, notes: &Notes, agent: &str, position: Sequence) -> Option<Sequence> {
+        // Search beyond the urgent messages that the agent has already handled ahead of their turn.
+        let search_from = self.handled_early.back().map_or(position, |last| position.max(last + 1));
+        let urgent = notes.next_urgent(search_from)?;
+        if self.urgent_in_a_row >= MAX_URGENT_IN_A_ROW {
+            // Give the normal messages a turn, so that a flood of urgent messages can't starve them.
             return None;
         }
-        // The urgent message must not overtake a failed message (see the field `failed`), or a control
-        // message for this agent, such as `Pause`.
+        // The urgent message must not overtake a message that is being retried, or a control message for this
+        // agent, such as `Pause`.
         let overtaken = position..urgent;
         if self.has_unfinished_failure(&overtaken) || notes.has_control(agent, overtaken) {
             return None;
@@ -44,36 +44,38 @@ impl Overtaking {
         Some(urgent)
     }
 
-    /// Whether the last message that has failed is among `messages`, and hasn't since been finished as an
-    /// urgent message.
+    /// Whether the most recently failed message is among `messages`, and is still unfinished.
     fn has_unfinished_failure(&self, messages: &Range<Sequence>) -> bool {
-        self.failed.is_some_and(|failed| messages.contains(&failed) && !self.is_done(failed))
+        self.failed.is_some_and(|failed| messages.contains(&failed) && !self.was_handled_early(failed))
     }
 
-    fn is_done(&self, sequence: Sequence) -> bool {
-        self.done.binary_search(&sequence).is_ok()
+    fn was_handled_early(&self, sequence: Sequence) -> bool {
+        self.handled_early.binary_search(&sequence).is_ok()
     }
 
-    /// Records that the agent has handled this urgent message early, so that `arrive` skips it later.
+    /// Records that the agent has handled this urgent message early, so that it is skipped in its turn.
     pub(super) fn finish_urgent(&mut self, sequence: Sequence) {
-        assert!(self.done.back().is_none_or(|last| *last < sequence), "urgent messages keep their order");
-        self.done.push_back(sequence);
-        self.in_a_row += 1;
+        let is_in_order = self.handled_early.back().is_none_or(|last| *last < sequence);
+        assert!(is_in_order, "urgent messages keep their order");
+        self.handled_early.push_back(sequence);
+        self.urgent_in_a_row += 1;
     }
 
-    /// Notes that the agent's position has reached this message. Returns true if the agent must skip the
-    /// message, because it has already handled it as an urgent one.
-    pub(super) fn arrive(&mut self, sequence: Sequence) -> bool {
-        if self.done.front() == Some(&sequence) {
-            self.done.pop_front();
-            return true;
+    /// Whether the message that the agent's position has reached was handled early. If so, this forgets it.
+    pub(super) fn take_if_handled_early(&mut self, sequence: Sequence) -> bool {
+        let was_handled_early = self.handled_early.front() == Some(&sequence);
+        if was_handled_early {
+            self.handled_early.pop_front();
         }
-        // The message belongs to the backlog, and so ends the row of urgent messages.
-        self.in_a_row = 0;
-        false
+        was_handled_early
     }
 
-    pub(super) fn note_failure(&mut self, message: Sequence) {
-        self.failed = Some(message);
+    /// Records that the agent handles a message in its normal turn.
+    pub(super) fn note_backlog_turn(&mut self) {
+        self.urgent_in_a_row = 0;
+    }
+
+    pub(super) fn forbid_overtaking(&mut self, failed_message: Sequence) {
+        self.failed = Some(failed_message);
     }
 }

@@ -85,7 +85,7 @@ impl<M: MessageType> Ring<M> {
             }
             std::thread::sleep(PAUSE);
         }
-        // Despite its name, this only closes the ring, and doesn't wait.
+        // `Monitor::drain` closes the ring, and returns without waiting.
         self.monitor.drain();
         true
     }
@@ -108,7 +108,7 @@ impl<M: MessageType> Ring<M> {
         let has_backlog = stage_status.is_some_and(|status| status.backlog != 0);
         // The outbox has the messages that the agent couldn't publish yet because the ring was full. It is
         // read after the backlog, because handling the last message can add to it.
-        !has_backlog && agent.outbox() == 0
+        !has_backlog && agent.outbox_len() == 0
     }
 }
 

@@ -15,14 +15,16 @@ use disruptor_runtime::Sequence;
 use crate::agents::control::Control;
 use crate::lock::lock;
 
+/// A sequence that stands for no message. It is below all real sequences.
+const NO_MESSAGE: Sequence = -1;
+
 /// A publisher writes a note after it has claimed the slot, and before it publishes the message. So the ring
 /// makes each note visible with its message, and all orderings here are Relaxed.
 #[derive(Debug)]
 pub(crate) struct Notes {
     pub(crate) started: Instant,
-    /// The messages sampled for latency, in sequence order, each with its publish time in nanoseconds after
-    /// `started`. Messages that have left the ring are removed.
-    samples: Mutex<VecDeque<(Sequence, u64)>>,
+    /// The messages sampled for latency, in sequence order. Messages that have left the ring are removed.
+    samples: Mutex<VecDeque<Sample>>,
     last_sample: AtomicI64,
     /// The control messages that may still be in the ring. Their slots hold no user message.
     controls: Mutex<BTreeMap<Sequence, (String, Control)>>,
@@ -30,15 +32,22 @@ pub(crate) struct Notes {
     /// The messages of urgent publishers that may still be in the ring.
     urgent: Mutex<BTreeSet<Sequence>>,
     last_urgent: AtomicI64,
-    /// One entry for each slot of the ring.
-    roots: Box<[Caused]>,
-    /// The number of messages that were caused by another message.
+    root_by_slot: Box<[RootEntry]>,
+    /// The number of messages that were caused by another message. While it is 0, no root is looked up.
     caused_count: AtomicU64,
+}
+
+/// A message whose latency the agents measure.
+#[derive(Debug)]
+struct Sample {
+    sequence: Sequence,
+    /// When it was published, in nanoseconds after `Notes::started`.
+    published_nanos: u64,
 }
 
 /// The last message in a slot that an agent has published.
 #[derive(Debug)]
-struct Caused {
+struct RootEntry {
     sequence: AtomicI64,
     /// The first message in its chain of causes.
     root: AtomicI64,
@@ -46,36 +55,36 @@ struct Caused {
 
 impl Notes {
     pub(crate) fn new(slots: usize) -> Self {
-        let no_root = || Caused { sequence: AtomicI64::new(-1), root: AtomicI64::new(-1) };
+        let no_root = || RootEntry { sequence: AtomicI64::new(NO_MESSAGE), root: AtomicI64::new(NO_MESSAGE) };
         Self {
             started: Instant::now(),
             samples: Mutex::default(),
-            last_sample: AtomicI64::new(-1),
+            last_sample: AtomicI64::new(NO_MESSAGE),
             controls: Mutex::default(),
-            last_control: AtomicI64::new(-1),
+            last_control: AtomicI64::new(NO_MESSAGE),
             urgent: Mutex::default(),
-            last_urgent: AtomicI64::new(-1),
-            roots: (0..slots).map(|_| no_root()).collect(),
+            last_urgent: AtomicI64::new(NO_MESSAGE),
+            root_by_slot: (0..slots).map(|_| no_root()).collect(),
             caused_count: AtomicU64::new(0),
         }
     }
 
     /// Whether the `earlier` message has left the ring, given that a publisher has claimed the sequence
-    /// `claimed`. A claim succeeds only after every agent has passed the slot's previous message.
+    /// `claimed`. A publisher can claim a slot only after every agent has passed the message that was in it.
+    /// So all messages that are at least one whole ring before `claimed` have left.
     fn has_left_ring(&self, earlier: Sequence, claimed: Sequence) -> bool {
-        // `roots` has one entry for each slot.
-        let slots = self.roots.len() as Sequence;
+        let slots = self.root_by_slot.len() as Sequence;
         earlier + slots <= claimed
     }
 
-    /// Records that a message is published at this time after `started`, and forgets the samples that have
-    /// left the ring.
+    /// Records when the message at `sequence` is published, so that agents can measure its latency. `time`
+    /// counts from `self.started`. Also forgets the samples whose messages have left the ring.
     pub(crate) fn add_sample(&self, sequence: Sequence, time: Duration) {
         let mut samples = lock(&self.samples);
         // Insert the sample in sequence order, because another publisher may already have added a later one.
-        let index = samples.partition_point(|(noted, _)| *noted < sequence);
-        samples.insert(index, (sequence, time.as_nanos() as u64));
-        while samples.front().is_some_and(|(oldest, _)| self.has_left_ring(*oldest, sequence)) {
+        let index = samples.partition_point(|sample| sample.sequence < sequence);
+        samples.insert(index, Sample { sequence, published_nanos: time.as_nanos() as u64 });
+        while samples.front().is_some_and(|oldest| self.has_left_ring(oldest.sequence, sequence)) {
             samples.pop_front();
         }
         self.last_sample.fetch_max(sequence, Ordering::Relaxed);
@@ -120,40 +129,43 @@ impl Notes {
     /// Records that the message at `sequence`, which an agent publishes, descends from the message `root`,
     /// the first in its chain of causes.
     pub(crate) fn add_root(&self, sequence: Sequence, root: Sequence) {
-        let caused = &self.roots[sequence as usize % self.roots.len()];
-        caused.root.store(root, Ordering::Relaxed);
-        caused.sequence.store(sequence, Ordering::Relaxed);
-        // While this count is 0, `root` skips its lookup.
+        let entry = &self.root_by_slot[sequence as usize % self.root_by_slot.len()];
+        entry.root.store(root, Ordering::Relaxed);
+        entry.sequence.store(sequence, Ordering::Relaxed);
         self.caused_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the first sequence at or after `sequence` that is a latency sample or a control message, or
     /// `Sequence::MAX` if there is none.
     #[inline]
-    pub(crate) fn next(&self, sequence: Sequence) -> Sequence {
+    pub(crate) fn next_sample_or_control(&self, sequence: Sequence) -> Sequence {
         let mut next_sample = Sequence::MAX;
         let mut next_control = Sequence::MAX;
         if self.last_sample.load(Ordering::Relaxed) >= sequence {
             let samples = lock(&self.samples);
-            let index = samples.partition_point(|(noted, _)| *noted < sequence);
-            next_sample = samples.get(index).map_or(Sequence::MAX, |(noted, _)| *noted);
+            let index = samples.partition_point(|sample| sample.sequence < sequence);
+            if let Some(sample) = samples.get(index) {
+                next_sample = sample.sequence;
+            }
         }
         if self.last_control.load(Ordering::Relaxed) >= sequence {
             let controls = lock(&self.controls);
-            next_control = controls.range(sequence..).next().map_or(Sequence::MAX, |(noted, _)| *noted);
+            if let Some((control_sequence, _)) = controls.range(sequence..).next() {
+                next_control = *control_sequence;
+            }
         }
         next_sample.min(next_control)
     }
 
-    /// Returns how long before `now` a message was published, or `None` if it wasn't sampled for latency.
-    /// `now` is in nanoseconds after `started`.
-    pub(crate) fn age(&self, sequence: Sequence, now: u64) -> Option<Duration> {
+    /// Returns how long ago a message was published, or `None` if it wasn't sampled for latency. `now_nanos`
+    /// counts from `self.started`.
+    pub(crate) fn latency(&self, sequence: Sequence, now_nanos: u64) -> Option<Duration> {
         if self.last_sample.load(Ordering::Relaxed) < sequence {
             return None;
         }
         let samples = lock(&self.samples);
-        let index = samples.binary_search_by_key(&sequence, |(noted, _)| *noted).ok()?;
-        Some(Duration::from_nanos(now.saturating_sub(samples[index].1)))
+        let index = samples.binary_search_by_key(&sequence, |sample| sample.sequence).ok()?;
+        Some(Duration::from_nanos(now_nanos.saturating_sub(samples[index].published_nanos)))
     }
 
     /// Returns the control message at this sequence, and the agent that it is for.
@@ -169,7 +181,7 @@ impl Notes {
         if self.caused_count.load(Ordering::Relaxed) == 0 {
             return sequence;
         }
-        let entry = &self.roots[sequence as usize % self.roots.len()];
+        let entry = &self.root_by_slot[sequence as usize % self.root_by_slot.len()];
         // Only a message with a cause writes its slot's entry, so the entry may belong to an older message.
         let has_cause = entry.sequence.load(Ordering::Relaxed) == sequence;
         if has_cause { entry.root.load(Ordering::Relaxed) } else { sequence }
@@ -183,16 +195,18 @@ mod tests {
     #[test]
     fn notes_are_found_by_the_sequence_of_their_message() {
         let notes = Notes::new(4);
-        assert_eq!((notes.next(0), notes.root(5), notes.age(0, 9)), (Sequence::MAX, 5, None));
+        assert_eq!(notes.next_sample_or_control(0), Sequence::MAX);
+        assert_eq!((notes.root(5), notes.latency(0, 9)), (5, None));
         notes.add_sample(7, Duration::from_nanos(3));
         notes.add_control(6, "risk", Control::Pause);
         notes.add_control(9, "risk", Control::Resume);
         notes.add_root(5, 2);
-        assert_eq!([0, 6, 7, 8, 10].map(|from| notes.next(from)), [6, 6, 7, 9, Sequence::MAX]);
-        assert_eq!((notes.age(7, 10), notes.age(8, 10)), (Some(Duration::from_nanos(7)), None));
+        let found = [0, 6, 7, 8, 10].map(|from| notes.next_sample_or_control(from));
+        assert_eq!(found, [6, 6, 7, 9, Sequence::MAX]);
+        assert_eq!((notes.latency(7, 10), notes.latency(8, 10)), (Some(Duration::from_nanos(7)), None));
         notes.add_sample(11, Duration::from_nanos(5));
         assert_eq!(
-            (notes.age(7, 10), notes.age(11, 10)),
+            (notes.latency(7, 10), notes.latency(11, 10)),
             (None, Some(Duration::from_nanos(5))),
             "it has left"
         );

@@ -20,7 +20,7 @@ use crate::{PublishError, Receipt};
 const SAMPLE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The maximum number of messages from one sample to the next.
-const MAX_INTERVAL_MESSAGES: u32 = 1 << 14;
+const MAX_MESSAGES_PER_SAMPLE: u32 = 1 << 14;
 
 /// Larger batches are published in parts of this size.
 const MAX_BATCH_MESSAGES: usize = 1_024;
@@ -30,24 +30,25 @@ pub(crate) struct MemoryPublisher<M: MessageType> {
     producer: DynamicProducer<M, Many>,
     notes: Arc<Notes>,
     /// The number of messages from one sample to the next. In a slow stream, every message is sampled.
-    interval: u32,
+    messages_per_sample: u32,
     /// How many more messages are published before the next sample.
-    until_sample: u32,
-    last_sample: Duration,
+    messages_until_sample: u32,
+    last_sample_time: Duration,
 }
 
 impl<M: MessageType> MemoryPublisher<M> {
     pub(super) fn new(producer: DynamicProducer<M, Many>, notes: Arc<Notes>) -> Self {
-        Self { producer, notes, interval: 1, until_sample: 0, last_sample: Duration::ZERO }
+        let last_sample_time = Duration::ZERO;
+        Self { producer, notes, messages_per_sample: 1, messages_until_sample: 0, last_sample_time }
     }
 
     /// Publishes a message, and returns its sequence, or `None` if the engine has stopped.
     #[inline(always)]
     pub(crate) fn publish(&mut self, message: M) -> Option<Sequence> {
-        if self.until_sample == 0 {
+        if self.messages_until_sample == 0 {
             return self.publish_sample(message);
         }
-        self.until_sample -= 1;
+        self.messages_until_sample -= 1;
         self.producer.publish(|slot| *slot = message).ok()
     }
 
@@ -63,23 +64,22 @@ impl<M: MessageType> MemoryPublisher<M> {
         &mut self,
         messages: impl Iterator<Item = M>,
     ) -> Result<Option<Receipt>, PublishError> {
-        let most = MAX_BATCH_MESSAGES.min(self.producer.ring_size());
-        // The loop below asks for more messages after the iterator has ended.
+        let max_part_length = MAX_BATCH_MESSAGES.min(self.producer.ring_size());
+        // `fuse` is needed because the loop below may call `next` again after the iterator has ended.
         let mut messages = messages.fuse();
-        // If the number of messages is known and fits into one claim, they needn't be collected first.
-        if let (least, Some(length)) = messages.size_hint()
-            && least == length
-            && length <= most
-        {
-            return self.publish_messages(length, messages);
+        // If the number of messages is known and fits into one part, they needn't be collected first.
+        let (min_length, max_length) = messages.size_hint();
+        let is_length_exact = max_length == Some(min_length);
+        if is_length_exact && min_length <= max_part_length {
+            return self.publish_messages(min_length, messages);
         }
-        let mut last = None;
+        let mut last_receipt = None;
         loop {
-            let batch: Vec<M> = messages.by_ref().take(most).collect();
-            if batch.is_empty() {
-                return Ok(last);
+            let part: Vec<M> = messages.by_ref().take(max_part_length).collect();
+            if part.is_empty() {
+                return Ok(last_receipt);
             }
-            last = self.publish_messages(batch.len(), batch.into_iter())?;
+            last_receipt = self.publish_messages(part.len(), part.into_iter())?;
         }
     }
 
@@ -112,24 +112,15 @@ impl<M: MessageType> MemoryPublisher<M> {
     /// Counts messages before they are published. Returns the current time if a sample is due among them.
     #[inline]
     fn count_towards_sample(&mut self, messages: usize) -> Option<Duration> {
-        if messages > self.until_sample as usize {
+        if messages > self.messages_until_sample as usize {
             return Some(self.begin_sample());
         }
-        self.until_sample -= messages as u32;
+        self.messages_until_sample -= messages as u32;
         None
     }
 
-    /// Publishes without waiting, and takes the message out of its `Option` only if it is published. If
-    /// another message has caused this one, `root` is the first message in that chain of causes.
-    pub(crate) fn try_publish(
-        &mut self,
-        message: &mut Option<M>,
-        root: Option<&Root<'_>>,
-    ) -> Result<Receipt, PublishError> {
-        // A note can hold only a root that is a sequence. The other kind, a correlation id, is dropped.
-        if let Some(Root::Sequence(root)) = root {
-            return self.try_publish_noted(message, |notes, sequence| notes.add_root(sequence, *root));
-        }
+    /// Publishes without waiting, and takes the message out of its `Option` only if it is published.
+    pub(crate) fn try_publish(&mut self, message: &mut Option<M>) -> Result<Receipt, PublishError> {
         let write = |slot: &mut M| *slot = message.take().expect("it is published once");
         match self.producer.try_publish(write) {
             Ok(sequence) => Ok(Receipt::in_memory(sequence)),
@@ -138,17 +129,29 @@ impl<M: MessageType> MemoryPublisher<M> {
         }
     }
 
+    /// Like [`try_publish`](Self::try_publish), but also records `root`: the first message in the chain of
+    /// causes that has led to this one.
+    pub(crate) fn try_publish_with_root(
+        &mut self,
+        message: &mut Option<M>,
+        root: &Root<'_>,
+    ) -> Result<Receipt, PublishError> {
+        // `root` is either a sequence or a correlation id, and `notes` can store only a sequence.
+        let Root::Sequence(root) = root else { return self.try_publish(message) };
+        self.try_publish_noted(message, |notes, sequence| notes.add_root(sequence, *root))
+    }
+
     /// Like [`try_publish`](Self::try_publish), for a message that may overtake an agent's backlog.
     pub(crate) fn try_publish_urgent(&mut self, message: &mut Option<M>) -> Result<Receipt, PublishError> {
         self.try_publish_noted(message, Notes::add_urgent)
     }
 
-    /// Publishes without waiting. `note` runs after the slot is claimed and before the message is published,
-    /// so an agent that sees the message also sees its note.
+    /// Publishes without waiting, and calls `add_note` to record metadata about the message in `self.notes`.
+    /// The call comes before the message is published, so an agent that sees the message sees the metadata.
     fn try_publish_noted(
         &mut self,
         message: &mut Option<M>,
-        note: impl FnOnce(&Notes, Sequence),
+        add_note: impl FnOnce(&Notes, Sequence),
     ) -> Result<Receipt, PublishError> {
         let mut claim = self.producer.try_claim(1).map_err(|error| match error {
             TryBatchError::Full => PublishError::Full,
@@ -156,7 +159,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         })?;
         let slot = claim.get_mut(0).expect("it has one");
         *slot = message.take().expect("it is published once");
-        note(&self.notes, claim.sequences().start);
+        add_note(&self.notes, claim.sequences().start);
         Ok(Receipt::in_memory(claim.publish().start))
     }
 
@@ -164,21 +167,21 @@ impl<M: MessageType> MemoryPublisher<M> {
     /// definite place among the messages.
     pub(super) fn publish_control(&mut self, agent: &str, control: Control) -> Result<Receipt, PublishError> {
         let claim = self.producer.claim(1).map_err(|_| PublishError::Closed)?;
-        // The command is stored in a note. The slot isn't written, and the note tells agents that it holds no
-        // message.
+        // The command is stored beside the ring, in `notes`, and the claimed slot isn't written. Agents find
+        // the sequence in `notes`, and so know to ignore the slot's contents.
         self.notes.add_control(claim.sequences().start, agent, control);
         Ok(Receipt::in_memory(claim.publish().start))
     }
 
-    /// Returns the current time, and schedules the next sample. The number of messages between samples
-    /// adapts, so that a busy stream is sampled about once in each `SAMPLE_PAUSE`.
+    /// Returns the current time for a latency sample, and decides after how many messages the next sample is
+    /// due. That number is doubled or halved, so that a busy stream is sampled about once per `SAMPLE_PAUSE`.
     fn begin_sample(&mut self) -> Duration {
         let now = self.notes.started.elapsed();
-        let is_dense = now.saturating_sub(self.last_sample) < SAMPLE_PAUSE;
-        let interval = if is_dense { self.interval * 2 } else { self.interval / 2 };
-        self.interval = interval.clamp(1, MAX_INTERVAL_MESSAGES);
-        self.until_sample = self.interval - 1;
-        self.last_sample = now;
+        let is_too_soon = now.saturating_sub(self.last_sample_time) < SAMPLE_PAUSE;
+        let adapted = if is_too_soon { self.messages_per_sample * 2 } else { self.messages_per_sample / 2 };
+        self.messages_per_sample = adapted.clamp(1, MAX_MESSAGES_PER_SAMPLE);
+        self.messages_until_sample = self.messages_per_sample - 1;
+        self.last_sample_time = now;
         now
     }
 }

@@ -1,8 +1,7 @@
 //! Writes the dead letters of a group's failed events.
 //!
 //! A *failed* event gets no more attempts, and waits for its dead letter. To *finish* an event is to remove
-//! it from the group, whose position can then pass it. A higher `version` marks the group's state as needing
-//! a save.
+//! it from the group, whose position can then pass it.
 
 use disruptor_runtime::Sequence;
 
@@ -30,7 +29,7 @@ impl GroupState {
     pub(super) fn write_dead_letters(&mut self) -> Result<(), GroupError> {
         // A dead letter needs a copy of its event. So a failed event that retention has removed gets no dead
         // letter, and counts as expired.
-        self.skipping_missing(|this| {
+        self.skipping_removed_events(|this| {
             while !this.dispatcher.failed.is_empty() {
                 this.write_next_letters()?;
             }
@@ -43,20 +42,21 @@ impl GroupState {
     fn write_next_letters(&mut self) -> Result<(), GroupError> {
         let letters = self.next_letters()?;
         let failed = letters.iter().map(Letter::as_failed);
-        if let Err(error) = DeadLetters::of(&self.core).and_then(|it| it.add(&self.stage, failed)) {
-            if matches!(error, Error::Io { .. } | Error::Journal(_)) {
+        let written = DeadLetters::of(&self.core).and_then(|dead| dead.add(&self.name_in_letters, failed));
+        if let Err(error) = written {
+            let is_disk_failure = matches!(error, Error::Io { .. } | Error::Journal(_));
+            if is_disk_failure {
                 // Turn the failed events into delayed ones, which need no dead letter for now. Otherwise
                 // every `refresh` of the group would fail here again. The group must keep working: if the
                 // disk is full, retention can free it only after workers have acknowledged events.
                 self.dispatcher.postpone_failed(self.now());
-                self.version += 1;
+                self.mark_unsaved();
             }
             return Err(error.into());
         }
-        // Crash tests may kill the process here.
-        crate::files::point("group.dead");
+        crate::files::crash_point("group.dead");
         self.dispatcher.finish_failed(letters.len());
-        self.version += 1;
+        self.mark_unsaved();
         Ok(())
     }
 
@@ -70,9 +70,9 @@ impl GroupState {
             let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
             bytes += stored.len() + reason.len();
             let retry_of = self.dispatcher.state(*sequence).and_then(|state| state.retry_of);
-            // Equal dead letters are stored only once. But an event that fails again needs a second one, so a
-            // prefix makes its reason differ. That happens when its dead letter is retried, or in a rerun,
-            // where the group delivers old events again, as after a rewind.
+            // An event can fail a second time: in the retry of its dead letter, or in a *rerun*, when the
+            // group delivers old events again, as after a rewind. That failure needs a dead letter of its
+            // own, but equal letters are stored only once. So a prefix makes the reason differ.
             let reason = match (retry_of, self.run) {
                 (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
                 (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),

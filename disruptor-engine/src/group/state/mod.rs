@@ -50,17 +50,17 @@ const RESERVATION_STEP_EVENTS: usize = 512;
 pub(super) struct GroupState {
     core: Arc<StreamCore>,
     /// The consumer that the group's dead letters name.
-    stage: String,
+    name_in_letters: String,
     pub(super) options: GroupOptions,
     pub(super) dispatcher: Dispatcher,
     pub(super) run: Run,
-    /// See [`Head::sealed`].
-    sealed: Vec<SealedRun>,
+    /// See [`Head::sealed_runs`].
+    sealed_runs: Vec<SealedRun>,
     /// Whether the run was loaded from the files. Its leases are then unknown, so it must hand out no more.
-    pub(super) is_inherited: bool,
+    pub(super) is_run_inherited: bool,
     /// Stored open events that aren't in the dispatcher yet, the newest first. Keys aren't stored, so these
     /// events must be read again. A standby never does that.
-    pub(super) unresolved: Vec<(Sequence, State)>,
+    pub(super) not_in_dispatcher: Vec<(Sequence, State)>,
     /// The hash of the state that was last saved as a whole.
     base_hash: u64,
     /// How many bytes of changes may still be saved. Once the changes have cost as much as the whole state,
@@ -71,84 +71,88 @@ pub(super) struct GroupState {
     /// The version that was last encoded for a save, which may still be in progress.
     pub(super) encoded_version: u64,
     /// The time at which the dispatcher's clock showed 0.
-    origin: Instant,
+    clock_origin: Instant,
     last_lease: u64,
     hasher: RandomState,
     pub(super) events: Events,
     memory: Reservation,
-    /// The number of open events that the memory budget allows.
-    room: usize,
+    /// How many open events the group may have without reserving more memory.
+    budgeted_events: usize,
 }
 
 impl GroupState {
-    /// Creates a group's state. `open` has its stored open events, the oldest first, and `head` has the rest
-    /// of the stored state. The open events enter the dispatcher later, in `refresh`.
+    /// Creates a group's state from what was stored: `head`, and the `open` (unfinished) events, the oldest
+    /// first. Those events wait in `not_in_dispatcher` until `refresh` moves them into the dispatcher.
     pub(super) fn new(
         core: &Arc<StreamCore>,
         name: &str,
         head: Head,
         mut open: Vec<(Sequence, State)>,
     ) -> Self {
-        // `unresolved` has the oldest event last, because loading pops the events from its end.
+        // Put the oldest event last, because loading pops the events from the end.
         open.reverse();
-        let stage = format!("{GROUP_STAGE_PREFIX}{name}");
+        let name_in_letters = format!("{GROUP_STAGE_PREFIX}{name}");
         Self {
             core: Arc::clone(core),
             dispatcher: Dispatcher::new(head.frontier, head.counts, head.options.attempts),
             options: head.options,
             run: head.run,
-            sealed: head.sealed,
-            is_inherited: false,
-            unresolved: open,
+            sealed_runs: head.sealed_runs,
+            is_run_inherited: false,
+            not_in_dispatcher: open,
             base_hash: 0,
             change_bytes_left: 0,
             version: 0,
             encoded_version: 0,
-            origin: Instant::now(),
+            clock_origin: Instant::now(),
             last_lease: 0,
             hasher: RandomState::new(),
-            events: Events::new(core, stage.clone()),
-            stage,
+            events: Events::new(core, name_in_letters.clone()),
+            name_in_letters,
             memory: core.options.memory.empty(Use::Ids),
-            room: RESERVATION_STEP_EVENTS,
+            budgeted_events: RESERVATION_STEP_EVENTS,
         }
+    }
+
+    /// Records a change that must be saved.
+    #[inline]
+    pub(super) fn mark_unsaved(&mut self) {
+        self.version += 1;
     }
 
     /// Returns the time on the dispatcher's clock.
     fn now(&self) -> Millis {
-        self.origin.elapsed().as_millis() as Millis
+        self.clock_origin.elapsed().as_millis() as Millis
     }
 
-    /// Returns the dispatcher's time after this duration. The result is rounded up, so that no lease ends
-    /// early.
-    pub(super) fn after(&self, duration: Duration) -> Millis {
-        (self.origin.elapsed() + duration).as_millis() as Millis + 1
+    /// Returns the time that the dispatcher's clock will show after `duration`. `as_millis` rounds down, so
+    /// this adds 1 to keep a lease from ending early.
+    pub(super) fn time_after(&self, duration: Duration) -> Millis {
+        (self.clock_origin.elapsed() + duration).as_millis() as Millis + 1
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        self.dispatcher.next_due().map(|due| self.origin + Duration::from_millis(due))
+        self.dispatcher.next_due().map(|due| self.clock_origin + Duration::from_millis(due))
     }
 
-    /// Returns the sequence below which every event is finished. The stored open events that aren't in the
-    /// dispatcher yet count as unfinished, too.
+    /// Returns the sequence below which every event is finished.
     pub(super) fn position(&self) -> Sequence {
-        let oldest_unresolved = self.unresolved.last().map_or(Sequence::MAX, |(sequence, _)| *sequence);
-        self.dispatcher.position().min(oldest_unresolved)
+        let oldest_to_load = self.not_in_dispatcher.last().map_or(Sequence::MAX, |(sequence, _)| *sequence);
+        self.dispatcher.position().min(oldest_to_load)
+    }
+
+    /// Completes loading the group from its files. Does nothing once that is complete.
+    fn finish_loading(&mut self) -> Result<(), GroupError> {
+        self.ensure_inherited_run_is_sealed();
+        self.skipping_removed_events(Self::load_open_events)
     }
 
     /// Completes loading the group, ends the leases whose time is up, and writes their dead letters.
     pub(super) fn refresh(&mut self) -> Result<(), GroupError> {
-        // Seal the run that was loaded from the files. Only a group that a `Mirror` has copied here still
-        // needs that, because any other group was sealed when its stream began to lead.
-        self.seal_mirrored();
-        // Move the stored open events into the dispatcher, except those that retention has removed. Like the
-        // sealing, this does nothing once the group is fully loaded.
-        self.skipping_missing(Self::load_open_events)?;
-
+        self.finish_loading()?;
         let has_expired = self.dispatcher.expire(self.now());
-        // A higher `version` marks the state as needing a save.
         if has_expired {
-            self.version += 1;
+            self.mark_unsaved();
         }
         self.write_dead_letters()
     }
@@ -157,24 +161,24 @@ impl GroupState {
         if self.options != *options {
             self.options = options.clone();
             self.dispatcher.attempts = options.attempts;
-            self.version += 1;
+            self.mark_unsaved();
         }
     }
 
-    /// Continues the group at `to` in a new run, so that no earlier lease counts any more. The unfinished
-    /// events below `to` count as skipped.
+    /// Moves the group to the event `to`. The unfinished events below `to` count as skipped. All earlier
+    /// leases become invalid, because each lease contains the id of a `Run`, and the group forgets the old
+    /// ids.
     pub(super) fn rewind(&mut self, to: Sequence) {
-        // The dispatcher counts its own skipped events, but doesn't know those in `unresolved`.
-        let skipped = self.unresolved.drain(..).filter(|(sequence, _)| *sequence < to).count();
+        // `dispatcher.rewind` doesn't see the events in `not_in_dispatcher`, so count those here.
+        let skipped = self.not_in_dispatcher.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.dispatcher.counts.skipped += skipped as u64;
         self.dispatcher.rewind(to);
         // The new run may deliver events for which the earlier run has made dead letters already.
         let is_rerun = true;
         self.run = Run::new(is_rerun);
-        self.sealed = Vec::new();
-        self.is_inherited = false;
-        self.version += 1;
-        // Free the cached events, and the memory that was reserved for the open events.
-        self.release();
+        self.sealed_runs = Vec::new();
+        self.is_run_inherited = false;
+        self.mark_unsaved();
+        self.release_memory();
     }
 }

@@ -24,7 +24,7 @@ pub(in crate::group) struct Offer {
     pub(in crate::group) attempt: u32,
     /// Whether this is the first delivery of an event that has no key, and isn't the retry of a dead letter.
     /// Consecutive events of this kind can be delivered before the group's state is saved.
-    pub(in crate::group) is_plain: bool,
+    pub(in crate::group) is_new_without_key: bool,
     batch: Arc<Batch>,
 }
 
@@ -70,7 +70,8 @@ struct LastEvent {
 }
 
 impl GroupState {
-    /// Runs one round of a pull: leases up to `max` events, and appends them to `offers`.
+    /// Leases up to `max` events under `lease`, and appends them to `offers`. This is one *round* of a pull.
+    /// Its work is limited, so it may lease fewer events than are available.
     pub(in crate::group) fn offer(
         &mut self,
         lease: u64,
@@ -82,56 +83,56 @@ impl GroupState {
         let upstream = self.upstream()?;
         let mut round = Round {
             lease,
-            until: self.after(self.options.ack_wait),
+            until: self.time_after(self.options.ack_wait),
             max_offers: max,
             upstream: upstream.as_deref(),
-            read_limit: crate::group::limit(&self.core, upstream.as_deref()),
+            read_limit: crate::group::read_limit(&self.core, upstream.as_deref()),
             offers,
             offered_bytes: 0,
             read_events: 0,
             read_bytes: 0,
         };
-        // If retention has removed unfinished events, the group skips them, and `fill_round` runs again.
-        self.skipping_missing(|this| this.fill_round(&mut round))?;
-        // This round may have used up the room for open events. Reserve more now, because waiting workers
-        // aren't woken for new events while the group has no room.
+        self.skipping_removed_events(|this| this.fill_round(&mut round))?;
+        // The unfinished events may now fill all the memory that is reserved for them. While the group has no
+        // room, new events don't wake the waiting workers. So reserve more now.
         self.make_room();
-        // Drop the cached batches whose events are all finished.
-        self.events.forget_before(self.dispatcher.position());
+        self.events.drop_batches_before(self.dispatcher.position());
         Ok(())
     }
 
-    /// Leases events until the round is full, or no more can be read. Each step leases an open event if one
-    /// is ready. Otherwise it reads a new event from the stream, which a later step can lease.
+    /// Leases events until the round is full, or no more can be read. Each step leases an event that the
+    /// group has already read, if one is ready. Otherwise the step reads a new event, which a later step can
+    /// lease.
     fn fill_round(&mut self, round: &mut Round<'_>) -> Result<(), GroupError> {
+        // The event that the previous step has leased or read. The events with its key are leased first.
         let mut last = LastEvent::default();
         while round.may_offer_more() {
             if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
                 last = self.offer_event(round, sequence, last)?;
             } else if self.dispatcher.frontier >= round.read_limit {
-                // The group has caught up. `follow` asks the stream to keep new events in memory for it.
-                self.events.follow();
+                // The group has caught up.
+                self.events.keep_new_events_in_memory();
                 break;
             } else if round.may_read_more() && self.make_room() {
                 last = self.read_in_round(round)?;
             } else {
-                // The round has reached its limit for reading, or there is no room for another open event.
+                // The round has read as much as it may, or the group has no room for more unfinished events.
                 break;
             }
         }
         Ok(())
     }
 
-    /// Returns the open event that a pull should lease next. The queued events of `last_key` come first, so
-    /// that a pull takes few keys and leaves the other keys to other workers.
+    /// Returns the event that a pull should lease next. It prefers the next event with the key `last_key`, so
+    /// that one pull takes few keys, and leaves the other keys to other workers.
     #[inline]
     fn next_to_offer(&self, lease: u64, last_key: Option<u64>) -> Option<Sequence> {
-        // `follower` returns the key's next event, if this lease holds all earlier events of that key.
-        let of_same_key = last_key.and_then(|key| self.dispatcher.follower(key, lease));
+        let of_same_key = last_key.and_then(|key| self.dispatcher.next_of_held_key(key, lease));
         of_same_key.or_else(|| self.dispatcher.first_ready())
     }
 
-    /// Leases an open event, and adds it to the round's offers. Returns it as the round's new last event.
+    /// Leases the event `sequence`, and adds it to `round.offers`. `last` describes the event that the round
+    /// has leased or read just before. Returns the same description of this event.
     #[inline]
     fn offer_event(
         &mut self,
@@ -143,21 +144,20 @@ impl GroupState {
         round.offered_bytes += self.bytes_of_offer(sequence, &batch, round.offers.last());
         let was_just_read = last.just_read == Some(sequence);
         let is_new_without_key = if was_just_read {
-            // A shortcut that saves the lookup in the dispatcher: an event that was just read is always new,
-            // and `last.key` is its key.
+            // An event that was just read has no recorded delivery, and `last.key` is its key. So there is no
+            // need to ask the dispatcher.
             last.key.is_none()
         } else {
             self.dispatcher.is_new_without_key(sequence)
         };
         let delivery = self.dispatcher.lease(sequence, round.lease, round.until);
-        round.offers.push(Offer { sequence, attempt: delivery.attempt, is_plain: is_new_without_key, batch });
-        // The new lease is a change of the group's state that must be saved.
-        self.version += 1;
+        round.offers.push(Offer { sequence, attempt: delivery.attempt, is_new_without_key, batch });
+        self.mark_unsaved();
         Ok(LastEvent { key: delivery.key, just_read: None })
     }
 
-    /// Reads the first unread event, and counts it against the round's limits. Returns it as the round's new
-    /// last event.
+    /// Reads the first unread event, and counts it against the round's limits. Returns the event's key and
+    /// sequence, for the round's next step.
     #[inline]
     fn read_in_round(&mut self, round: &mut Round<'_>) -> Result<LastEvent, GroupError> {
         let sequence = self.dispatcher.frontier;

@@ -1,7 +1,7 @@
 //! Reads the stream's events into the dispatcher, and skips those that are withheld or gone.
 //!
 //! The *dispatcher* decides which event goes to which worker. *Open* events are those that the group has
-//! read, but hasn't finished. A higher `version` marks the group's state as needing a save.
+//! read, but hasn't finished.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -33,24 +33,25 @@ impl GroupState {
     /// Returns the consumer that the option `after` names, or `None` without that option. Fails if that
     /// consumer doesn't exist.
     pub(in crate::group) fn upstream(&self) -> Result<Option<Arc<Named>>, GroupError> {
-        let find = |after: &String| {
-            self.core.consumers.get(after).ok_or_else(|| GroupError::NoUpstream { after: after.clone() })
-        };
-        self.options.after.as_ref().map(find).transpose()
+        let Some(after) = &self.options.after else { return Ok(None) };
+        match self.core.consumers.get(after) {
+            Some(upstream) => Ok(Some(upstream)),
+            None => Err(GroupError::NoUpstream { after: after.clone() }),
+        }
     }
 
     /// Runs an operation that reads events. If it fails because retention has removed events that the group
     /// hasn't finished, the group skips those events, and the operation runs again.
-    pub(super) fn skipping_missing<T>(
+    ///
+    /// Retention normally waits for groups. But a rewind can race with it, and a new replica may have fewer
+    /// old events than the leader had.
+    pub(super) fn skipping_removed_events<T>(
         &mut self,
         mut operation: impl FnMut(&mut Self) -> Result<T, GroupError>,
     ) -> Result<T, GroupError> {
         loop {
             match operation(self) {
-                // `first` is the oldest event that the stream still has. Retention normally waits for groups,
-                // but a rewind can race with it, and a new replica may have fewer old events than the leader
-                // had. Unless `first` is beyond the position, there is nothing to skip, so the error is
-                // returned.
+                // The stream now begins at `first`, and the group has unfinished events before that.
                 Err(GroupError::Stream(ConsumeError::Gone { first, .. })) if first > self.position() => {
                     self.expire_before(first);
                 }
@@ -61,51 +62,46 @@ impl GroupState {
 
     /// Gives up the unfinished events below `first`, and counts them as expired.
     fn expire_before(&mut self, first: Sequence) {
-        // `unresolved` has the open events that were loaded from the files, and aren't in the dispatcher yet.
-        // `forget_before` removes and counts all the others.
-        let missing = self.unresolved.extract_if(.., |(sequence, _)| *sequence < first).count();
-        self.dispatcher.counts.expired += missing as u64;
+        let expired = self.not_in_dispatcher.extract_if(.., |(sequence, _)| *sequence < first).count();
+        self.dispatcher.counts.expired += expired as u64;
+        // `forget_before` does the same for the events in the dispatcher, and for the unread ones.
         self.dispatcher.forget_before(first);
-        self.version += 1;
+        self.mark_unsaved();
     }
 
-    /// Moves the open events that were loaded from the group's files, which wait in `unresolved`, into the
-    /// dispatcher, the oldest first.
+    /// Moves the open events that were loaded from the group's files into the dispatcher, the oldest first.
     pub(super) fn load_open_events(&mut self) -> Result<(), GroupError> {
-        while let Some(&(sequence, state)) = self.unresolved.last() {
+        while let Some(&(sequence, state)) = self.not_in_dispatcher.last() {
             // The dispatcher needs the event's key, which the group's files don't have, so read the event
-            // again. It is popped only afterwards, so that it stays in `unresolved` if the read fails.
+            // again. It is popped only afterwards, so that it isn't lost if the read fails.
             let event = decode(self.events.batch(sequence)?, sequence)?;
             let key = event.key().map(|key| self.hasher.hash_one(key));
             self.dispatcher.add(sequence, key, state);
-            self.unresolved.pop();
+            self.not_in_dispatcher.pop();
         }
         Ok(())
     }
 
-    /// Reads the first unread event, whose sequence is `frontier`, and adds it to the dispatcher's open
-    /// events. A timer, or an event that is withheld upstream, is only counted as filtered. `frontier`
-    /// advances in either case.
+    /// Reads the first unread event, whose sequence is `frontier`, and advances `frontier`. The event goes to
+    /// the dispatcher, or only counts as filtered if no worker should get it. `upstream` is the consumer that
+    /// the group follows, if any.
     pub(super) fn read_next(&mut self, upstream: Option<&Named>) -> Result<NewEvent, GroupError> {
         let sequence = self.dispatcher.frontier;
-        let batch = self.events.new_batch(sequence)?;
+        let batch = self.events.batch_of_new_event(sequence)?;
         // A timer is an event that was published for a later time. It is published again when it is due, and
         // the group delivers only that second event.
         let is_timer = batch.get(sequence).is_some_and(Event::is_timer);
-        // An event is withheld if it was rejected or dead-lettered by the upstream consumer
-        // (`has_exception`), or by a consumer that is upstream of that one (`withheld_by`).
-        let withholds =
-            |named: &Named| named.has_exception(sequence) || named.withheld_by(sequence).is_some();
-        let is_filtered = is_timer || upstream.is_some_and(withholds);
+        let is_filtered = is_timer || upstream.is_some_and(|it| it.withholds_from_followers(sequence));
         let event = decode(batch, sequence)?;
         let key = event.key().map(|key| self.hasher.hash_one(key));
+        let payload_bytes = event.payload().len();
         if is_filtered {
             self.dispatcher.counts.filtered += 1;
         } else {
             self.dispatcher.add(sequence, key, State::default());
         }
         self.dispatcher.frontier += 1;
-        self.version += 1;
-        Ok(NewEvent { key, payload_bytes: event.payload().len() })
+        self.mark_unsaved();
+        Ok(NewEvent { key, payload_bytes })
     }
 }

@@ -14,14 +14,14 @@ use crate::group::{GroupError, lease};
 /// A pull with a [range lease](lease) needn't wait for the disk if its events are less than this far beyond
 /// the saved frontier. That bounds how far the group reads ahead for such a lease after a crash.
 /// A group that follows a consumer always waits, because that consumer may resume before the pulled events.
-pub(in crate::group) const MAX_UNRECORDED_EVENTS: Sequence = 1 << 14;
+pub(in crate::group) const MAX_UNSAVED_EVENTS: Sequence = 1 << 14;
 
 /// Which `Run` the lease of a worker's report comes from.
 #[derive(Clone, Copy)]
 enum LeaseOrigin {
     CurrentRun,
     /// The lease counts only below `end`, because later sequences may belong to other events by now.
-    EndedRun {
+    SealedRun {
         lease: u64,
         end: Sequence,
     },
@@ -30,12 +30,14 @@ enum LeaseOrigin {
 }
 
 impl GroupState {
-    /// Finds the run that has handed out this lease. A lease's number contains the id of its run.
+    /// Finds the *run* that this lease is from. A run is a period in which the group hands out leases, and
+    /// each lease contains the id of its run.
     fn origin_of(&self, lease: u64) -> LeaseOrigin {
         let run = lease::run_of(lease);
-        // Ended runs come first, because `self.run` can itself have ended, if it was loaded from the files.
-        match self.sealed_end(run) {
-            Some(end) => LeaseOrigin::EndedRun { lease, end },
+        // Look among the sealed (ended) runs first. `self.run` may be one of them, if it was loaded from the
+        // group's files.
+        match self.end_of_sealed_run(run) {
+            Some(end) => LeaseOrigin::SealedRun { lease, end },
             None if run == self.run.id => LeaseOrigin::CurrentRun,
             None => LeaseOrigin::Unknown,
         }
@@ -59,61 +61,60 @@ impl GroupState {
         for &sequence in sequences {
             let is_applied = match origin {
                 LeaseOrigin::CurrentRun => self.dispatcher.report(sequence, lease, report),
-                // The lease of an ended run counts only below `end`. The stream may have lost the later
-                // events, and given their sequences to new ones.
-                LeaseOrigin::EndedRun { lease, end } if sequence < end => {
+                // The lease is from an earlier period, such as before a restart. It counts only below `end`,
+                // because the stream may have lost the later events, and given their sequences to new ones.
+                LeaseOrigin::SealedRun { lease, end } if sequence < end => {
                     self.restore_delivery(sequence, lease)?;
                     self.dispatcher.report(sequence, Some(lease), report)
                 }
-                LeaseOrigin::EndedRun { .. } | LeaseOrigin::Unknown => false,
+                LeaseOrigin::SealedRun { .. } | LeaseOrigin::Unknown => false,
             };
             if is_applied {
-                // A higher `version` marks the state as needing a save.
-                self.version += 1;
+                self.mark_unsaved();
             } else {
                 ignored.push(sequence);
             }
         }
-        // The report may have made events fail for good, or moved the group's position. Write the dead
-        // letters, and drop the cached events below the position.
+        // The report may have made events fail for good, or moved the group's position.
         self.write_dead_letters()?;
-        self.events.forget_before(self.dispatcher.position());
+        self.events.drop_batches_before(self.dispatcher.position());
         Ok(ignored)
     }
 
-    /// Leases an event to a worker again, if a crash has made the group forget that delivery. The dispatcher
-    /// would otherwise ignore the worker's report. `lease` is the worker's lease, from a run that has ended.
+    /// Records again that a worker has got this event under `lease`, if a crash has made the group forget
+    /// that delivery. The dispatcher would otherwise ignore the worker's report.
     fn restore_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
-        // A pull must have been able to deliver the event without saving that, and the lease must prove the
-        // delivery. Only a range lease can prove it, because its number encodes the events that it covers.
-        let is_proven = self.may_be_unrecorded(sequence) && lease::covers(lease, sequence);
+        // Some lease numbers encode the range of events that they cover. Only such a *range lease* proves
+        // that the worker got the event.
+        let is_proven = self.may_have_unsaved_delivery(sequence) && lease::covers(lease, sequence);
         if !is_proven {
             return Ok(());
         }
-        // The crash may have set the frontier back. Read up to the event, so that the dispatcher knows it.
-        // Events that retention has removed are skipped.
-        self.skipping_missing(|this| this.read_through(sequence))?;
-        // A pull gives range leases only for first deliveries of events without keys. If the group already
-        // knows of a delivery of this event, that delivery isn't replaced.
+        // The group may also have forgotten that it has read the event.
+        self.skipping_removed_events(|this| this.read_through(sequence))?;
+        // Restore only a first delivery of an event without a key, because only those get range leases. If
+        // the group has a record of a delivery, that record stays.
         if self.dispatcher.is_new_without_key(sequence) {
-            self.dispatcher.lease(sequence, lease, self.after(self.options.ack_wait));
+            self.dispatcher.lease(sequence, lease, self.time_after(self.options.ack_wait));
         }
         Ok(())
     }
 
-    /// Whether a pull can have delivered this event before the group saved that delivery. A pull does that
-    /// only for committed events that are less than `MAX_UNRECORDED_EVENTS` beyond the frontier. It never
-    /// does in a group that follows a consumer, which `options.after` names.
-    fn may_be_unrecorded(&self, sequence: Sequence) -> bool {
-        let end = self.core.signal.committed().min(self.dispatcher.frontier + MAX_UNRECORDED_EVENTS);
-        self.options.after.is_none() && sequence < end
+    /// Whether a pull may have delivered this event without first saving the delivery. `frontier` is the
+    /// group's first unread event.
+    fn may_have_unsaved_delivery(&self, sequence: Sequence) -> bool {
+        let is_committed = sequence < self.core.signal.committed();
+        let is_near_frontier = sequence < self.dispatcher.frontier + MAX_UNSAVED_EVENTS;
+        let follows_upstream = self.options.after.is_some();
+        is_committed && is_near_frontier && !follows_upstream
     }
 
     /// Reads the unread events up to and including `last` into the dispatcher, which advances the frontier.
-    /// The group must follow no consumer, because `read_next` gets `None` as the upstream consumer.
+    /// The group must have no upstream consumer.
     fn read_through(&mut self, last: Sequence) -> Result<(), GroupError> {
+        let no_upstream = None;
         while self.dispatcher.frontier <= last {
-            self.read_next(None)?;
+            self.read_next(no_upstream)?;
         }
         Ok(())
     }

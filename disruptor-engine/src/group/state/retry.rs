@@ -3,7 +3,7 @@
 //! The group has read the events below the dispatcher's *frontier*. Such an event is *open* until it is
 //! *finished*, as by an acknowledgement or a dead letter. Equal dead letters are stored only once. So a
 //! retried event is marked with the number of its dead letter, which makes the letter for another failure
-//! differ. A higher `version` marks the group's state as needing a save.
+//! differ.
 
 use std::hash::BuildHasher;
 
@@ -24,25 +24,24 @@ impl GroupState {
     /// Makes the group deliver the event of a dead letter again. Refuses the letter of another consumer, and
     /// a letter whose event was lost.
     pub(in crate::group) fn retry(&mut self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
-        if letter.consumer != self.stage {
-            let reason = format!("belongs to `{}`, not to `{}`", letter.consumer, self.stage);
+        if letter.consumer != self.name_in_letters {
+            let reason = format!("belongs to `{}`, not to `{}`", letter.consumer, self.name_in_letters);
             return refuse_retry(letter, &reason);
         }
-        // Finish loading the group and end the expired leases, so that the dispatcher knows which events are
-        // open.
+        // Finish loading the group and end the expired leases, so that the dispatcher is up to date.
         self.refresh()?;
         if self.has_lost_event_of(letter)? {
             let reason = "has an event that a truncation or a failover has removed: resend it instead";
             return refuse_retry(letter, reason);
         }
         let sequence = letter.event.sequence;
-        let is_open = self.dispatcher.state(sequence).is_some();
-        if is_open {
-            // An open event will be delivered anyway. It may be open because the group crashed before it
-            // saved that the event was finished. Only mark it as a retry, so that another failure gets a new
+        let is_unfinished = self.dispatcher.state(sequence).is_some();
+        if is_unfinished {
+            // This happens, for example, if a crash came between the dead letter and the group's next save.
+            // The event will be delivered anyway. Only mark it as a retry, so that another failure gets a new
             // dead letter.
             self.dispatcher.mark_retry(sequence, letter.number as u32);
-            self.version += 1;
+            self.mark_unsaved();
             Ok(())
         } else if sequence >= self.dispatcher.frontier {
             self.retry_unread(letter)
@@ -66,12 +65,13 @@ impl GroupState {
     /// Nothing changes in either case.
     fn retry_unread(&self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
         if self.run.is_rerun {
-            // The group reads old events again, as after a rewind. A failure in such a rerun gets a new dead
-            // letter, so the coming delivery serves as the retry.
+            // The group is reading old events again, as after a rewind. Any event that fails in such a rerun
+            // gets a new dead letter, so the coming delivery serves as the retry.
             return Ok(());
         }
-        // Refuse, because an unread event isn't open, and so can't be marked as a retry. If the event failed
-        // again without the mark, its new dead letter could equal `letter`, and then wouldn't be stored.
+        // If the event failed again, its new dead letter could equal `letter`, and equal letters are stored
+        // only once. `mark_retry` would make the letters differ, but it can't mark an unread event. So
+        // refuse.
         refuse_retry(letter, "has an event that the group will deliver again anyway: let a worker pull it")
     }
 
@@ -84,7 +84,7 @@ impl GroupState {
         let key = letter.event.key().map(|key| self.hasher.hash_one(key));
         let state = State { retry_of: Some(letter.number as u32), ..State::default() };
         self.dispatcher.add(letter.event.sequence, key, state);
-        self.version += 1;
+        self.mark_unsaved();
         Ok(())
     }
 }

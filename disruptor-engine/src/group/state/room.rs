@@ -1,8 +1,8 @@
 //! Reserves and frees the memory for a group's open events.
 //!
 //! An event is *open* once the group has read it from the stream, until the group has finished it. The
-//! dispatcher lists the open events. `room` is how many of them the memory budget allows, and the group's
-//! option `max_pending` limits them too.
+//! dispatcher lists the open events. The memory budget and the group's option `max_pending` limit their
+//! number.
 
 use super::{GroupState, RESERVATION_STEP_EVENTS};
 
@@ -12,30 +12,34 @@ const OPEN_EVENT_BYTES: usize = 240;
 impl GroupState {
     /// Whether the group may read another event from the stream.
     pub(in crate::group) fn has_room(&self) -> bool {
-        self.dispatcher.open_events() < self.room.min(self.options.max_pending as usize)
+        self.dispatcher.open_events() < self.budgeted_events.min(self.options.max_pending as usize)
     }
 
-    /// If the open events have used up `room`, reserves memory for more, as far as the budget and
-    /// `max_pending` allow. Returns whether the group may read another event.
+    /// Returns whether the group may read another event. If the unfinished (open) events have used up their
+    /// memory, this first reserves more, as far as the memory budget and `max_pending` allow.
     pub(super) fn make_room(&mut self) -> bool {
-        while self.dispatcher.open_events() >= self.room
-            && self.room < self.options.max_pending as usize
-            && self.memory.try_resize((self.room + RESERVATION_STEP_EVENTS) * OPEN_EVENT_BYTES)
-        {
-            self.room += RESERVATION_STEP_EVENTS;
+        let max_pending = self.options.max_pending as usize;
+        while self.dispatcher.open_events() >= self.budgeted_events && self.budgeted_events < max_pending {
+            let raised_limit = self.budgeted_events + RESERVATION_STEP_EVENTS;
+            let is_reserved = self.memory.try_resize(raised_limit * OPEN_EVENT_BYTES);
+            if !is_reserved {
+                break;
+            }
+            self.budgeted_events = raised_limit;
         }
         self.has_room()
     }
 
     /// Frees the memory and the files that the group needs only while workers are busy.
-    pub(in crate::group) fn release(&mut self) {
+    pub(in crate::group) fn release_memory(&mut self) {
         self.events.release();
         self.dispatcher.shrink();
-        self.unresolved.shrink_to_fit();
+        self.not_in_dispatcher.shrink_to_fit();
         let open = self.dispatcher.open_events();
-        // Reserve memory only for the open events, but round `room` up beyond them. The group can then read
-        // at least one more event, even if the budget is exhausted.
-        self.room = (open + 1).next_multiple_of(RESERVATION_STEP_EVENTS);
+        // The group may have `budgeted_events` unfinished events before it must reserve more memory. The
+        // `+ 1` lets it read at least one more event, even if no memory is left.
+        self.budgeted_events = (open + 1).next_multiple_of(RESERVATION_STEP_EVENTS);
+        // Keep memory reserved only for the events that are unfinished now.
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
 }

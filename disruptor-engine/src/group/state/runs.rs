@@ -12,58 +12,59 @@ use crate::group::lease;
 use crate::group::stored::{self, Run};
 
 impl GroupState {
-    /// Seals the current run if it is inherited, so that its leases, and those of all earlier runs, count
-    /// only for the events below `end`. Does nothing if the group has begun the current run itself.
-    pub(in crate::group) fn seal(&mut self, end: Sequence) {
-        if !self.is_inherited {
+    /// Seals `self.run` if it was loaded from the group's files. A run is a period in which the group hands
+    /// out leases. After sealing, no lease of this run or of an earlier run counts for the events from `end`
+    /// on.
+    pub(in crate::group) fn seal_inherited_run(&mut self, end: Sequence) {
+        if !self.is_run_inherited {
             return;
         }
-        let is_already_limited = self.sealed_end(self.run.id).is_some_and(|old_end| old_end <= end);
+        let is_already_limited = self.end_of_sealed_run(self.run.id).is_some_and(|old_end| old_end <= end);
         if is_already_limited {
             return;
         }
-        stored::seal(&mut self.sealed, self.run, end);
-        // The sealed runs are part of the saved state. Raising `version` marks that state as unsaved.
-        self.version += 1;
+        stored::seal(&mut self.sealed_runs, self.run, end);
+        self.mark_unsaved();
     }
 
-    /// Returns the sequence below which the leases of a sealed run still count, or `None` if the run isn't
-    /// sealed.
-    pub(super) fn sealed_end(&self, run: u64) -> Option<Sequence> {
-        self.sealed.iter().find(|sealed| sealed.id == run).map(|sealed| sealed.end)
+    /// Looks up a sealed run, a past period in which the group handed out leases. Returns the sequence below
+    /// which its leases still count, or `None` if no sealed run has this id.
+    pub(super) fn end_of_sealed_run(&self, id: u64) -> Option<Sequence> {
+        self.sealed_runs.iter().find(|run| run.id == id).map(|run| run.end)
     }
 
-    /// Seals an inherited run that isn't sealed yet, without limiting its leases.
+    /// Seals `self.run`, the period of the leases so far, if it was loaded from the group's files. Sealing
+    /// can limit the events for which those leases count, but this adds no limit, and keeps an existing one.
     ///
-    /// Only a [mirrored](crate::replica::Mirror) group has such a run, because every other group was sealed
-    /// when its stream began to lead. A mirrored group's events are the same on all machines, so its leases
-    /// need no limit.
-    pub(super) fn seal_mirrored(&mut self) {
-        self.seal(Sequence::MAX);
+    /// A group's run is normally sealed earlier, when its stream begins to lead. The exception is a group
+    /// that a [`Mirror`](crate::replica::Mirror) has copied here. Such a group has the same events on all
+    /// machines, so its leases need no limit.
+    pub(super) fn ensure_inherited_run_is_sealed(&mut self) {
+        let no_limit = Sequence::MAX;
+        self.seal_inherited_run(no_limit);
     }
 
-    /// Returns the lease for a new pull.
+    /// Returns the lease for a new pull. It consists of a counter and the id of the current *run*, a period
+    /// in which the group hands out leases.
     pub(in crate::group) fn new_lease(&mut self) -> u64 {
-        if self.is_inherited {
-            // The run was loaded from the files, which don't list all leases that it has handed out. So that
-            // no lease is repeated, new leases come from a new run.
+        if self.is_run_inherited {
+            // The run was loaded from the group's files, which don't list all of its leases. Continuing that
+            // run could repeat a lease, so begin a new one.
             self.begin_own_run();
         }
         self.last_lease += 1;
         lease::counted(self.run.id, self.last_lease)
     }
 
-    /// Ends the run that was loaded from the group's files, and begins a new one.
+    /// Ends the run (the period of leases) that was loaded from the group's files, and begins a new one.
     fn begin_own_run(&mut self) {
-        // Make sure that the loaded run is sealed. This changes only a mirrored group, because every other
-        // group was sealed when its stream began to lead.
-        self.seal_mirrored();
-        // Draw random ids until one differs from those of all sealed runs. The loop runs at least once,
-        // because `self.run` is still the loaded run, which is now sealed.
-        while self.sealed_end(self.run.id).is_some() {
+        self.ensure_inherited_run_is_sealed();
+        // Draw random ids until one differs from those of all sealed runs. `self.run` was just sealed, so the
+        // loop runs at least once.
+        while self.end_of_sealed_run(self.run.id).is_some() {
             self.run = Run::new(self.run.is_rerun);
         }
-        self.is_inherited = false;
-        self.version += 1;
+        self.is_run_inherited = false;
+        self.mark_unsaved();
     }
 }

@@ -13,18 +13,23 @@ const MAX_FIRING_GROWTH_BYTES: usize =
     size_of::<u16>() + "timer/9223372036854775807".len() - size_of::<u64>();
 
 impl StreamCore {
-    /// Checks that replication lets the stream accept events, and returns the maximum size of an event.
-    /// Returns `Unavailable` while `refuse_events` has set a reason.
+    /// Fails while replication makes the stream refuse events.
     #[inline]
-    pub(super) fn admit(&self) -> Result<usize, PublishError> {
+    pub(super) fn check_accepts_events(&self) -> Result<(), PublishError> {
         // Relaxed: the flag only says whether to take the lock.
         if self.has_refusal.load(Ordering::Relaxed)
             && let Some(reason) = lock(&self.refusal).clone()
         {
             return Err(PublishError::Unavailable { reason });
         }
+        Ok(())
+    }
+
+    /// Returns the size of the largest event that the stream accepts now.
+    #[inline]
+    pub(super) fn max_accepted_bytes(&self) -> usize {
         // Relaxed: the limit guards no other data.
-        Ok(self.max_event_bytes.load(Ordering::Relaxed))
+        self.max_event_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the size of the largest event that fits into a segment.

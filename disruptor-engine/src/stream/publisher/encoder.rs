@@ -30,7 +30,8 @@ impl<'a> Encoder<'a> {
         stored.clear();
         ends.clear();
         let now = nanos(SystemTime::now());
-        let max_bytes = core.admit()?;
+        core.check_accepts_events()?;
+        let max_bytes = core.max_accepted_bytes();
         Ok(Self { stored, ends, now, max_bytes })
     }
 
@@ -50,8 +51,8 @@ impl<'a> Encoder<'a> {
                 if !is_new {
                     continue;
                 }
-                // Remove the version if it happens to be one of the reserved values, a `Mark`. An id together
-                // with a `Mark` means that an event has an idempotency key, and this message has none.
+                // A few values of `version` are reserved as *marks*, which say that the id is an idempotency
+                // key. This id is a plain one, so drop the version if it happens to be a mark.
                 message = message.without_mark();
             }
             // A timer is a message that is published when it is due. It grows when it fires, and must then
@@ -63,21 +64,22 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    /// Encodes the messages of a call with an idempotency key. Each event's id is derived from the key and
-    /// the event's index, as in `KEY`, `KEY/1`, `KEY/2`. Its version holds a `Mark`, a few bits that say, for
-    /// example, whether another event follows. Both replace the message's own values. `events` is the number
-    /// of messages.
+    /// Encodes the messages of a call with an idempotency key. `event_count` is the number of messages.
+    ///
+    /// This replaces each message's id and version. The id is made of the key and the event's index, as in
+    /// `KEY`, `KEY/1`, `KEY/2`. The version holds a `Mark`: a few bits that say, for example, whether another
+    /// event follows.
     #[inline]
     pub(super) fn encode_with_key<'m>(
         self,
         key: IdempotencyKey<'_>,
         messages: impl Iterator<Item = Message<'m>>,
-        events: usize,
+        event_count: usize,
     ) -> Result<(), PublishError> {
         let Self { stored, ends, now, max_bytes } = self;
         let mut buffer = String::new();
         for (index, message) in messages.enumerate() {
-            let event_key = key.of_event(index, events);
+            let event_key = key.of_event(index, event_count);
             let id = Some(event_key.id(&mut buffer));
             let version = Some(event_key.mark().to_version());
             ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);

@@ -12,7 +12,7 @@ use crate::stream::queue::{Appender, Queue};
 use crate::{Message, PublishError};
 
 impl StreamCore {
-    /// Encodes the messages into the open batch of the locked queue, and publishes them. Returns the sequence
+    /// Encodes the messages into the last batch of the locked queue, and publishes them. Returns the sequence
     /// of the first event. After an error, the batch has none of the events.
     #[inline]
     pub(super) fn append_in_place<'a>(
@@ -40,7 +40,8 @@ impl StreamCore {
     }
 
     /// Encodes the messages into the batch, where they begin at the sequence `first`. Returns the reservation
-    /// of their memory, if they need one. After an error, the batch must be truncated.
+    /// of their memory, if they need one. `max_bytes` limits the size of one event. After an error, the
+    /// caller must remove the new events from the batch.
     #[inline]
     fn fill_in_place<'a>(
         &self,
@@ -50,12 +51,12 @@ impl StreamCore {
         messages: impl Iterator<Item = Message<'a>>,
         max_bytes: usize,
     ) -> Result<Option<Reservation>, PublishError> {
-        let new = encode_without_time(batch, messages, max_bytes)?;
+        let new_events = encode_without_time(batch, messages, max_bytes)?;
         // The queue is locked, so fail instead of waiting for memory.
         let waits = false;
-        let reservation = self.reserve(queue, new, waits).map_err(|_| PublishError::Full)?;
-        // Record the events' keys, because conditional appends must see them before they are committed.
-        self.in_flight.add(new, queue.epoch, first, &self.signal);
+        let reservation = self.reserve_memory(queue, new_events, waits).map_err(|_| PublishError::Full)?;
+        // Conditional appends must see these keys before the events are committed.
+        self.in_flight.record_keys(new_events, queue.epoch, first, &self.signal);
         Ok(reservation)
     }
 }

@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime};
 use disruptor_runtime::Sequence;
 
 use super::condition::{Check, Condition};
-use super::inlet::{Inlet, Sent};
+use super::inlet::Inlet;
 use super::queue::{FULL_BATCH_BYTES, Queue};
 use super::waits::Room;
 use super::{Receipt, StreamCore};
@@ -85,7 +85,8 @@ impl Publisher {
         &self.core.options.memory
     }
 
-    /// Ends a call: frees a large buffer if the stream has a memory budget, and passes `result` through.
+    /// Cleans up after publishing, and returns `result` unchanged. If the stream has a memory budget, this
+    /// frees `stored`, the buffer for encoded events, when it has grown large.
     fn end_call<T>(&mut self, result: T) -> T {
         // This mostly matters after a failure, because a successful call moves a large buffer into the queue.
         if self.stored.capacity() > FULL_BATCH_BYTES && self.memory().is_limited() {
@@ -97,14 +98,14 @@ impl Publisher {
     /// Frees this publisher's buffers, for a stream that goes [idle](crate::Options::idle).
     pub fn detach(&mut self) {
         // Drop the reference to the queue too, so that the idle stream can free the queue.
-        self.inlet.leave();
+        self.inlet.forget_queue();
         self.stored = Vec::new();
         self.ends = Vec::new();
         self.digests = Vec::new();
     }
 
-    /// Keeps retention from removing the next events for this long, or an hour at most, while their ids are
-    /// in the id window.
+    /// Keeps retention from removing the events that are published from now on, for `time` or an hour at
+    /// most. This protects only the last [`Options::id_window`](crate::Options::id_window) events.
     ///
     /// A stream rebuilds its ids from its events when it opens, so it can't recognize the duplicate of a
     /// removed event, unless it has [saved the id](crate::Options::keep_ids). Call this before you publish
@@ -261,15 +262,14 @@ impl Publisher {
     /// Fails like [`try_publish`](Self::try_publish).
     #[doc(hidden)]
     pub fn last_receipt(&mut self) -> Result<Receipt, PublishError> {
-        let queue = self.inlet.open_queue(&self.core)?;
+        let queue = self.inlet.try_get_open_queue(&self.core)?;
         let last = queue.next_sequence() - 1;
-        // Nothing is published here, so the receipt has no new events, and only waits for the event `last`.
-        let (first_new, new_events) = (None, 0);
-        Ok(Receipt::new(&self.core, queue.epoch, first_new, new_events, Some(last)))
+        let new_events = 0;
+        Ok(Receipt::new(&self.core, queue.epoch, last, new_events))
     }
 
-    /// The cheapest way to publish: it encodes the messages straight into the open batch, and they get the
-    /// time at which that batch goes to the disk. The iterator runs under the batch's lock, so it must be
+    /// The cheapest way to publish: it encodes the messages straight into the queue. Each event's time is
+    /// set only when the event goes to the disk. The iterator runs under the queue's lock, so it must be
     /// quick and not panic. There must be at least one message, and none may have an id or a time.
     ///
     /// It works like [`try_publish_after`](Self::try_publish_after), but updates `receipt` instead of
@@ -286,18 +286,16 @@ impl Publisher {
         receipt: &mut Option<Receipt>,
     ) -> Result<Sequence, PublishError> {
         let Self { core, inlet, .. } = self;
-        // This fails while replication refuses events. `max_bytes` is the size limit of one event.
-        let max_bytes = core.admit()?;
+        core.check_accepts_events()?;
+        let max_event_bytes = core.max_accepted_bytes();
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let waits = false;
-        // The closure returns a nested result. The outer one fails if the queue refuses the events. The inner
-        // one, `append_result`, is the first event's sequence, or an error from encoding the messages.
-        let Sent { epoch, first: append_result } =
-            inlet.with_queue(core, waits, previous, |queue: &Queue| {
-                let appender = queue.try_append(events)?;
-                Ok(core.append_in_place(queue, appender, messages.clone(), max_bytes))
-            })?;
+        // The closure fails only if the queue is full or closed. Other errors come back in `append_result`.
+        let (epoch, append_result) = inlet.with_queue(core, waits, previous, |queue: &Queue| {
+            let appender = queue.try_append(events)?;
+            Ok(core.append_in_place(queue, appender, messages.clone(), max_event_bytes))
+        })?;
         let first = append_result?;
         Receipt::replace(receipt, core, epoch, first, events);
         Ok(first)
@@ -334,9 +332,10 @@ impl Publisher {
     ) -> Result<Receipt, PublishError> {
         loop {
             let committed = self.core.signal.committed();
+            let idempotency_key = None;
             // `Full` means that the queue is full, or that the condition depends on uncommitted events.
             // Either way, wait briefly for a commit beyond `committed`, and try again.
-            match self.try_publish_if(condition, None, messages) {
+            match self.try_publish_if(condition, idempotency_key, messages) {
                 Err(PublishError::Full) => self.core.wait_to_check_again(committed),
                 result => return result,
             }
@@ -359,19 +358,20 @@ impl Publisher {
     ) -> Result<Receipt, PublishError> {
         // `check` borrows the core while `self` is borrowed mutably, so it needs a handle of its own.
         let core = Arc::clone(&self.core);
-        let most = self.core.options.ring;
-        if messages.len() > most {
-            return Err(PublishError::TooManyEvents { events: messages.len(), most });
+        let max_events = self.core.options.ring;
+        if messages.len() > max_events {
+            return Err(PublishError::TooManyEvents { events: messages.len(), most: max_events });
         }
         // The check has two parts. `begin` looks up the last committed event that the condition is about.
         // `send_once` or `send_all` then checks the uncommitted events.
         let check = Check::begin(&core, &mut self.inlet, condition)?;
-        // Messages without an event key get the condition's. The idempotency `key` is unrelated to these.
-        let messages = messages.iter().map(|it| Message { key: it.key.or(condition.key), ..*it });
+        // `condition.key` is the default for `message.key`. Neither is related to the idempotency key.
+        let messages =
+            messages.iter().map(|message| Message { key: message.key.or(condition.key), ..*message });
         let previous = None;
         let waits = false;
         let result = match key {
-            Some(key) => self.send_once(key, messages, previous, Some(check)),
+            Some(idempotency_key) => self.send_once(idempotency_key, messages, previous, Some(check)),
             None => self.send_all(messages, waits, previous, Some(check)),
         };
         self.end_call(result)
@@ -380,8 +380,9 @@ impl Publisher {
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
     /// anything.
     ///
-    /// The check has one side effect. If all of these events are stored already, the stream notes from the
-    /// key whether more events follow them. It remembers that until it is closed.
+    /// The check has one side effect. An earlier attempt may have stored all of `messages` without knowing
+    /// whether the request has more events. If `key` says whether it has, the stream remembers that answer
+    /// until the stream is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].

@@ -5,7 +5,6 @@
 //! `ends` gets the end offset of each. A `check` is the condition of a conditional append. `previous` is the
 //! receipt of an earlier event that these events must follow, and which a journal failure may have lost.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use disruptor_runtime::Sequence;
@@ -37,12 +36,14 @@ impl Publisher {
         // A digest is a hash of a message. The digests show whether a retry has the same events as before.
         digests.clear();
         digests.extend(messages.clone().map(|message| message.digest()));
+        // The encoder writes the new events into `stored`, and the end offset of each into `ends`.
         let encoder = Encoder::begin(core, stored, ends)?;
         // Held until the events are in the queue, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
         let StoredPrefix { events: duplicates, last: last_duplicate } = ids.compare(key, digests)?;
 
-        // Only the events after the duplicates are new.
+        // Only the events after the duplicates are new. `key` also says at which index of the request
+        // `messages` begin, so advance that index past the duplicates.
         let new_key = key_after(key, duplicates);
         let new_digests = &digests[duplicates..];
         if !new_digests.is_empty() {
@@ -52,23 +53,23 @@ impl Publisher {
         }
         encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
 
-        if duplicates > 0 && ends.is_empty() {
+        let has_only_duplicates = duplicates > 0 && ends.is_empty();
+        if has_only_duplicates {
             // An earlier attempt has stored all events, so skip the condition. Those very events may have
             // made it false, and the retry must succeed anyway.
             check = None;
         }
         let waits = false;
-        // If an earlier attempt has stored some of the events, `continuing` makes the condition expect the
-        // last of those.
         let Sent { epoch, first } = match check {
-            Some(check) => check.continuing(last_duplicate).send(stored, ends)?,
+            // If an earlier attempt has stored some of the events, the condition expects the last of those.
+            Some(check) => check.resuming_after(last_duplicate).send(stored, ends)?,
             None => inlet.send(core, stored, ends, waits, previous)?,
         };
         if let Some(first) = first {
             // Remember the new events under the key, so that a retry finds them.
             ids.add_to_key(new_key, first, new_digests);
         }
-        Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
+        Ok(Receipt::of_call(core, epoch, first, ends.len(), last_duplicate))
     }
 
     /// Publishes the messages, apart from those whose id is known. If `waits` is true, this waits for room.
@@ -82,6 +83,7 @@ impl Publisher {
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, fires_timers, .. } = self;
+        // The encoder writes the new events into `stored`, and the end offset of each into `ends`.
         let mut encoder = Encoder::begin(core, stored, ends)?;
         if *fires_timers {
             // A timer's event was accepted earlier, so only the size of a segment limits it.
@@ -89,20 +91,19 @@ impl Publisher {
         }
         // `ids` collects the new ids of this call. It locks the stream's ids from the first message that has
         // an id until the events are queued, so that no other publisher adds the same id meanwhile.
-        let mut ids =
-            CallIds { core, new: Vec::new(), later: BTreeSet::new(), locked: None, last_duplicate: None };
+        let mut ids = CallIds::new(core);
         encoder.encode_new(messages, &mut ids)?;
         ids.make_room()?;
 
-        // `options.ring` is the number of events that the queue holds.
-        let exceeds_queue = ends.len() > core.options.ring;
-        if waits && exceeds_queue {
+        let queue_capacity = core.options.ring;
+        if waits && ends.len() > queue_capacity {
             assert!(check.is_none(), "a conditional append never waits");
             return send_in_parts(core, inlet, Encoded::new(stored, ends), previous, &mut ids);
         }
 
         let last_duplicate = ids.last_duplicate;
-        if last_duplicate.is_some() && ends.is_empty() {
+        let has_only_duplicates = last_duplicate.is_some() && ends.is_empty();
+        if has_only_duplicates {
             // The stream has all events already, so skip the condition. Those very events may have made it
             // false, and a retry must succeed anyway.
             check = None;
@@ -112,12 +113,12 @@ impl Publisher {
             None => inlet.send(core, stored, ends, waits, previous)?,
         };
         ids.add_and_unlock(first);
-        Ok(Receipt::new(core, epoch, first, ends.len(), last_duplicate))
+        Ok(Receipt::of_call(core, epoch, first, ends.len(), last_duplicate))
     }
 }
 
-/// Publishes more events than the queue has slots, and waits for room for each part. The receipt names the
-/// last event, and counts all of them.
+/// Publishes more events than fit into the queue, by splitting them into parts. Waits for room for each part.
+/// The receipt names the last event, and counts all events.
 fn send_in_parts(
     core: &Arc<StreamCore>,
     inlet: &mut Inlet,
@@ -131,36 +132,27 @@ fn send_in_parts(
     let is_atomic = false;
     let mut sent_events = 0_usize;
     let mut receipt: Option<Receipt> = None;
-    for part in events.parts(core.options.ring) {
+    let queue_capacity = core.options.ring;
+    for part in events.parts(queue_capacity) {
         // Passing the preceding part's receipt makes this part fail if an earlier part was lost.
         let previous = receipt.as_ref().or(previous);
-        let Sent { epoch, first } =
+        let (epoch, first) =
             inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
         let part_events = part.ends.len();
-        // Record this part's ids now, because the part can be stored even if a later part fails. That is safe
-        // even if the journal loses the part: the journal's recovery waits for the lock that `ids` holds, and
-        // then removes the part's ids again.
+        // Record this part's ids now, because the part can be stored even if a later part fails. If the
+        // journal loses this part, its recovery removes these ids again. The recovery can't come too early,
+        // because it needs the lock that `ids` holds.
         ids.add_part(sent_events..sent_events + part_events, first);
         sent_events += part_events;
-        let end = first + part_events as Sequence;
-        receipt = Some(receipt_of_parts(core, epoch, end, sent_events));
+        let last = first + part_events as Sequence - 1;
+        receipt = Some(Receipt::new(core, epoch, last, sent_events));
     }
     Ok(receipt.expect("there are events"))
-}
-
-/// Returns a receipt that names the event before `end`, and counts `events` events.
-fn receipt_of_parts(core: &Arc<StreamCore>, epoch: usize, end: Sequence, events: usize) -> Receipt {
-    // `Receipt::new` computes the last event from the first, as if the events were consecutive. Other events
-    // may lie between the parts, so pass the first sequence that leads to the right last one.
-    let first_without_gaps = end - events as Sequence;
-    Receipt::new(core, epoch, Some(first_without_gaps), events, None)
 }
 
 /// Returns the key for the rest of a call, without its first `skipped` events.
 #[inline]
 fn key_after(key: IdempotencyKey<'_>, skipped: usize) -> IdempotencyKey<'_> {
-    // A key also says whether more events follow the call, and the new key must keep that. `of_event` keeps
-    // it only for a call's last event, so pretend that the event at index `skipped` is the last one.
-    let call_events = skipped + 1;
-    key.of_event(skipped, call_events)
+    let first_remaining = key.first_index.saturating_add(skipped as u32);
+    key.after(first_remaining)
 }

@@ -39,8 +39,7 @@ impl<'a> Appender<'a> {
             waiting.batches.push(Batch::default());
         }
         let batch = waiting.batches.last_mut().expect("there is an open batch");
-        // `ends` has an offset for each event. An empty batch must be told the sequence of its first event.
-        if batch.ends().is_empty() {
+        if batch.is_empty() {
             batch.begin(*next);
         }
         debug_assert_eq!(batch.end(), *next);
@@ -51,8 +50,8 @@ impl<'a> Appender<'a> {
     /// where each event ends. The caller must then publish the events with `finish`.
     pub(crate) fn adopt(&mut self, stored: Vec<u8>, offsets: Offsets) -> &mut Batch {
         let Inner { waiting, next, .. } = &mut *self.inner;
-        // Drop an open batch that has no events, so that no empty batch is left in front of the new one.
-        waiting.batches.pop_if(|last| last.ends().is_empty());
+        // Leave no empty batch in front of the new one.
+        waiting.batches.pop_if(|last| last.is_empty());
         waiting.batches.push(Batch::adopt(*next, stored, offsets));
         waiting.batches.last_mut().expect("it was just added")
     }
@@ -62,10 +61,10 @@ impl<'a> Appender<'a> {
     #[inline]
     pub(crate) fn leave_unstamped(&mut self, events: usize) {
         let Inner { waiting, next, .. } = &mut *self.inner;
+        let new_events = *next..*next + events as Sequence;
         match waiting.unstamped.last_mut() {
-            // `unstamped` holds ranges of sequences. Extend the last range if the new events follow it.
-            Some(last) if last.end == *next => last.end += events as Sequence,
-            _ => waiting.unstamped.push(*next..*next + events as Sequence),
+            Some(last_range) if last_range.end == new_events.start => last_range.end = new_events.end,
+            _ => waiting.unstamped.push(new_events),
         }
     }
 
@@ -95,23 +94,21 @@ fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant
     let has_several_batches = inner.waiting.batches.len() > 1;
     if queue.is_half_full(&inner) || has_several_batches {
         // Many events are waiting, so start the sync now, even if a publisher wants to delay it.
-        queue.wake(inner);
+        queue.request_sync(inner);
         return;
     }
     // With a linger, the sync waits for a deadline, which later events don't move.
     if inner.is_lingering {
         if inner.lingers_until.is_none() {
             inner.lingers_until = since.checked_add(linger);
-            // Unlike `wake`, `unpark` starts no sync. The journal's thread only learns the new deadline.
-            queue.unpark(inner);
+            // The journal's thread must learn the new deadline.
+            queue.wake_taker(inner);
         }
         return;
     }
-    // Start the sync now, unless a `Cork` delays it. A `Cork` is a guard that starts the sync when it is
-    // dropped. A thread that serves many publishers gets one by publishing inside `cork::corked`, so that
-    // their events share a sync. `holds_back` creates the guard if the queue has none yet.
-    let waits_for_cork = cork::holds_back(&mut inner.has_cork, || queue.this.upgrade());
-    if !waits_for_cork {
-        queue.wake(inner);
+    // The publishing thread may have asked to delay the sync until it drops a guard, the `Cork`.
+    let is_delayed = cork::try_delay_sync(queue, &mut inner.has_cork);
+    if !is_delayed {
+        queue.request_sync(inner);
     }
 }

@@ -43,28 +43,29 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     impl Drop for Scope {
         fn drop(&mut self) {
             IS_CORKED.set(false);
-            // A cork is left here only after a panic. Dropping it starts the sync that it has delayed.
+            // `corked` normally takes the cork out of `CORK`, so one is left only if `publish` has panicked.
+            // Dropping the cork starts the sync that it has delayed.
             drop(CORK.take());
         }
     }
 
     let _scope = Scope;
     IS_CORKED.set(true);
-    (publish(), CORK.take())
+    let result = publish();
+    // If `publish` has delayed a sync, it has left the cork in this thread-local.
+    let cork = CORK.take();
+    (result, cork)
 }
 
-/// Decides whether the sync of the events that were just appended waits until a `Cork` is dropped. That
-/// happens only inside [`corked`]. If this returns false, the caller must start the sync.
-///
-/// `has_cork` says whether the queue already has a cork. If it has none, this tries to make one for `corked`
-/// to return, and sets `has_cork`. `queue` returns the queue, or `None` if the queue is being dropped.
+/// Inside [`corked`], tries to delay the queue's sync until a `Cork` is dropped. A new cork is left in the
+/// thread-local `CORK`, for `corked` to return. If this returns false, the caller must start the sync.
 #[inline]
-pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc<Queue>>) -> bool {
+pub(super) fn try_delay_sync(queue: &Queue, queue_has_cork: &mut bool) -> bool {
     if !IS_CORKED.get() {
         return false;
     }
     // Dropping the queue's existing cork starts the sync of these events too.
-    if *has_cork {
+    if *queue_has_cork {
         return true;
     }
     // `corked` can return only one cork. If this thread has already made one, such as for another queue, this
@@ -72,8 +73,9 @@ pub(super) fn holds_back(has_cork: &mut bool, queue: impl FnOnce() -> Option<Arc
     if CORK.with_borrow(Option::is_some) {
         return false;
     }
-    let Some(queue) = queue() else { return false };
+    // The upgrade fails only if the queue is being dropped.
+    let Some(queue) = queue.this.upgrade() else { return false };
     CORK.set(Some(Cork(queue)));
-    *has_cork = true;
+    *queue_has_cork = true;
     true
 }

@@ -56,6 +56,9 @@ const JOURNAL_BYTES: usize = 2 << 20;
 /// A thread that doesn't park reads the clock once in this many polls.
 const POLLS_PER_CLOCK_READ: u32 = 64;
 
+/// Where the count of polls continues after an overflow. At 0, the wait strategy would start over.
+const POLLS_AFTER_OVERFLOW: u32 = 1 << 31;
+
 impl Options {
     /// Returns the memory that a stream with these options needs for its queue and its journal.
     #[must_use]
@@ -83,8 +86,8 @@ pub(crate) struct Queue {
 struct Inner {
     waiting: Waiting,
     next: Sequence,
-    /// The events below this sequence no longer count against the capacity.
-    released: Sequence,
+    /// The events from this sequence on count against the capacity.
+    first_unsynced: Sequence,
     is_open: bool,
     /// Whether the journal's thread is parked, and nobody has woken it yet.
     is_parked: bool,
@@ -127,13 +130,18 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
+    #[inline]
+    fn has_events(&self) -> bool {
+        self.since.is_some()
+    }
+
     /// Returns the memory of the events and their offsets.
     fn bytes(&self) -> usize {
         self.batches.iter().map(|batch| batch.size() + size_of_val(batch.ends())).sum()
     }
 
-    /// Adds an empty batch with room for as much as the last batch in `taken`, so that the new batch needn't
-    /// grow while publishers hold the lock. Does nothing if that last batch is full.
+    /// Adds an empty batch whose capacity is the size of the last batch in `taken`, so that publishers
+    /// needn't grow a buffer under the queue's lock. Does nothing if that last batch is full.
     fn preallocate_like(&mut self, taken: &Self) {
         if let Some(last) = taken.batches.last()
             && last.size() < FULL_BATCH_BYTES
@@ -145,11 +153,12 @@ impl Waiting {
     }
 
     /// Sets the time of the events that were published without one.
-    pub(super) fn stamp(&mut self) {
-        // The clock is read at most once, so all these events get the same time.
-        let mut now = None;
+    pub(super) fn set_missing_times(&mut self) {
+        if self.unstamped.is_empty() {
+            return;
+        }
+        let now = nanos(SystemTime::now());
         for events in self.unstamped.drain(..) {
-            let now = *now.get_or_insert_with(|| nanos(SystemTime::now()));
             for batch in &mut self.batches {
                 let events_in_batch = events.start.max(batch.first())..events.end.min(batch.end());
                 for sequence in events_in_batch {
@@ -182,7 +191,7 @@ impl Queue {
         let inner = Inner {
             waiting: Waiting::default(),
             next: base,
-            released: base,
+            first_unsynced: base,
             is_open: true,
             is_parked: false,
             taker: None,
@@ -208,9 +217,9 @@ impl Queue {
     }
 
     /// Whether the queue is open, and has events that aren't on the disk.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(super) fn has_unsynced_events(&self) -> bool {
         let inner = lock(&self.inner);
-        inner.is_open && inner.released < inner.next
+        inner.is_open && inner.first_unsynced < inner.next
     }
 
     /// Locks the queue if it has room for this many events.
@@ -220,11 +229,12 @@ impl Queue {
         if !inner.is_open {
             return Err(Refusal::Closed);
         }
-        let free_slots = self.capacity - (inner.next - inner.released);
-        // Lingering events may exceed the slots, as long as their bytes fit.
-        if free_slots < events as Sequence && !self.fits_by_size(&inner, events) {
-            // Only a sync makes room, so start it now, even if a linger or a cork was delaying it.
-            self.wake(inner);
+        let unsynced_events = inner.next - inner.first_unsynced;
+        let free_slots = self.capacity - unsynced_events;
+        let has_room = free_slots >= events as Sequence || self.fits_while_lingering(&inner, events);
+        if !has_room {
+            // Only a sync makes room, so start it now, even if a publisher was delaying it.
+            self.request_sync(inner);
             return Err(Refusal::Full);
         }
         Ok(Appender::new(self, inner))
@@ -234,20 +244,23 @@ impl Queue {
         (self.capacity as usize).saturating_mul(SLOT_BYTES)
     }
 
-    /// Whether `events` more events fit by their size, although there are too few free slots. Only lingering
-    /// events may exceed the slots like this. Each new event is assumed to need `SLOT_BYTES`.
-    fn fits_by_size(&self, inner: &Inner, events: usize) -> bool {
-        let free_bytes = self.capacity_bytes().saturating_sub(inner.taken_bytes + inner.waiting.bytes());
+    /// Whether the queue has the memory for `events` more events, if each needs `SLOT_BYTES`. Always false
+    /// unless the events *linger*, which means that their sync may wait. Only then may the queue hold more
+    /// events than its `capacity`.
+    fn fits_while_lingering(&self, inner: &Inner, events: usize) -> bool {
+        let used_bytes = inner.taken_bytes + inner.waiting.bytes();
+        let free_bytes = self.capacity_bytes().saturating_sub(used_bytes);
         inner.is_lingering && events <= free_bytes / SLOT_BYTES
     }
 
     /// Whether at least half of the queue's capacity is used.
     #[inline]
     fn is_half_full(&self, inner: &Inner) -> bool {
-        let unsynced_events = inner.next - inner.released;
+        let unsynced_events = inner.next - inner.first_unsynced;
         let fills_half_of_slots = 2 * unsynced_events >= self.capacity;
         if inner.is_lingering {
-            // Lingering events may exceed the slots, so their bytes must fill half of the queue too.
+            // While events linger (their sync may wait), the queue takes more events than it has slots, until
+            // its memory is full. So it counts as half full only if half of that memory is used too.
             fills_half_of_slots && 2 * inner.waiting.bytes() >= self.capacity_bytes()
         } else {
             fills_half_of_slots
@@ -258,14 +271,14 @@ impl Queue {
     pub(super) fn hurry(&self) {
         let mut inner = lock(&self.inner);
         inner.has_cork = false;
-        self.wake(inner);
+        self.request_sync(inner);
     }
 
     /// Rejects all further events. The journal's thread still takes those that are waiting.
     pub(super) fn close(&self) {
         let mut inner = lock(&self.inner);
         inner.is_open = false;
-        self.wake(inner);
+        self.request_sync(inner);
     }
 
     /// Closes the queue if its next sequence is still `next`, so that no event has arrived since the stream
@@ -280,7 +293,7 @@ impl Queue {
         true
     }
 
-    /// Closes the queue after a failure of the journal, and frees the events that it will never write.
+    /// Closes the queue once its writer has stopped, and frees the events that will never be written.
     pub(super) fn abandon(&self) {
         let mut inner = lock(&self.inner);
         inner.is_open = false;
@@ -293,19 +306,20 @@ impl Queue {
     /// Makes the waiting events urgent, and wakes the journal's thread, so that it takes them or notices that
     /// the queue is closed. Does nothing if the queue is open and empty.
     #[inline]
-    fn wake(&self, inner: MutexGuard<'_, Inner>) {
-        let has_events = inner.waiting.since.is_some();
-        if has_events || !inner.is_open {
+    fn request_sync(&self, inner: MutexGuard<'_, Inner>) {
+        if inner.waiting.has_events() || !inner.is_open {
             // Relaxed: the flag only tells the journal's thread to take the lock.
             self.is_urgent.store(true, Ordering::Relaxed);
-            self.unpark(inner);
+            self.wake_taker(inner);
         }
     }
 
-    /// Wakes whoever waits to take the batches, without making the events urgent.
+    /// Wakes whoever waits to take the batches: the journal's thread if it is parked, or else `taker`, the
+    /// task of a write-ahead log. This alone doesn't ask them to take the batches now.
     #[inline]
-    fn unpark(&self, mut inner: MutexGuard<'_, Inner>) {
-        if std::mem::take(&mut inner.is_parked) {
+    fn wake_taker(&self, mut inner: MutexGuard<'_, Inner>) {
+        if inner.is_parked {
+            inner.is_parked = false;
             // Unlock first, so that the thread doesn't wake up only to wait for the lock.
             drop(inner);
             self.changed.notify_one();
@@ -339,15 +353,20 @@ impl Queue {
         }
     }
 
-    /// Polls without the lock until the queue is urgent, the wait strategy wants to park, or it is time to
-    /// check the linger and the deadline. Returns whether to park. `polls` counts the polls across calls.
+    /// Polls `is_urgent` without the lock. Stops when it is true, when the wait strategy wants to park, or
+    /// when the caller should check its deadlines. Returns whether to park. `polls` keeps counting across
+    /// calls.
     #[inline]
     fn poll_briefly(&self, wait: WaitStrategy, polls: &mut u32) -> bool {
         loop {
-            // `wait.idle` does the waiting between two polls, such as a spin or a yield, or asks to park.
-            let should_park = !self.is_urgent() && matches!(wait.idle(*polls), Idle::Park(_));
-            // On overflow, go on from a high count, so that the wait strategy doesn't start over.
-            *polls = polls.checked_add(1).unwrap_or(1 << 31);
+            let mut should_park = false;
+            if !self.is_urgent() {
+                // `idle` either waits briefly, such as by spinning or yielding, or returns `Park`.
+                let idle = wait.idle(*polls);
+                should_park = matches!(idle, Idle::Park(_));
+            }
+            // Don't wrap to 0, where the wait strategy would start over.
+            *polls = polls.checked_add(1).unwrap_or(POLLS_AFTER_OVERFLOW);
             let is_time_to_check_deadlines = polls.is_multiple_of(POLLS_PER_CLOCK_READ);
             if should_park || self.is_urgent() || is_time_to_check_deadlines {
                 return should_park;
@@ -355,35 +374,37 @@ impl Queue {
         }
     }
 
+    /// Whether the journal's thread must take the waiting events now, or notice that the queue is closed.
     #[inline]
     fn is_urgent(&self) -> bool {
-        // Relaxed: as in `wake`.
+        // Relaxed: the flag only tells the journal's thread to take the lock.
         self.is_urgent.load(Ordering::Relaxed)
     }
 
     /// Whether events are waiting, and either they are urgent or their linger has ended.
     #[inline]
     fn has_due_events(&self, inner: &Inner) -> bool {
-        let has_events = inner.waiting.since.is_some();
-        has_events && (self.is_urgent() || has_passed(inner.lingers_until))
+        inner.waiting.has_events() && (self.is_urgent() || has_passed(inner.lingers_until))
     }
 
-    /// Swaps the waiting events with `empty`, which ends their urgency and their linger.
+    /// Takes the waiting events out of the queue, by swapping them with `empty`. Also resets `is_urgent` and
+    /// `lingers_until`, which said when these events were due for their sync.
     #[inline]
     fn swap_waiting(&self, inner: &mut Inner, empty: &mut Waiting) {
-        // A closed queue stays urgent, so that the next `take` finds its end at once.
-        // Relaxed: as in `wake`.
-        self.is_urgent.store(!inner.is_open, Ordering::Relaxed);
+        // A closed queue stays urgent, so that the next `take` notices at once that it is closed.
+        let stays_urgent = !inner.is_open;
+        // Relaxed: the flag only tells the journal's thread to take the lock.
+        self.is_urgent.store(stays_urgent, Ordering::Relaxed);
         inner.lingers_until = None;
         // The taken events keep using the queue's memory until they are released.
         inner.taken_bytes = inner.waiting.bytes();
         std::mem::swap(&mut inner.waiting, empty);
     }
 
-    /// Unlocks the queue, and sleeps until `unpark` is called, the linger ends or the deadline passes.
+    /// Unlocks the queue, and sleeps until `wake_taker` is called, the linger ends or the deadline passes.
     fn park(&self, mut inner: MutexGuard<'_, Inner>, deadline: Option<Instant>) {
-        let earliest = deadline.into_iter().chain(inner.lingers_until).min();
-        let timeout = earliest.map(|time| time.saturating_duration_since(Instant::now()));
+        let wakes_at = [deadline, inner.lingers_until].into_iter().flatten().min();
+        let timeout = wakes_at.map(|time| time.saturating_duration_since(Instant::now()));
         inner.is_parked = true;
         inner = match timeout {
             None => self.changed.wait(inner).unwrap_or_else(PoisonError::into_inner),
@@ -394,23 +415,24 @@ impl Queue {
         inner.is_parked = false;
     }
 
-    /// Like [`take`](Self::take), for the task of a write-ahead log, which must not block. If there is
-    /// nothing to take, the task is woken once there is.
+    /// Like [`take`](Self::take), but never blocks, for the async task of a write-ahead log. If the waiting
+    /// events are due for their sync (`is_urgent`), swaps them with `empty`. Otherwise stores `taker`, to be
+    /// woken once events are due.
     pub(super) fn try_take(&self, empty: &mut Waiting, taker: &Waker) -> Taken {
         let mut inner = lock(&self.inner);
-        let has_events = inner.waiting.since.is_some();
-        if !has_events {
+        if !inner.waiting.has_events() {
             return inner.register_taker(taker);
         }
-        // Taking the events ends the urgency, but a closed queue stays urgent.
-        // Relaxed: as in `wake`.
-        let was_urgent = self.is_urgent.swap(!inner.is_open, Ordering::Relaxed);
+        // Read `is_urgent`, and clear it unless the queue is closed.
+        let stays_urgent = !inner.is_open;
+        // Relaxed: the flag changes only under the lock.
+        let was_urgent = self.is_urgent.swap(stays_urgent, Ordering::Relaxed);
         if !was_urgent {
-            // A cork still holds the events back. Events never linger in a stream with a write-ahead log.
+            // A publisher delays the sync until it drops a guard, the `Cork`.
             return inner.register_taker(taker);
         }
-        // Unlike `swap_waiting`, this needn't set `lingers_until` or `taken_bytes`, which matter only for
-        // lingering events.
+        // `lingers_until` and `taken_bytes` serve only `Publisher::linger`, which has no effect with a
+        // write-ahead log. So they need no update here.
         std::mem::swap(&mut inner.waiting, empty);
         // After the swap, `empty` has the taken events.
         let taken = empty;
@@ -423,15 +445,15 @@ impl Queue {
         let mut inner = lock(&self.inner);
         assert!(inner.waiting.since.is_none(), "a standby has no publishers");
         inner.next = next;
-        inner.released = next;
+        inner.first_unsynced = next;
     }
 
-    /// Records that the events below `next` are on the disk, so they no longer count against the capacity.
-    pub(super) fn release(&self, next: Sequence) {
+    /// Records that the events below `end` are on the disk, so they no longer count against the capacity.
+    pub(super) fn release(&self, end: Sequence) {
         let mut inner = lock(&self.inner);
-        assert!(next <= inner.next, "only published events can be on the disk");
-        inner.released = next;
-        // The journal's thread releases all that it has taken at once, so no taken bytes remain.
+        assert!(end <= inner.next, "only published events can be on the disk");
+        inner.first_unsynced = end;
+        // The journal's thread releases all its taken events in one call, so no taken bytes remain.
         inner.taken_bytes = 0;
     }
 }

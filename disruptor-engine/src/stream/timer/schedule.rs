@@ -55,10 +55,14 @@ impl Schedule {
 
     /// Returns copies of the timers that are due, in the order of their sequences.
     pub(super) fn due(&self, now: SystemTime) -> Vec<(Sequence, Box<[u8]>)> {
-        let due = self.by_due.range(..=(now, Sequence::MAX));
-        let mut due: Vec<_> = due.map(|(_, at)| (*at, self.by_sequence[at].1.clone())).collect();
-        due.sort_unstable_by_key(|(sequence, _)| *sequence);
-        due
+        let mut timers = Vec::new();
+        // `Sequence::MAX` makes the range include every timer that is due exactly at `now`.
+        for (_, sequence) in self.by_due.range(..=(now, Sequence::MAX)) {
+            let (_, stored) = &self.by_sequence[sequence];
+            timers.push((*sequence, stored.clone()));
+        }
+        timers.sort_unstable_by_key(|(sequence, _)| *sequence);
+        timers
     }
 }
 

@@ -16,8 +16,8 @@ impl Cluster {
     /// caller must not hold the change lock (`lock_changes`). A server takes that lock to respond, so two
     /// servers that announce changes to each other would wait for each other.
     pub(super) fn announce(&self, name: &str) {
-        // On NATS, a server that is paused looks like one that is busy, so every change would wait for it.
-        // The servers there act on the change when they see it in the list.
+        // On NATS, a paused server looks like a busy one, so every announcement would wait for it. Announce
+        // nothing on NATS: the servers act on the change when they see it in the list.
         if !self.is_raft() {
             return;
         }
@@ -41,7 +41,7 @@ impl Cluster {
         if let Ok(name) = str::from_utf8(name) {
             let _one_at_a_time = self.pipelines.lock_changes();
             // If this fails, the periodic reconciliation with the list tries again, and reports the error.
-            let _ = self.settle(name);
+            let _ = self.reconcile_entry(name);
         }
         Vec::new()
     }

@@ -29,6 +29,10 @@ const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The two responses to [`wire::HAS_PIPELINE`].
+const HAS_DATA: u8 = 1;
+const HAS_NO_DATA: u8 = 0;
+
 /// Who wants a pipeline.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Creator {
@@ -42,7 +46,7 @@ pub(in crate::cluster) struct Bootstrap {
     heard: usize,
     /// A majority of the servers that the seeds name, including this server. `None` until the seeds have been
     /// resolved.
-    majority: Option<usize>,
+    seed_majority: Option<usize>,
 }
 
 /// Whether a member has begun to announce its replicas, and has had the time to finish.
@@ -69,16 +73,16 @@ fn refusal_for_data_on(peer: &str, definition: &Definition) -> Refusal {
 }
 
 impl Cluster {
-    /// Updates the counts in `Bootstrap`, and returns the highest number of servers heard from so far. This
-    /// may block on DNS.
-    pub(super) fn count_servers(&self) -> usize {
+    /// Updates and returns the highest number of servers that this server has heard from so far, including
+    /// itself. Also stores the size of a majority of the seeds, if that is needed. This may block on DNS.
+    pub(super) fn update_servers_heard(&self) -> usize {
         let heard = self.servers_heard_now();
         // Only the creation of a service on NATS needs the majority. Computing it resolves the seeds' host
         // names, so do that before taking the lock.
         let majority = if self.wants_service_on_nats() { Some(self.majority_of_seeds()) } else { None };
         let bootstrap = &mut lock(&self.state).bootstrap;
         if majority.is_some() {
-            bootstrap.majority = majority;
+            bootstrap.seed_majority = majority;
         }
         bootstrap.heard = bootstrap.heard.max(heard);
         bootstrap.heard
@@ -87,20 +91,23 @@ impl Cluster {
     /// Counts this server, and the other active ones that have announced their replicas by gossip.
     fn servers_heard_now(&self) -> usize {
         let members = self.membership.members();
-        let others = members.iter().filter(|it| it.name != self.node() && it.is_active());
-        1 + others.filter(|it| has_announced_replicas(it)).count()
+        let others = members.iter().filter(|member| member.name != self.node() && member.is_active());
+        1 + others.filter(|member| has_announced_replicas(member)).count()
     }
 
     /// Whether a service from the configuration waits to be created on NATS.
     fn wants_service_on_nats(&self) -> bool {
-        !self.is_raft() && lock(&self.state).wanted.iter().any(|it| it.service.is_some())
+        !self.is_raft() && lock(&self.state).pending_declarations.iter().any(|it| it.service.is_some())
     }
 
     /// Returns how many servers are a majority of this one and its seeds, which are the configured addresses
     /// through which it joins the cluster. A seed that is this server's own address isn't counted again.
     fn majority_of_seeds(&self) -> usize {
         let own = self.membership.address();
-        let is_own = |seed: &str| seed.to_socket_addrs().is_ok_and(|mut all| all.any(|it| it == own));
+        let is_own = |seed: &str| {
+            let Ok(mut addresses) = seed.to_socket_addrs() else { return false };
+            addresses.any(|address| address == own)
+        };
         let other_seeds: BTreeSet<_> = self.settings.seeds.iter().filter(|seed| !is_own(seed)).collect();
         let servers = 1 + other_seeds.len();
         servers / 2 + 1
@@ -108,7 +115,7 @@ impl Cluster {
 
     /// Fails if another server may already have the pipeline's data, because creating the pipeline would then
     /// start a second history.
-    pub(super) fn ensure_bootstrapped(
+    pub(super) fn ensure_no_peer_has_data(
         &self,
         definition: &Definition,
         creator: Creator,
@@ -120,8 +127,8 @@ impl Cluster {
             return self.ask_raft_peers(definition, creator);
         }
         self.ensure_enough_servers_heard(definition)?;
-        // Don't ask the peers if an operator creates a pipeline that isn't a service. Released versions allow
-        // that even if a peer has a local pipeline of the name.
+        // An operator may create an ordinary pipeline (not a service) without asking the peers. Released
+        // versions allow that even if a peer has a local pipeline with the same name.
         if creator == Creator::Operator && definition.service.is_none() {
             return Ok(());
         }
@@ -130,19 +137,20 @@ impl Cluster {
 
     /// On NATS, fails until this server has heard from enough servers to create the pipeline.
     fn ensure_enough_servers_heard(&self, definition: &Definition) -> Result<(), Refusal> {
-        let Bootstrap { heard, majority, .. } = lock(&self.state).bootstrap;
-        // `all_servers` stands in for the majority until the seeds are resolved. It may be too high, because
-        // the seeds may include this server.
+        let Bootstrap { heard, seed_majority } = lock(&self.state).bootstrap;
+        // The seeds are the configured addresses of the cluster's servers. A service waits for a majority of
+        // the servers, but `seed_majority` is `None` until the seeds have been resolved. Until then, it waits
+        // for `all_servers`, which counts this server twice if it is a seed itself.
         let all_servers = self.settings.seeds.len() + 1;
         let expected = match self.options.bootstrap_expect {
             Some(configured) => configured,
-            None if definition.service.is_some() => majority.unwrap_or(all_servers),
+            None if definition.service.is_some() => seed_majority.unwrap_or(all_servers),
             // A pipeline that isn't a service needs no other server. Released versions behave that way, and
             // deployments rely on it.
             None => 1,
         };
         tracing::debug!(pipeline = definition.name, heard, expected, "counted the servers before a creation");
-        // `heard` is 0 until `count_servers` has run, but this server always counts.
+        // `heard` is 0 until a round has counted the servers, but this server always counts.
         if heard.max(1) >= expected {
             return Ok(());
         }
@@ -155,14 +163,18 @@ impl Cluster {
         Err(Refusal::Later(Problem::new(text).help(help)))
     }
 
-    /// Fails if a peer has the pipeline's data. Also fails if a peer doesn't respond, unless an operator
-    /// creates the pipeline and this server has lost its connection to that peer.
+    /// Asks the peers on Raft, and fails if one has the pipeline's data, or if a required answer is missing.
     fn ask_raft_peers(&self, definition: &Definition, creator: Creator) -> Result<(), Refusal> {
         let peers = self.raft_peers_to_ask(creator)?;
         for peer in peers.iter().filter(|peer| *peer != self.node()) {
             let has_answered = self.ask_peer(peer, definition)?;
             tracing::debug!(pipeline = definition.name, peer, has_answered, "asked a peer before a creation");
-            if has_answered || (creator == Creator::Operator && self.has_lost(peer)) {
+            if has_answered {
+                continue;
+            }
+            // An operator may create the pipeline without an answer from a peer that is disconnected.
+            let may_skip_peer = creator == Creator::Operator && self.is_disconnected_from(peer);
+            if may_skip_peer {
                 continue;
             }
             let text = format!("`{peer}` doesn't respond, and may have this pipeline's data");
@@ -202,24 +214,22 @@ impl Cluster {
     fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
         let request = [&[wire::HAS_PIPELINE], definition.name.as_bytes()].concat();
         let response = self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten();
-        // The response comes from the peer's `share_has_pipeline`, in which 1 means yes. A missing or empty
-        // response is no answer, and any other means no.
+        // A missing or empty response is no answer. Any other one, except `HAS_DATA`, means no.
         match response.as_deref() {
-            Some([1]) => Err(refusal_for_data_on(peer, definition)),
+            Some([HAS_DATA]) => Err(refusal_for_data_on(peer, definition)),
             None | Some([]) => Ok(false),
             Some(_) => Ok(true),
         }
     }
 
-    /// Returns the response to another server's `ask_peer`: 1 if this server has the pipeline's data, and
-    /// otherwise 0.
-    pub(in crate::cluster) fn share_has_pipeline(&self, name: &[u8]) -> Vec<u8> {
-        let Ok(name) = str::from_utf8(name) else { return vec![0] };
+    /// Tells another server whether this one has the data of the pipeline `name`.
+    pub(in crate::cluster) fn respond_to_has_pipeline(&self, name: &[u8]) -> Vec<u8> {
+        let Ok(name) = str::from_utf8(name) else { return vec![HAS_NO_DATA] };
         // The name becomes a path, which must not leave the data directory.
         if name.contains(['/', '.']) {
-            return vec![0];
+            return vec![HAS_NO_DATA];
         }
-        vec![u8::from(self.has_local_or_converting(name))]
+        if self.has_local_or_converting(name) { vec![HAS_DATA] } else { vec![HAS_NO_DATA] }
     }
 
     /// Whether this server has a pipeline with this name that is local, or is still being converted to a
@@ -230,10 +240,10 @@ impl Cluster {
         }
         // A conversion registers the replica's record in memory, and then writes it to the pipeline's
         // directory. Check both places.
-        if self.record(name).is_some_and(|it| it.is_converting) {
+        if self.replica_record(name).is_some_and(|it| it.is_converting) {
             return true;
         }
-        if Record::stored(&self.pipelines.directory().join(name)).is_some_and(|it| it.is_converting) {
+        if Record::read_file(&self.pipelines.directory().join(name)).is_some_and(|it| it.is_converting) {
             return true;
         }
         // Check again, because a conversion may have failed since the first check. It has then removed both

@@ -18,10 +18,10 @@ use disruptor_cluster::replication::Role;
 use disruptor_cluster::{Listing, Slot};
 use disruptor_engine::{Reader, Sequence, Stream};
 
-use crate::cluster::disk::{Record, unmark};
-use crate::cluster::service::{forget_origin, forget_progress};
-use crate::cluster::{Cluster, Replica, describe};
-use crate::inputs::share_positions;
+use crate::cluster::disk::{Record, remove_replication_files};
+use crate::cluster::service::{forget_origin, remove_progress_notes};
+use crate::cluster::{Cluster, Replica, one_line};
+use crate::inputs::copy_positions_to_notes;
 use crate::pipeline::{read_definition, replace_definition};
 use crate::pipelines::{Hosted, Refusal};
 use crate::services::{is_log, outputs_name};
@@ -36,20 +36,23 @@ impl Cluster {
     pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.unused_slot(name)?;
         let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
-        let old = local.pipeline.spec().clone();
+        let local_spec = local.pipeline.spec().clone();
         let mut listing = self.new_listing(text);
         listing.has_events = local.pipeline.stream().committed() > 0;
         self.create_log_and_stop(name, listing.id, &local, limit)?;
-        let prepared = self.prepare_notes(name, &old, local.pipeline.stream());
+        let prepared = self.prepare_notes(name, &local_spec, local.pipeline.stream());
         // The stream is closed even after an error, because undoing the conversion opens it again.
         let local_end = close_stream(local);
 
         let undo_and_refuse = |refusal: Refusal| -> Result<(), Refusal> {
-            self.undo_conversion(name, listing.id, &old, local_end)?;
-            self.discard_log(name, listing.id);
+            self.undo_conversion(name, listing.id, &local_spec, local_end)?;
+            self.queue_log_removal(name, listing.id);
             Err(refusal)
         };
-        if let Err(refusal) = prepared.and_then(|()| self.lead_alone(name, &listing)) {
+        if let Err(refusal) = prepared {
+            return undo_and_refuse(refusal);
+        }
+        if let Err(refusal) = self.lead_alone(name, &listing) {
             return undo_and_refuse(refusal);
         }
         // Add the pipeline to the list. `put_listing` returns false if the name's entry has changed since
@@ -61,13 +64,12 @@ impl Cluster {
 
     /// Returns the list's slot for this name. Fails if a replicated pipeline has the name.
     fn unused_slot(&self, name: &str) -> Result<Slot, Refusal> {
-        // This first reconciles the name with the list, which may change either the list or this server.
-        let slot = self.settle(name)?;
+        let slot = self.reconcile_entry(name)?;
         if slot.listing().is_some() {
             return Err(self.name_taken(name));
         }
         // The list may have lost the entry of a pipeline of which a server still has a replica.
-        self.ensure_unused(name, &slot)?;
+        self.ensure_no_replica_remains(name, &slot)?;
         Ok(slot)
     }
 
@@ -83,65 +85,61 @@ impl Cluster {
         let created = self.backend().create_log(name, id).map_err(Refusal::from);
         let stopped = created.and_then(|()| self.pipelines.stop_local(local, limit));
         if stopped.is_err() {
-            self.discard_log(name, id);
+            self.queue_log_removal(name, id);
         }
         stopped
     }
 
-    /// Queues the replicated log with this id for removal.
-    fn discard_log(&self, name: &str, id: u64) {
-        lock(&self.state).unused_logs.insert((name.to_owned(), id));
-    }
-
-    /// Stores the positions of the inputs in the stream's notes, because the next leader may be another
-    /// server, which gets the notes, but not this server's files. Also removes notes with outdated progress.
-    fn prepare_notes(&self, name: &str, old: &Definition, stream: &Stream) -> Result<(), Refusal> {
+    /// Prepares the stream's notes for the conversion. Notes are small named values that are replicated with
+    /// the stream.
+    fn prepare_notes(&self, name: &str, local_spec: &Definition, stream: &Stream) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
-        // `forget_progress` removes the notes with the positions of the stages that read a service's outputs.
-        // An undone conversion may have left such notes, and the next leader would rewind the stages to them.
-        share_positions(&directory, old, stream)
-            .and_then(|()| forget_progress(stream).map_err(io::Error::other))
+        // The inputs' positions are in local files, which the next leader may lack.
+        copy_positions_to_notes(&directory, local_spec, stream)
+            // If this is a service's log, an undone conversion may have left notes with old positions of the
+            // outputs' stages. The next leader would rewind the stages to those positions.
+            .and_then(|()| remove_progress_notes(stream).map_err(io::Error::other))
             .map_err(|error| Refusal::cannot_write_to(&directory, &error))
     }
 
     /// Makes the pipeline local again after a failed conversion. `id` is the id that the conversion chose for
-    /// the replicated pipeline, `old` is the local definition, and `local_end` is where the events ended
-    /// before the conversion.
+    /// the replicated pipeline, and `local_end` is where the events ended before the conversion.
     fn undo_conversion(
         &self,
         name: &str,
         id: u64,
-        old: &Definition,
+        local_spec: &Definition,
         local_end: Sequence,
     ) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let replica_end = self.halt_and_find_end(name)?;
-        // While this server led alone, it may have acknowledged further events. If the disk is full, they may
-        // be only in Raft's log, and not in the journal. `store_as_local` removes Raft's log, so check first.
+        // During the conversion, this server may have led the replica and acknowledged further events. If the
+        // disk is full, those events may be only in Raft's log, and not in the pipeline's journal.
+        // `store_as_local` removes Raft's log, so check the journal first.
         if replica_end > local_end {
             self.ensure_journal_reaches(name, replica_end)?;
         }
-        // A failure of `store_as_local` matters only if `lead_alone` has registered a replica. It does that
-        // before it writes the replica's record, so without a replica the files are still those of a local
-        // pipeline.
-        if let Err(error) = self.store_as_local(name, id, old)
-            && self.has(name)
-        {
-            return Err(Refusal::cannot_write_to(&directory, &error));
+        if let Err(error) = self.store_as_local(name, id, local_spec) {
+            // A conversion registers the replica in memory before it writes the replica's record. So if no
+            // replica is registered, the files are still those of a local pipeline, and the error doesn't
+            // matter.
+            if self.has_replica(name) {
+                return Err(Refusal::cannot_write_to(&directory, &error));
+            }
         }
-        self.forget(name);
+        self.unregister_replica(name);
         // An error needs no handling here: `reopen_local` records it, and clients see it when they use the
         // pipeline.
-        let _ = self.pipelines.reopen_local(old);
+        let _ = self.pipelines.reopen_local(local_spec);
         Ok(())
     }
 
     /// Halts the pipeline's replica, and returns the sequence at which its events end.
     fn halt_and_find_end(&self, name: &str) -> Result<Sequence, Refusal> {
-        // A halted replica has no status, so read it first.
+        // Read the status before the halt, because a halted replica has none.
         let reported_end = self.status(name).map_or(0, |status| status.next);
         let stream = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
-        self.halt(name, Duration::ZERO)?;
+        self.halt(name)?;
         // More events may have been committed between reading the status and the halt. The stream knows of
         // them, but only an open pipeline has a stream, so use the larger of the two ends.
         let committed_end = stream.map_or(0, |it| it.committed());
@@ -158,24 +156,22 @@ impl Cluster {
         Err(Refusal::Later(problem.help("free some disk space; the server then tries again")))
     }
 
-    /// Turns the files of the halted replica with this id into those of a local pipeline with the definition
-    /// `old`.
-    fn store_as_local(&self, name: &str, id: u64, old: &Definition) -> io::Result<()> {
+    /// Turns the files of the halted replica with this id into those of a local pipeline.
+    fn store_as_local(&self, name: &str, id: u64, local_spec: &Definition) -> io::Result<()> {
         let directory = self.pipelines.directory().join(name);
-        // This lock keeps the thread that checks a service's outputs from writing their origin again.
+        // If this pipeline is a service's log, its `id` is stored beside the service's outputs, as their
+        // *origin*. Remove that file: a later conversion chooses a new id, and the outputs would then seem to
+        // come from another log. The lock keeps the thread that checks the outputs from rewriting the file.
         let _origins = lock(&self.origins);
-        // A service's outputs have a file with their *origin*, the id of the service's log. If this pipeline
-        // is such a log, remove that file: a later conversion chooses a new id, and the outputs would then
-        // seem to come from another log.
-        if is_log(old) {
+        if is_log(local_spec) {
             forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
         }
-        let replicated = read_definition(&directory).ok();
-        replace_definition(&directory, replicated.as_ref(), old)?;
-        // `unmark` removes the replica's record and Raft's log. It comes last, so that the conversion resumes
-        // if the server crashes above. In the other order, a crash could leave an obsolete id, or a
-        // replicated definition that never opens.
-        unmark(&directory)
+        let replicated_spec = read_definition(&directory).ok();
+        replace_definition(&directory, replicated_spec.as_ref(), local_spec)?;
+        // Remove the replica's record and Raft's log last, so that the conversion resumes if the server
+        // crashes above. In the other order, a crash could leave an obsolete origin, or a replicated
+        // definition that never opens.
+        remove_replication_files(&directory)
     }
 
     /// Returns why a local pipeline can't be converted while the list has its name.
@@ -194,7 +190,7 @@ impl Cluster {
     /// Returns why a local pipeline that isn't open can't be converted.
     pub(super) fn not_open(&self, name: &str) -> Refusal {
         match self.pipelines.failure(name) {
-            Some(problems) => Refusal::Later(Problem::new(format!("it isn't open: {}", describe(&problems)))),
+            Some(problems) => Refusal::Later(Problem::new(format!("it isn't open: {}", one_line(&problems)))),
             None => Refusal::deleted_meanwhile(),
         }
     }
@@ -205,17 +201,15 @@ impl Cluster {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
         // An earlier release may have left a replica's files in this directory, with another pipeline's id.
-        // `unmark` removes them, and keeps the events.
-        unmark(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
+        remove_replication_files(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
         // Register the replica before its record is written, because even a failed write may leave the record
         // on disk. Without a registered replica, `undo_conversion` would ignore a failure to remove that
         // record.
         lock(&self.replicas).insert(name.to_owned(), Replica::new(record.clone()));
         // With the record on disk, the conversion resumes if the server crashes.
         record.write(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
-        // Start the replication.
-        self.follow(name, record)?;
-        match self.wait_for(name, |status| status.role == Role::Leader) {
+        self.run_replica(name, record)?;
+        match self.wait_until_open(name, |status| status.role == Role::Leader) {
             Ok(_) => Ok(()),
             Err(reason) => Err(Refusal::Later(Problem::new(format!("it stays local: {reason}")))),
         }

@@ -7,8 +7,7 @@
 //! A `Slot` is what the list holds for one name. A `Listing` describes a declared pipeline: its id and its
 //! definition. A `Record` is the listing that this server stores with its replica. A *tombstone* says that
 //! the pipeline with a given name and id was deleted. A *local* pipeline is one that isn't replicated. The
-//! *change lock* keeps other threads from creating, changing or deleting pipelines. `self.has(name)` says
-//! whether this server has a replica of the pipeline.
+//! *change lock* keeps other threads from creating, changing or deleting pipelines.
 //!
 //! - **A missing entry is no deletion.** Only a tombstone deletes a replica, or an entry that an earlier
 //!   release has marked as deleted. Tombstones name ids, so they never hit a later pipeline with the same
@@ -18,9 +17,10 @@
 //!   that has acknowledged events since. So after a recovery from another server, the list is
 //!   *authoritative* until one round has succeeded: the server only adds the entries that the list lacks.
 //! - **A step is chosen again under the change lock.** A round reads the whole list without that lock, only
-//!   to find the names that need work. [`Cluster::settle`] then reads the one entry again, and acts on that.
-//! - **A write to the list succeeds only if the entry is as it was read.** Servers may race, so `settle`
-//!   reads the entry again after each step, until nothing is left to do.
+//!   to find the names that need work. [`Cluster::reconcile_entry`] then reads the one entry again, and acts
+//!   on that.
+//! - **A write to the list succeeds only if the entry is as it was read.** Servers may race, so the entry is
+//!   read again after each step, until nothing is left to do.
 //! - **A local pipeline is never touched.** If the list has its name, it only stops taking events.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ use super::step::{Facts, Step};
 use crate::cluster::disk::Record;
 use crate::cluster::listing::definition_of;
 use crate::cluster::warnings::{Warning, foreign};
-use crate::cluster::{Cluster, INTERVAL, Replica, describe};
+use crate::cluster::{Cluster, INTERVAL, Replica, one_line};
 use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
@@ -49,9 +49,9 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 struct Setbacks {
     /// Why this server can't replicate some of the listed pipelines.
-    unfollowed: Vec<Warning>,
-    /// The names for which `settle` has failed.
-    unsettled: BTreeSet<String>,
+    missing_replica_warnings: Vec<Warning>,
+    /// The names for which `reconcile_entry` has failed.
+    unreconciled: BTreeSet<String>,
     first_error: Option<Refusal>,
 }
 
@@ -60,22 +60,22 @@ impl Cluster {
     /// second result has warnings that say why pipelines may be missing or outdated.
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
         let mut warnings = Vec::new();
-        let listed = self.read_and_catch_up(&mut warnings);
-        // Include the replicas that the list lacks, because they are about to restore their entries.
+        let slots = self.read_and_catch_up(&mut warnings);
+        // Start with this server's replicas, and let the list's entries override them. A replica that the
+        // list lacks stays in the result, because it is about to restore its entry.
         let mut listings = self.replica_listings();
-        for (name, slot) in listed {
+        for (name, slot) in slots {
             if let Some(listing) = slot.listing() {
                 listings.insert(name, listing.clone());
             }
         }
-        // Add a warning for each listed pipeline that this server can't replicate.
-        warnings.extend(lock(&self.state).findings.unfollowed.iter().map(Warning::to_string));
+        warnings.extend(lock(&self.state).findings.missing_replica_warnings.iter().map(Warning::to_string));
         let definitions = listings.into_iter().map(|(name, it)| (name, definition_of(&it).ok())).collect();
         (definitions, warnings)
     }
 
-    /// Reads the list, applies the changes that this server has missed, and returns the list's slots, or none
-    /// if it can't be read. A failure adds a warning.
+    /// Reads the list, applies the changes that this server has missed, and returns the list's slots. The
+    /// result is empty if the list can't be read. Each failure is added to `warnings`.
     fn read_and_catch_up(&self, warnings: &mut Vec<String>) -> BTreeMap<String, Slot> {
         let list = match self.wait_for_list() {
             Ok(list) => list,
@@ -83,7 +83,7 @@ impl Cluster {
                 warnings.push(format!(
                     "the cluster may have further pipelines, because `{}` can't read their list: {}",
                     self.node(),
-                    describe(&refusal.problems())
+                    one_line(&refusal.problems())
                 ));
                 return BTreeMap::new();
             }
@@ -93,7 +93,7 @@ impl Cluster {
                 "pipelines may be missing or have outdated targets, because `{}` can't catch up with their \
                  list: {}",
                 self.node(),
-                describe(&refusal.problems())
+                one_line(&refusal.problems())
             ));
         }
         list.slots
@@ -105,9 +105,11 @@ impl Cluster {
         replicas.iter().map(|(name, replica)| (name.clone(), replica.record.listing.clone())).collect()
     }
 
-    /// Applies the creations, changes and deletions in `list` that this server has missed. A backup needs
-    /// that: its requests for a pipeline without a replica would get a 404, and an outdated replica would
-    /// name the wrong targets, which are the pipelines that its stages publish to.
+    /// Applies the creations, changes and deletions in `list` that this server has missed.
+    ///
+    /// A backup relies on this. If a listed pipeline had no replica here, the backup's requests for it would
+    /// get a 404. If a replica were outdated, the backup would get an outdated list of the pipelines that the
+    /// replica's stages publish to.
     fn catch_up_with(&self, list: &List) -> Result<(), Refusal> {
         if !self.has_missed_changes(list) {
             return Ok(());
@@ -120,16 +122,17 @@ impl Cluster {
 
     /// Whether this server lacks the replica of a listed pipeline, or has a replica that is behind the list.
     fn has_missed_changes(&self, list: &List) -> bool {
-        let lacks_replica = list.slots.iter().any(|(name, slot)| slot.listing().is_some() && !self.has(name));
+        let lacks_replica =
+            list.slots.iter().any(|(name, slot)| slot.listing().is_some() && !self.has_replica(name));
         lacks_replica || self.replica_names().iter().any(|name| self.is_behind(name, list))
     }
 
-    /// Applies any creation, change or deletion of this pipeline that this server has missed, so that a
-    /// request to change the pipeline isn't judged by an outdated replica. `action` names that request in an
-    /// error message. The caller must not hold the change lock.
+    /// Applies any creation, change or deletion of this pipeline that this server has missed. A client's
+    /// request to change the pipeline calls this first, so that the request is checked against the current
+    /// pipeline. `action` names the request in an error message. The caller must not hold the change lock.
     pub(crate) fn catch_up(&self, name: &str, action: &'static str) -> Result<(), Refusal> {
         let exists_here = self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
-        let is_local = exists_here && !self.has(name);
+        let is_local = exists_here && !self.has_replica(name);
         if is_local {
             // A local pipeline needs no list.
             return Ok(());
@@ -137,17 +140,18 @@ impl Cluster {
         self.backend().wait_for_connection(action)?;
         self.ensure_running()?;
         let list = self.read_list(Some(name))?;
-        if self.is_behind(name, &list) { self.settle_and_wait(name) } else { Ok(()) }
+        if self.is_behind(name, &list) { self.reconcile_and_await_replica(name) } else { Ok(()) }
     }
 
-    /// Calls `settle` under the change lock. If this server then has a replica, waits for it to open.
-    fn settle_and_wait(&self, name: &str) -> Result<(), Refusal> {
+    /// Reconciles one name under the change lock. If this server then has a replica, waits for it to open.
+    fn reconcile_and_await_replica(&self, name: &str) -> Result<(), Refusal> {
         let one_at_a_time = self.pipelines.lock_changes();
-        self.settle(name)?;
+        self.reconcile_entry(name)?;
         drop(one_at_a_time);
-        if self.has(name) {
-            // Any status will do. If the replica doesn't open, the request's own look-up reports why.
-            let _ = self.wait_for(name, |_status| true);
+        if self.has_replica(name) {
+            // Ignore a replica that fails to open: the client's request looks the pipeline up afterwards, and
+            // then reports the reason.
+            let _ = self.wait_until_open(name, |_status| true);
         }
         Ok(())
     }
@@ -155,11 +159,11 @@ impl Cluster {
     /// Whether the list has a creation, a change or a deletion that this server hasn't applied.
     fn is_behind(&self, name: &str, list: &List) -> bool {
         let slot = list.slots.get(name).cloned().unwrap_or_default();
-        match self.step(name, &slot, list) {
-            // Both steps carry the definition that holds, whether it is the list's or this server's. So this
-            // server is behind if it has no replica, or another definition.
-            Step::Follow(listing) | Step::Restore(listing) => {
-                self.record(name).is_none_or(|own| own.listing.definition != listing.definition)
+        match self.choose_step(name, &slot, list) {
+            // `listing` has the definition that this server's replica should have.
+            Step::Follow(listing) | Step::RestoreEntry(listing) => {
+                let Some(own) = self.replica_record(name) else { return true };
+                own.listing.definition != listing.definition
             }
             Step::Delete(_) | Step::MoveAside => true,
             Step::Nothing | Step::Resume(_) | Step::Foreign => false,
@@ -169,10 +173,10 @@ impl Cluster {
     /// Reads the whole list, and retries after errors for up to `LIST_TIMEOUT`.
     fn wait_for_list(&self) -> Result<List, Refusal> {
         let deadline = Instant::now() + LIST_TIMEOUT;
-        let mut list = self.read_list(None);
+        let mut list = self.read_whole_list();
         while list.is_err() && Instant::now() < deadline {
             thread::sleep(INTERVAL);
-            list = self.read_list(None);
+            list = self.read_whole_list();
         }
         list
     }
@@ -180,21 +184,24 @@ impl Cluster {
     /// Reconciles the whole list with this server, and records which names have problems. An error in one
     /// pipeline doesn't hold up the others, and the first error is returned.
     pub(in crate::cluster) fn reconcile(&self) -> Result<(), Refusal> {
-        // A record can change in memory only, as when its pipeline gets its first event. Write such changes.
-        self.save_records();
-        let list = self.read_list(None)?;
+        // Write the replicas' records that have changed only in memory so far, as when a pipeline gets its
+        // first event.
+        self.save_changed_records();
+        let list = self.read_whole_list()?;
         let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
         names.extend(list.slots.keys().cloned());
         let mut setbacks = Setbacks::default();
         for name in names {
-            self.reconcile_name(name, &list, &mut setbacks);
+            self.reconcile_if_needed(name, &list, &mut setbacks);
         }
-        // What isn't saved yet would be out of date again after a restart.
-        if list.is_authoritative && setbacks.unsettled.is_empty() && self.is_all_saved() {
+        // After a recovery, the list is authoritative: it overrides this server's records until
+        // `note_reconciled` is called. So call that only once all records agree with the list and are on the
+        // disk. Otherwise a restart would bring back outdated records.
+        if list.is_authoritative && setbacks.unreconciled.is_empty() && self.is_all_saved() {
             self.backend().note_reconciled(&list);
         }
-        lock(&self.state).findings.unfollowed = setbacks.unfollowed;
-        lock(&self.state).unsettled = Some(setbacks.unsettled);
+        lock(&self.state).findings.missing_replica_warnings = setbacks.missing_replica_warnings;
+        lock(&self.state).unreconciled = Some(setbacks.unreconciled);
         let removal_result = self.remove_unused_logs();
         match setbacks.first_error {
             Some(refusal) => Err(refusal),
@@ -202,37 +209,41 @@ impl Cluster {
         }
     }
 
-    /// Compares one name in `list` with this server, and calls `settle` if there is work to do. Adds what
-    /// goes wrong to `setbacks`.
-    fn reconcile_name(&self, name: String, list: &List, setbacks: &mut Setbacks) {
+    /// Compares one name in `list` with this server, and reconciles them if they differ. Adds what goes wrong
+    /// to `setbacks`.
+    fn reconcile_if_needed(&self, name: String, list: &List, setbacks: &mut Setbacks) {
         let slot = list.slots.get(&name).cloned().unwrap_or_default();
-        let step = self.step(&name, &slot, list);
-        // A local pipeline with this name takes events only while the cluster doesn't use the name. `Follow`
-        // means that the list has a pipeline with the name, which this server should replicate.
+        let step = self.choose_step(&name, &slot, list);
         let is_listed = matches!(step, Step::Follow(_));
-        self.fence_local(&name, is_listed);
+        self.set_local_refuses_events(&name, is_listed);
         match step {
             // The list and this server agree.
             Step::Nothing => {}
-            Step::Follow(listing) if self.follows(&name, &listing, &slot) => {}
+            Step::Follow(listing) if self.already_follows(&name, &listing, &slot) => {}
             // This server can't replicate the listed pipeline.
             Step::Follow(_) if self.has_local(&name) => {
-                setbacks.unfollowed.push(Warning::LocalNamesake { pipeline: name });
+                setbacks.missing_replica_warnings.push(Warning::LocalNamesake { pipeline: name });
             }
-            Step::Foreign => setbacks.unfollowed.push(Warning::Foreign { pipeline: name }),
+            Step::Foreign => setbacks.missing_replica_warnings.push(Warning::Foreign { pipeline: name }),
             // The list or this server must change.
             _ => {
                 let _one_at_a_time = self.pipelines.lock_changes();
-                if let Err(refusal) = self.settle(&name) {
-                    setbacks.unsettled.insert(name);
+                if let Err(refusal) = self.reconcile_entry(&name) {
+                    setbacks.unreconciled.insert(name);
                     setbacks.first_error.get_or_insert(refusal);
                 }
             }
         }
     }
 
-    /// Reads the list, or `only` the entry with one name. This also copies missing tombstones from the list
-    /// to this server and back, because a deletion overrides everything else.
+    fn read_whole_list(&self) -> Result<List, Refusal> {
+        self.read_list(None)
+    }
+
+    /// Reads the list. If `only` is a name, it reads just that name's entry.
+    ///
+    /// A deletion overrides everything else, so this also makes the list and this server agree on the
+    /// tombstones, which record the deleted pipelines.
     fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
         // Clone this server's tombstones before reading the list. In the other order, a deletion between the
         // two steps would look like a tombstone that the list has lost.
@@ -242,19 +253,22 @@ impl Cluster {
         let only_in_list = list.tombstones.difference(&own);
         lock(&self.tombstones).add(only_in_list.cloned());
 
-        let list_lacks_tombstones = !own.is_subset(&list.tombstones);
-        if list_lacks_tombstones && list.is_authoritative {
-            self.forget_dropped_tombstones(&own, &list);
-        } else if list_lacks_tombstones {
-            self.put_back_tombstones(&own, &list)?;
-            // The list has changed, so read it again.
-            return Ok(self.backend().list(only)?);
+        let list_has_all_tombstones = own.is_subset(&list.tombstones);
+        if list_has_all_tombstones {
+            return Ok(list);
         }
-        Ok(list)
+        if list.is_authoritative {
+            // A recovery has dropped these deletions, and overrides what this server has stored.
+            self.forget_dropped_tombstones(&own, &list);
+            return Ok(list);
+        }
+        self.put_back_tombstones(&own, &list)?;
+        // The list has changed, so read it again.
+        Ok(self.backend().list(only)?)
     }
 
-    /// Removes those of this server's `own` tombstones that `list` lacks, because a recovery has dropped
-    /// them.
+    /// Forgets each tombstone (the record of a deletion) that this server has in `own`, but that `list`
+    /// lacks. Call this only if `list` comes from a recovery, which has dropped those deletions.
     fn forget_dropped_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) {
         for (name, id) in own.difference(&list.tombstones) {
             lock(&self.tombstones).remove(name, *id);
@@ -262,11 +276,13 @@ impl Cluster {
         }
     }
 
-    /// Writes those of this server's `own` tombstones to the list that `list` lacks.
+    /// Writes back the tombstones that `list` has lost. `own` is an earlier clone of this server's
+    /// tombstones.
     fn put_back_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) -> Result<(), Refusal> {
         for (name, id) in own.difference(&list.tombstones) {
             if !lock(&self.tombstones).has(name, *id) {
-                // Since `own` was cloned, another thread has found that a recovery has dropped this deletion.
+                // Another thread has removed this tombstone since the clone, because a recovery has dropped
+                // the deletion.
                 continue;
             }
             tracing::debug!(pipeline = name, id, "putting back a tombstone that the list has lost");
@@ -277,13 +293,13 @@ impl Cluster {
 
     /// Reconciles the list and this server for one pipeline name, and returns the name's slot in the list.
     /// The caller holds the change lock.
-    pub(super) fn settle(&self, name: &str) -> Result<Slot, Refusal> {
+    pub(super) fn reconcile_entry(&self, name: &str) -> Result<Slot, Refusal> {
         self.pipelines.assert_changes_locked();
         for _ in 0..MAX_ATTEMPTS {
             self.ensure_running()?;
             let list = self.read_list(Some(name))?;
             let slot = list.slots.get(name).cloned().unwrap_or_default();
-            let step = self.step(name, &slot, &list);
+            let step = self.choose_step(name, &slot, &list);
             tracing::debug!(pipeline = name, step = step.name(), "reconciling with the list");
             match step {
                 Step::Nothing => return Ok(slot),
@@ -293,12 +309,12 @@ impl Cluster {
                     return Ok(slot);
                 }
                 Step::Resume(record) => {
-                    self.follow(name, record)?;
+                    self.run_replica(name, record)?;
                     return Ok(slot);
                 }
                 // The next three steps change the list or the replica, so the entry is then read again.
-                Step::Restore(listing) => self.restore(name, &listing, &slot)?,
-                Step::Delete(id) => self.erase(name, id)?,
+                Step::RestoreEntry(listing) => self.restore_entry(name, &listing, &slot)?,
+                Step::Delete(id) => self.delete_by_id(name, id)?,
                 Step::MoveAside => self.move_aside(name)?,
             }
         }
@@ -314,40 +330,42 @@ impl Cluster {
     fn follow_entry(&self, name: &str, listing: Listing, written_micros: u64) -> Result<(), Refusal> {
         if self.has_local(name) {
             let is_listed = true;
-            self.fence_local(name, is_listed);
+            self.set_local_refuses_events(name, is_listed);
             return Ok(());
         }
-        let known = self.record(name).unwrap_or_else(|| Record::new(listing.clone()));
+        let previous = self.replica_record(name).unwrap_or_else(|| Record::new(listing.clone()));
         // The list has the pipeline, so any conversion from a local pipeline is complete.
-        self.follow(name, Record { listing, seen_micros: written_micros, is_converting: false, ..known })
+        let record = Record { listing, seen_micros: written_micros, is_converting: false, ..previous };
+        self.run_replica(name, record)
     }
 
-    /// Chooses the next step for a name, without taking it.
-    fn step(&self, name: &str, slot: &Slot, list: &List) -> Step {
-        let own = self.record(name);
+    /// Chooses what to do next so that this server and the list agree about `name`, but doesn't do it. `slot`
+    /// is what `list` holds for the name.
+    fn choose_step(&self, name: &str, slot: &Slot, list: &List) -> Step {
+        let own = self.replica_record(name);
         let facts = Facts {
             own: own.as_ref(),
             listed: &slot.content,
             entry_written_micros: slot.written_micros,
-            is_legacy: slot.is_legacy,
+            is_entry_from_old_release: slot.is_legacy,
             list_created_micros: list.created_micros,
             is_list_authoritative: list.is_authoritative,
             fingerprints: &self.fingerprints,
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };
-        let step = facts.step();
+        let usual = facts.step();
         match own {
-            Some(record) if record.is_converting => self.step_while_converting(name, record, step),
-            _ => step,
+            Some(record) if record.is_converting => self.step_while_converting(name, record, usual),
+            _ => usual,
         }
     }
 
     /// Adapts the `usual` step to a pipeline that is being converted from a local to a replicated one.
     fn step_while_converting(&self, name: &str, record: Record, usual: Step) -> Step {
         match usual {
-            // `Restore` would write the pipeline to the list, and another server could then lead it with an
-            // empty history. So until this server leads, only make sure that the replica runs.
-            Step::Restore(_) if !self.leads(name) => {
+            // Once the pipeline is in the list, another server, which has none of the events, could become
+            // its leader. So until this server leads, only make sure that the replica runs.
+            Step::RestoreEntry(_) if !self.leads(name) => {
                 let is_running = self.status(name).is_some();
                 if is_running { Step::Nothing } else { Step::Resume(record) }
             }
@@ -358,8 +376,8 @@ impl Cluster {
     /// Makes the local pipeline with this name refuse events if `is_listed`, which means that the cluster has
     /// another pipeline with the name. Otherwise lets it accept events again. Either way, the local pipeline
     /// can be read and backed up.
-    fn fence_local(&self, name: &str, is_listed: bool) {
-        if self.has(name) {
+    fn set_local_refuses_events(&self, name: &str, is_listed: bool) {
+        if self.has_replica(name) {
             // The pipeline with this name is a replica, so there is no local one.
             return;
         }
@@ -371,16 +389,16 @@ impl Cluster {
         }
     }
 
-    /// Whether [`Step::Follow`] would change nothing: the replica is running, and its record already has this
-    /// listing and the time at which the slot was written.
-    fn follows(&self, name: &str, listing: &Listing, slot: &Slot) -> bool {
+    /// Whether [`Step::Follow`] would change nothing: the replica is running, and its record already has both
+    /// `listing` and the write time of `slot`, the list's entry.
+    fn already_follows(&self, name: &str, listing: &Listing, slot: &Slot) -> bool {
         lock(&self.replicas).get(name).is_some_and(|Replica { record, replication, .. }| {
             replication.is_some() && record.listing == *listing && record.seen_micros == slot.written_micros
         })
     }
 
     /// Writes this server's entry to the list, unless the slot has changed since it was read.
-    fn restore(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
+    fn restore_entry(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
         let is_stored = self.backend().put_listing(name, listing, slot)?;
         if !is_stored {
             // Another server has changed the slot. The caller reads it again.
@@ -398,7 +416,7 @@ impl Cluster {
                 log_restored();
                 // Another pipeline's entry is replaced only if that pipeline is deleted or has no events, so
                 // its log can be removed.
-                lock(&self.state).unused_logs.insert((name.to_owned(), replaced.id));
+                self.queue_log_removal(name, replaced.id);
             }
             Some(replaced) if replaced.definition != listing.definition => log_restored(),
             // Only details have changed, such as `has_events`.
@@ -407,16 +425,23 @@ impl Cluster {
         Ok(())
     }
 
-    /// Removes the replication logs in `unused_logs`, each named by its pipeline's name and id, unless the
-    /// list has that pipeline. An unused log would otherwise keep its storage reserved in NATS.
+    pub(in crate::cluster) fn queue_log_removal(&self, name: &str, id: u64) {
+        lock(&self.state).unused_logs.insert((name.to_owned(), id));
+    }
+
+    /// Removes the replication logs that are queued in `unused_logs`, so that they no longer reserve storage
+    /// in NATS. A log is kept if the list has a pipeline with the log's name and id.
     fn remove_unused_logs(&self) -> Result<(), Refusal> {
         let unused = lock(&self.state).unused_logs.clone();
         for (name, id) in unused {
             let _one_at_a_time = self.pipelines.lock_changes();
-            // Check the list before removing the log. A declaration that seemed to fail may have been stored,
-            // if only the response from NATS was lost.
+            // A log is also queued if adding its pipeline to the list seemed to fail. But perhaps only the
+            // response from NATS was lost, and the pipeline exists. So check the list before removing the
+            // log.
             let list = self.backend().list(Some(&name))?;
-            if list.slots.get(&name).and_then(Slot::listing).is_none_or(|listed| listed.id != id) {
+            let listing = list.slots.get(&name).and_then(Slot::listing);
+            let is_listed = listing.is_some_and(|listing| listing.id == id);
+            if !is_listed {
                 self.backend().remove_log(&name, id)?;
             }
             lock(&self.state).unused_logs.remove(&(name, id));

@@ -15,11 +15,10 @@ use disruptor_cluster::replication::Status;
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
 use super::bootstrap::Creator;
-use crate::cluster::listing::{definition_of, stored};
-use crate::cluster::{Cluster, POLL_INTERVAL, describe};
+use crate::cluster::listing::{definition_of, text_for_list};
+use crate::cluster::{Cluster, POLL_INTERVAL, one_line};
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted, Instance, Original, Refusal};
-use crate::util::lock;
 
 /// How long to wait for a new pipeline to get a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,7 +44,7 @@ impl From<Error> for Refusal {
 
 impl Cluster {
     /// Creates a pipeline on all servers, unless the name is taken, and waits for its leader. A taken name
-    /// gives `Known` if its pipeline is replicated and has the same definition, and otherwise `Other`.
+    /// gives `SameExists` if its pipeline is replicated and has the same definition, and else `OtherExists`.
     pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
         let name = &definition.name;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
@@ -54,7 +53,7 @@ impl Cluster {
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
             if let Some(local) = self.pipelines.get(name) {
-                return Ok(Created::Other(local));
+                return Ok(Created::OtherExists(local));
             }
             let text = format!("this server has a local pipeline `{name}` that can't be opened");
             return Err(Refusal::Conflict(Problem::new(text).help("choose another name, or delete it")));
@@ -67,13 +66,12 @@ impl Cluster {
             self.announce(name);
         }
         let hosted = self.wait_for_leader(name)?;
-        // `stored` returns a definition as the text that the list stores.
-        Ok(if listing.definition != stored(definition)? {
-            Created::Other(hosted)
+        Ok(if listing.definition != text_for_list(definition)? {
+            Created::OtherExists(hosted)
         } else if is_new {
             Created::New(hosted)
         } else {
-            Created::Known(hosted)
+            Created::SameExists(hosted)
         })
     }
 
@@ -81,19 +79,18 @@ impl Cluster {
     /// caller holds the change lock.
     pub(super) fn declare(&self, definition: &Definition, creator: Creator) -> Result<Declared, Refusal> {
         let name = &definition.name;
-        let new = self.new_listing(&stored(definition)?);
+        let new = self.new_listing(&text_for_list(definition)?);
         loop {
-            // `settle` reads the name's slot, after it has made this server's replica and the list agree. For
-            // example, it restores the entry if this server has a replica that the list lacks.
-            let slot = self.settle(name)?;
+            // This restores the entry if this server has a replica that the list lacks.
+            let slot = self.reconcile_entry(name)?;
             if let Some(listed) = slot.listing() {
-                // `new` has a random id, so only this call can have written an entry with that id.
+                // An earlier iteration of this loop may have written the entry. `new` has a random id, so no
+                // other writer can have used that id.
                 let was_written_by_this_call = listed.id == new.id;
                 return Ok(Declared { listing: listed.clone(), is_new: was_written_by_this_call });
             }
-            // Both checks fail if another server, or this one, may already have data under this name.
-            self.ensure_bootstrapped(definition, creator)?;
-            self.ensure_unused(name, &slot)?;
+            self.ensure_no_peer_has_data(definition, creator)?;
+            self.ensure_no_replica_remains(name, &slot)?;
             // Whichever server writes the entry, the next iteration reads it back.
             self.try_declare(name, &new, &slot)?;
         }
@@ -106,11 +103,12 @@ impl Cluster {
         // Create the log first, so that nothing is declared if NATS has no room for the log.
         let created = self.backend().create_log(name, new.id);
         let written = created.and_then(|()| self.backend().put_listing(name, new, slot));
+        // `put_listing` returns `Ok(false)` if the slot has changed.
         let is_stored = matches!(written, Ok(true));
         if !is_stored {
             // After an error, the entry may be stored anyway. That is safe, because the removal checks the
             // list first, and keeps the log of a listed pipeline.
-            lock(&self.state).unused_logs.insert((name.to_owned(), new.id));
+            self.queue_log_removal(name, new.id);
         }
         written.map(|_| ())
     }
@@ -123,16 +121,16 @@ impl Cluster {
         listing
     }
 
-    /// Fails if a server still has a replica with this name, although the list has lost the pipeline's entry.
-    /// That server is about to restore the missing entry, so a new pipeline must not take the name. The
-    /// caller has checked that `slot` holds no entry.
-    pub(super) fn ensure_unused(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
+    /// Fails if a server still has a replica with this name. The list has then lost the pipeline, and that
+    /// server is about to restore it, so a new pipeline must not take the name. `slot` is what the list has
+    /// under the name, and the caller has checked that it holds no pipeline.
+    pub(super) fn ensure_no_replica_remains(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
-        if self.has(name) {
+        if self.has_replica(name) {
             return Err(still_held(name, self.node()));
         }
-        // A slot that isn't vacant records a deletion. Other servers' replicas are then leftovers of the
-        // deleted pipeline, and don't count.
+        // `slot` is either vacant or records a deletion. After a deletion, the other servers' replicas are
+        // leftovers of the deleted pipeline, and don't count.
         if slot.content != Content::Vacant {
             return Ok(());
         }
@@ -154,7 +152,7 @@ impl Cluster {
         limit: Duration,
     ) -> Result<Arc<Hosted>, Refusal> {
         let name = &definition.name;
-        let text = stored(definition)?;
+        let text = text_for_list(definition)?;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         self.backend().wait_for_connection("change the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
@@ -168,37 +166,37 @@ impl Cluster {
         } else {
             self.change_listing(name, &text, original)?;
         }
-        // Make this server's replica follow the new entry.
-        self.settle(name)?;
+        self.reconcile_entry(name)?;
         drop(one_at_a_time);
         self.announce(name);
         self.wait_for_leader(name)
     }
 
-    /// Writes the definition `text` to the pipeline's entry. Fails if the pipeline was recreated or changed
-    /// since the client read `original`, unless it was only changed to `text`. The caller holds the change
-    /// lock.
+    /// Writes the definition `text` to the pipeline's entry. The caller holds the change lock.
+    ///
+    /// `original` is the version that the client has edited, if known. This fails if the pipeline has since
+    /// been recreated, or has been given a definition other than `text`.
     fn change_listing(&self, name: &str, text: &str, original: Option<&Original>) -> Result<(), Refusal> {
         loop {
-            // `settle` makes this server's replica and the list agree, and returns the name's slot.
-            let slot = self.settle(name)?;
-            let known = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
-            let instance = Some(Instance::Replicated(known.id));
+            let slot = self.reconcile_entry(name)?;
+            let listed = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
+            let instance = Some(Instance::Replicated(listed.id));
             let was_recreated = original.is_some_and(|original| original.is_replaced_by(instance));
             if was_recreated {
                 return Err(Refusal::Outdated);
             }
-            if known.definition == text {
+            if listed.definition == text {
                 return Ok(());
             }
-            let current = definition_of(known).ok();
+            let current = definition_of(listed).ok();
             let was_changed_meanwhile =
                 original.is_some_and(|original| current.as_ref() != Some(&original.definition));
             if was_changed_meanwhile {
                 return Err(Refusal::Outdated);
             }
             // This stores nothing if the slot has changed since it was read. The loop then checks again.
-            if self.backend().put_listing(name, &known.changed_to(text), &slot)? {
+            let is_stored = self.backend().put_listing(name, &listed.changed_to(text), &slot)?;
+            if is_stored {
                 return Ok(());
             }
         }
@@ -210,17 +208,17 @@ impl Cluster {
         let one_at_a_time = self.pipelines.lock_changes();
         // Delete by the id of this server's replica rather than by name, because another server may have
         // created a new pipeline with the same name in the meantime.
-        let Some(own) = self.record(name) else { return Ok(false) };
+        let Some(own) = self.replica_record(name) else { return Ok(false) };
         self.ensure_running()?;
         // `was_recreated` reads the list, and so also checks that the list responds. A deletion that is sent
         // to an unresponsive list could take effect later, after the client was told that it failed.
         if self.was_recreated(name, own.listing.id)? {
-            // This server's replica is outdated, so `settle` brings it in line with the list. Don't report
-            // success: the client would think that the name is free, although the new pipeline has it.
-            self.settle(name)?;
+            // This server's replica is outdated. Don't report success: the client would think that the name
+            // is free, although the new pipeline has it.
+            self.reconcile_entry(name)?;
             return Err(Refusal::Later(Problem::new("the pipeline has just been recreated")));
         }
-        self.erase(name, own.listing.id)?;
+        self.delete_by_id(name, own.listing.id)?;
         drop(one_at_a_time);
         self.announce(name);
         Ok(true)
@@ -238,13 +236,15 @@ impl Cluster {
     /// up to `VOTERS_TIMEOUT`, it also waits for voters, so that even the first events reach a majority.
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
         let wanted_voters = self.wanted_voters();
-        // A server may be slow, so the request succeeds without the voters after this time.
+        // A server may be slow to become a voter. So after this deadline, having a leader is enough.
         let voters_deadline = Instant::now() + VOTERS_TIMEOUT;
         let is_ready = |status: &Status| {
-            status.leader.is_some()
-                && (self.is_available_with(name, wanted_voters) || Instant::now() >= voters_deadline)
+            if status.leader.is_none() {
+                return false;
+            }
+            self.is_available_with(name, wanted_voters) || Instant::now() >= voters_deadline
         };
-        self.wait_for(name, is_ready).map_err(|reason| {
+        self.wait_until_open(name, is_ready).map_err(|reason| {
             let problem = Problem::new(format!("the pipeline has this definition, but {reason}"));
             Refusal::Later(problem.help("retry the request to check whether it is ready"))
         })
@@ -262,9 +262,9 @@ impl Cluster {
         self.details(name).is_some_and(|details| details.is_available && details.voters.len() >= voters)
     }
 
-    /// Waits until a pipeline is open on this server and its status satisfies `check`. The error says what is
-    /// missing.
-    pub(super) fn wait_for(
+    /// Waits until a pipeline is open on this server and its status satisfies `check`. Fails after
+    /// `LEADER_TIMEOUT`, with a text that says why the pipeline isn't ready.
+    pub(super) fn wait_until_open(
         &self,
         name: &str,
         check: impl Fn(&Status) -> bool,
@@ -278,8 +278,13 @@ impl Cluster {
                 return Ok(hosted);
             }
             if Instant::now() >= deadline {
-                let failure = || self.pipelines.failure(name).map(|problems| describe(&problems));
-                return Err(status.problem.or_else(failure).unwrap_or("no server leads it yet".to_owned()));
+                if let Some(problem) = status.problem {
+                    return Err(problem);
+                }
+                return Err(match self.pipelines.failure(name) {
+                    Some(problems) => one_line(&problems),
+                    None => "no server leads it yet".to_owned(),
+                });
             }
             thread::sleep(POLL_INTERVAL);
         }

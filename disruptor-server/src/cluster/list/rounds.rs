@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use crate::cluster::{Cluster, INTERVAL, describe};
+use crate::cluster::{Cluster, INTERVAL, one_line};
 use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
@@ -14,14 +14,13 @@ impl Cluster {
     /// Runs one round: reconciles this server with the list, declares the configured and the restored
     /// pipelines, and waits for the next round.
     ///
-    /// `alone_until` ends the time that the server has at its start to join the others. Until then, it
-    /// declares nothing while it knows of no other server.
-    pub(in crate::cluster) fn keep_up(&self, alone_until: Instant) {
+    /// Before `join_deadline`, a starting server declares pipelines only if it has heard from another server.
+    pub(in crate::cluster) fn run_round(&self, join_deadline: Instant) {
         let mut result = self.reconcile();
         let is_reconciled = result.is_ok();
         self.look_for_warnings(is_reconciled);
-        if self.may_declare(alone_until, is_reconciled) {
-            let declared = self.declare_wanted();
+        if self.may_declare(join_deadline, is_reconciled) {
+            let declared = self.declare_pending();
             let restored = self.finish_restores();
             result = result.and(declared).and(restored);
         }
@@ -31,17 +30,18 @@ impl Cluster {
 
     /// Whether this round may declare pipelines. The server must no longer be waiting to join other servers,
     /// and must be able to read the list. `is_reconciled` says that this round's `reconcile` has succeeded.
-    fn may_declare(&self, alone_until: Instant, is_reconciled: bool) -> bool {
+    fn may_declare(&self, join_deadline: Instant, is_reconciled: bool) -> bool {
         // The servers that this one is trying to join may already have the pipelines.
-        let is_alone = self.count_servers() <= 1;
-        if is_alone && Instant::now() < alone_until {
+        let is_alone = self.update_servers_heard() <= 1;
+        if is_alone && Instant::now() < join_deadline {
             return false;
         }
         // `reconcile` may have failed for only one pipeline, so check the list itself before giving up.
         is_reconciled || self.backend().list(None).is_ok()
     }
 
-    /// Makes the round's first error this server's problem, and notes that a round has run.
+    /// Reports the `result` of a round. An error becomes this server's problem, and a success clears the
+    /// problem.
     fn report_round(&self, result: Result<(), Refusal>) {
         let problem = result.err().map(|refusal| self.describe_round_error(refusal));
         // Log only a change, so that a lasting problem isn't logged in every round. A server that is stopping
@@ -49,13 +49,12 @@ impl Cluster {
         if self.ensure_running().is_ok() && self.problem() != problem {
             self.log_and_set_problem(problem);
         }
-        // This is set even after an error. It means only that the server has tried to open its replicas.
-        lock(&self.state).has_reconciled = true;
+        lock(&self.state).has_tried_to_reconcile = true;
     }
 
     /// Returns the text of a round's error, with a hint if the operator may not have meant to use NATS.
     fn describe_round_error(&self, refusal: Refusal) -> String {
-        let mut text = describe(&refusal.problems());
+        let mut text = one_line(&refusal.problems());
         let uses_default_nats_address = !self.is_raft() && self.settings.nats.is_empty();
         if uses_default_nats_address && !self.has_ever_read_list() {
             text.push_str("; to replicate without NATS, use `--node` and `--peers` instead of `--cluster`");
@@ -64,9 +63,8 @@ impl Cluster {
     }
 
     fn has_ever_read_list(&self) -> bool {
-        // `unsettled` has the names that the last round failed to reconcile. It stays `None` until a round
-        // has read the list.
-        lock(&self.state).unsettled.is_some()
+        // This stays `None` until a round has read the list.
+        lock(&self.state).unreconciled.is_some()
     }
 
     /// Logs this server's new problem, or the end of its problem, and stores it.
@@ -83,11 +81,10 @@ impl Cluster {
 
     /// Waits until the list changes, the pause between two rounds is over, or the server begins to stop.
     fn wait_for_next_round(&self) {
-        // On Raft, a change of the list ends the wait at once, so the pause can be long: `settled_rest` grows
-        // with the number of replicas. The pause stays short if a failed round or a failed pipeline needs a
-        // retry.
-        let is_settled = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
-        let pause = if is_settled { self.settled_rest() } else { INTERVAL };
+        // On Raft, a change of the list ends the wait at once, so the pause can be long. It must stay short
+        // if the last round or a pipeline has failed, because the next round is the retry.
+        let is_idle = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
+        let pause = if is_idle { self.idle_pause() } else { INTERVAL };
         let until = Instant::now() + pause;
         loop {
             // Wait for only one `INTERVAL` at a time, so that a stop is noticed during a long pause.

@@ -19,7 +19,7 @@ pub(super) struct Facts<'a> {
     /// The list's entry, when it was stored, and whether an earlier release wrote it.
     pub(super) listed: &'a Content,
     pub(super) entry_written_micros: u64,
-    pub(super) is_legacy: bool,
+    pub(super) is_entry_from_old_release: bool,
     /// When the list was created.
     pub(super) list_created_micros: u64,
     /// Whether a recovery may have dropped this server's newer definition, or its whole pipeline. The list's
@@ -40,7 +40,7 @@ pub(super) enum Step {
     /// Start the replica of an interrupted conversion again.
     Resume(Record),
     /// Write this entry to the list.
-    Restore(Listing),
+    RestoreEntry(Listing),
     /// Delete the pipeline with this id from this server and from the list, because it was already deleted
     /// elsewhere.
     Delete(u64),
@@ -57,7 +57,7 @@ impl Step {
             Self::Nothing => "nothing",
             Self::Follow(_) => "follow",
             Self::Resume(_) => "resume",
-            Self::Restore(_) => "restore",
+            Self::RestoreEntry(_) => "restore",
             Self::Delete(_) => "delete",
             Self::MoveAside => "move aside",
             Self::Foreign => "foreign",
@@ -69,8 +69,8 @@ impl Facts<'_> {
     /// Whether a listed pipeline belongs to another cluster: its entry has fingerprints of secrets, and this
     /// server knows none of them.
     ///
-    /// This is asked only about pipelines of which this server has no replica. So a server keeps its replicas
-    /// when the cluster's secrets are changed.
+    /// This is never called for a pipeline that this server already replicates. So a server keeps its
+    /// replicas even if the cluster's secrets change.
     fn is_foreign(&self, listed: &Listing) -> bool {
         let shares_secret = listed.fingerprints.iter().any(|fingerprint| self.knows(fingerprint));
         !listed.fingerprints.is_empty() && !shares_secret
@@ -87,7 +87,7 @@ impl Facts<'_> {
         let Some(own) = self.own else { return self.step_without_replica() };
         let step = self.step_with_replica(own);
         match &step {
-            Step::Follow(listing) | Step::Restore(listing) => {
+            Step::Follow(listing) | Step::RestoreEntry(listing) => {
                 assert_eq!(listing.id, own.listing.id, "a replica never continues as another pipeline");
                 assert!(listing.has_events || !own.listing.has_events, "an entry never forgets its events");
             }
@@ -106,17 +106,18 @@ impl Facts<'_> {
         }
     }
 
-    /// Combines this server's entry for a pipeline with the list's entry for the same pipeline. The result
-    /// has the newer definition, unless the list is authoritative. It has events if either entry says so.
+    /// Combines this server's entry for a pipeline with the list's entry for the same pipeline. The newer
+    /// definition wins, except that the list's always wins if the list is authoritative, as after a recovery.
+    /// The result has events if either entry says so.
     fn merge(&self, own: &Listing, listed: &Listing) -> Listing {
         let keeps_own_definition = own.changed_micros > listed.changed_micros && !self.is_list_authoritative;
         let mut merged = if keeps_own_definition { own.clone() } else { listed.clone() };
         merged.has_events = own.has_events || listed.has_events;
         // Start from the list's fingerprints, whichever entry is newer.
         merged.fingerprints.clone_from(&listed.fingerprints);
-        if self.is_legacy {
-            // An earlier release wrote the list's entry, so add no fingerprints. `step_with_replica` rewrites
-            // an entry that differs from `merged`, which would hide that such a release still runs.
+        if self.is_entry_from_old_release {
+            // Added fingerprints would make the caller rewrite the list's entry, which would hide that an
+            // earlier release still runs.
             return merged;
         }
         // Add the fingerprints in this server's entry, and those of its current secrets.
@@ -124,8 +125,8 @@ impl Facts<'_> {
         merged
     }
 
-    /// Chooses the step for a name of which this server has a replica, whose record is `own`. If the list
-    /// lacks the name, this server restores the entry, unless it knows that the pipeline was deleted.
+    /// Chooses the step if this server has a replica with the name. `own` is that replica's record. If the
+    /// list lacks the name, this server restores the entry, unless it knows that the pipeline was deleted.
     fn step_with_replica(&self, own: &Record) -> Step {
         if (self.is_deleted)(own.listing.id) {
             return Step::Delete(own.listing.id);
@@ -134,27 +135,26 @@ impl Facts<'_> {
             Content::Declared(listed) if listed.id == own.listing.id => {
                 let merged = self.merge(&own.listing, listed);
                 // If this server knows something that the list's entry lacks, write the merged entry.
-                if merged == *listed { Step::Follow(merged) } else { Step::Restore(merged) }
+                if merged == *listed { Step::Follow(merged) } else { Step::RestoreEntry(merged) }
             }
             Content::Declared(namesake) => self.step_for_namesake(&own.listing, namesake),
             Content::Deleted(None) => self.step_for_deletion_without_id(own),
-            // The name is unused, or its entry records the deletion of some id. This server's pipeline has no
-            // tombstone, so the list should have it.
-            _ => Step::Restore(own.listing.clone()),
+            // The name is vacant, or the list records the deletion of some id. This server's pipeline isn't
+            // deleted, as checked at the top, so it belongs in the list.
+            _ => Step::RestoreEntry(own.listing.clone()),
         }
     }
 
-    /// Chooses the step if the list has another pipeline, `namesake`, with the same name. This server's
-    /// pipeline replaces it in the list if the namesake is deleted, or if only this server's has events.
+    /// Chooses the step if two different pipelines have the same name: `own` on this server, and `namesake`
+    /// in the list. `own` takes over the entry if `namesake` is deleted, or if only `own` has events.
     fn step_for_namesake(&self, own: &Listing, namesake: &Listing) -> Step {
-        // An entry from an earlier release doesn't say whether its pipeline has events. Assume that it has
-        // some, because a server with that release would erase its replica if the entry were replaced.
-        // Assume that for an authoritative list too, whose entry learns of the first event only after the
-        // client.
-        let namesake_may_have_events = namesake.has_events || self.is_legacy || self.is_list_authoritative;
-        let only_own_has_events = own.has_events && !namesake_may_have_events;
+        // `namesake` may have events although its `has_events` is false. An earlier release never sets the
+        // flag, and would erase its replica if its entry were replaced. An authoritative list comes from a
+        // recovery, and may have missed the flag, which is set only after the first event is acknowledged.
+        let is_flag_unreliable = self.is_entry_from_old_release || self.is_list_authoritative;
+        let only_own_has_events = own.has_events && !namesake.has_events && !is_flag_unreliable;
         if (self.is_deleted)(namesake.id) || only_own_has_events {
-            return Step::Restore(own.clone());
+            return Step::RestoreEntry(own.clone());
         }
         if self.is_foreign(namesake) { Step::Foreign } else { Step::MoveAside }
     }
@@ -165,7 +165,7 @@ impl Facts<'_> {
         let deleted_micros = self.entry_written_micros;
         if deleted_micros < known_to_exist_micros(own) {
             // This server's pipeline still existed after the deletion.
-            Step::Restore(own.listing.clone())
+            Step::RestoreEntry(own.listing.clone())
         } else if self.was_in_this_list(own) {
             // The deletion follows the pipeline's entry in the same list, so it is about this pipeline.
             Step::Delete(own.listing.id)
@@ -175,15 +175,18 @@ impl Facts<'_> {
         }
     }
 
-    /// Whether this server has seen its pipeline's entry in the current list, as opposed to an earlier list
-    /// that was lost. `seen_micros` is when the last entry that it saw was written, or 0 if unknown.
+    /// Whether this server has seen its pipeline in the current list, and not only in an earlier list that
+    /// was lost.
     fn was_in_this_list(&self, own: &Record) -> bool {
-        own.seen_micros > 0 && own.seen_micros >= self.list_created_micros
+        // `seen_micros` is the write time of the last list entry in which this server saw the pipeline.
+        let is_time_known = own.seen_micros > 0;
+        is_time_known && own.seen_micros >= self.list_created_micros
     }
 }
 
-/// Returns a time at which a pipeline existed: that of the last entry in which this server saw it listed or,
-/// if that is unknown, that of its last change.
+/// Returns a time at which the pipeline certainly existed. `seen_micros` is the write time of the last list
+/// entry in which this server saw the pipeline. It is 0 if unknown, and the time of the pipeline's last
+/// change is then used.
 fn known_to_exist_micros(own: &Record) -> u64 {
     if own.seen_micros > 0 { own.seen_micros } else { own.listing.changed_micros }
 }
@@ -208,7 +211,7 @@ mod tests {
             own,
             listed,
             entry_written_micros: 50,
-            is_legacy: false,
+            is_entry_from_old_release: false,
             list_created_micros: 10,
             is_list_authoritative: false,
             fingerprints: &NONE,
@@ -230,7 +233,7 @@ mod tests {
             Content::Declared(listing(1, 19, true)),
             Content::Declared(listing(2, 30, false)),
         ] {
-            assert_eq!(step(&own, listed.clone()), Step::Restore(own.clone()), "{listed:?}");
+            assert_eq!(step(&own, listed.clone()), Step::RestoreEntry(own.clone()), "{listed:?}");
         }
     }
 
@@ -239,7 +242,7 @@ mod tests {
         let own = listing(1, 20, true);
         let newer = listing(1, 21, true);
         assert_eq!(step(&own, Content::Declared(newer.clone())), Step::Follow(newer.clone()));
-        assert_eq!(step(&own, Content::Declared(listing(1, 21, false))), Step::Restore(newer));
+        assert_eq!(step(&own, Content::Declared(listing(1, 21, false))), Step::RestoreEntry(newer));
     }
 
     #[test]
@@ -249,7 +252,8 @@ mod tests {
         assert_eq!(step(&listing(1, 20, false), other(false)), Step::MoveAside);
         let own = Record::new(listing(1, 20, true));
         let listed = other(false);
-        assert_eq!(Facts { is_legacy: true, ..facts(Some(&own), &listed) }.step(), Step::MoveAside);
+        let old_entry = Facts { is_entry_from_old_release: true, ..facts(Some(&own), &listed) };
+        assert_eq!(old_entry.step(), Step::MoveAside);
     }
 
     #[test]
@@ -260,7 +264,7 @@ mod tests {
         let older = listing(1, 19, true);
         assert_eq!(step(Content::Declared(older.clone())), Step::Follow(older));
         assert_eq!(step(Content::Declared(listing(2, 30, false))), Step::MoveAside);
-        assert_eq!(step(Content::Vacant), Step::Restore(own));
+        assert_eq!(step(Content::Vacant), Step::RestoreEntry(own));
     }
 
     #[test]
@@ -277,7 +281,8 @@ mod tests {
         };
         assert_eq!(step(None, with(1, &["old"])), Step::Foreign);
         assert_eq!(step(Some(with(2, &["new"])), with(1, &["old"])), Step::Foreign);
-        assert_eq!(step(Some(with(1, &["old"])), with(1, &["old"])), Step::Restore(with(1, &["old", "new"])));
+        let merged = with(1, &["old", "new"]);
+        assert_eq!(step(Some(with(1, &["old"])), with(1, &["old"])), Step::RestoreEntry(merged));
         for listed in [with(1, &["old", "new"]), with(1, &[])] {
             assert_eq!(step(None, listed.clone()), Step::Follow(listed));
         }
@@ -301,7 +306,7 @@ mod tests {
         assert_eq!(step(20, 20), Step::Delete(1));
         assert_eq!(step(5, 5), Step::MoveAside, "it was in a list that is lost");
         assert_eq!(step(0, 0), Step::MoveAside, "an earlier release has left this replica");
-        assert_eq!(step(60, 60), Step::Restore(listing(1, 60, true)), "the list was rolled back");
-        assert_eq!(step(60, 0), Step::Restore(listing(1, 60, true)), "it is newer than the marker");
+        assert_eq!(step(60, 60), Step::RestoreEntry(listing(1, 60, true)), "the list was rolled back");
+        assert_eq!(step(60, 0), Step::RestoreEntry(listing(1, 60, true)), "it is newer than the marker");
     }
 }

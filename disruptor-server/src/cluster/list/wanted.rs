@@ -2,8 +2,8 @@
 //! and those whose restore hasn't finished. No client is waiting for either kind.
 //!
 //! The *list* is the cluster's shared list of replicated pipelines, and to *declare* a pipeline is to add it
-//! there. A configured pipeline is *wanted* until it has been dealt with. A thread works in *rounds*. Each
-//! round tries all pipelines that are left, so one that fails holds up no other.
+//! there. A pipeline is *pending* until it has been dealt with. A thread works in *rounds*. Each round tries
+//! all pipelines that are left, so one that fails holds up no other.
 
 use std::sync::Arc;
 
@@ -11,9 +11,9 @@ use disruptor_api::{Definition, Problem};
 use disruptor_cluster::Listing;
 
 use super::bootstrap::Creator;
-use crate::cluster::listing::stored;
+use crate::cluster::listing::text_for_list;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
-use crate::cluster::{Cluster, describe};
+use crate::cluster::{Cluster, one_line};
 use crate::pipelines::{Hosted, Refusal, unfinished_restores};
 use crate::util::{lock, log};
 
@@ -30,26 +30,27 @@ enum Local {
 impl Cluster {
     /// Queues a configured pipeline, which a round declares as soon as the list is reachable. It replaces a
     /// queued definition with the same name.
-    pub(crate) fn want(&self, definition: Definition) {
-        let wanted = &mut lock(&self.state).wanted;
-        wanted.retain(|earlier| earlier.name != definition.name);
-        wanted.push(definition);
+    pub(crate) fn queue_declaration(&self, definition: Definition) {
+        let pending = &mut lock(&self.state).pending_declarations;
+        pending.retain(|earlier| earlier.name != definition.name);
+        pending.push(definition);
     }
 
     /// Declares the configured pipelines that don't exist in the cluster yet. Tries all of them, and returns
     /// the first error.
-    pub(super) fn declare_wanted(&self) -> Result<(), Refusal> {
-        let wanted = lock(&self.state).wanted.clone();
+    pub(super) fn declare_pending(&self) -> Result<(), Refusal> {
+        let pending = lock(&self.state).pending_declarations.clone();
         let mut result = Ok(());
-        for definition in wanted {
-            result = result.and(self.declare_configured(&definition));
+        for definition in pending {
+            let declared = self.declare_configured(&definition);
+            result = result.and(declared);
         }
         result
     }
 
     /// Declares one configured pipeline, unless this server has a local pipeline of that name. A service's
     /// local log is converted to a replicated one, and any other local pipeline stays as it is. After a
-    /// success, the definition leaves the queue `wanted`.
+    /// success, the definition is no longer pending.
     fn declare_configured(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
         let one_at_a_time = self.pipelines.lock_changes();
@@ -75,7 +76,7 @@ impl Cluster {
             }
         };
         result.map_err(|refusal| postponed(name, refusal))?;
-        lock(&self.state).wanted.retain(|wanted| wanted != definition);
+        lock(&self.state).pending_declarations.retain(|pending| pending != definition);
         Ok(())
     }
 
@@ -84,8 +85,8 @@ impl Cluster {
         if !self.has_local(&configured.name) {
             return Local::Absent;
         }
-        // The pipeline exists on the disk, but `get` finds it only if it is open.
         let is_service = configured.service.is_some();
+        // The pipeline exists on the disk, but `get` finds it only if it is open.
         match self.pipelines.get(&configured.name) {
             Some(local) if is_service => Local::OpenServiceLog(local),
             None if is_service => Local::UnopenedServiceLog,
@@ -95,23 +96,29 @@ impl Cluster {
 
     /// Converts a service's local log to a replicated log, with the configured consistency. If it stayed
     /// local, the other servers would start a second instance of the service with an empty state. The caller
-    /// must not hold the lock of `lock_changes`, because `change` takes it.
+    /// must not hold the change lock, because the conversion takes it.
     fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result<(), Refusal> {
         let mut replicated = local.pipeline.spec().clone();
         replicated.consistency = configured.consistency;
         // The conversion closes and replaces the local pipeline, so don't keep it alive here.
         drop(local);
-        self.change(&replicated, None, HANDOVER_TIMEOUT).map(drop)
+        self.replicate_as(&replicated)
     }
 
-    /// Replicates the pipelines whose restore has failed or was interrupted. Tries all of them, and returns
-    /// the first error.
+    /// Makes a local pipeline a replicated one with this definition, whichever definition it has now.
+    fn replicate_as(&self, definition: &Definition) -> Result<(), Refusal> {
+        self.change(definition, None, HANDOVER_TIMEOUT).map(drop)
+    }
+
+    /// Finishes the restores from a backup that have failed or were interrupted before their pipeline was
+    /// replicated. Tries all of them, and returns the first error.
     pub(super) fn finish_restores(&self) -> Result<(), Refusal> {
-        self.find_hidden_restores();
-        let restored = lock(&self.state).restored.clone();
+        self.queue_overlooked_restores();
+        let pending = lock(&self.state).pending_restores.clone();
         let mut result = Ok(());
-        for definition in restored {
-            result = result.and(self.replicate_restored(&definition));
+        for definition in pending {
+            let replicated = self.replicate_restored(&definition);
+            result = result.and(replicated);
         }
         result
     }
@@ -119,37 +126,35 @@ impl Cluster {
     /// Converts a restored pipeline from local to replicated if necessary, and marks its restore as finished.
     fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
-        // `record` describes this server's replica, if it has one. A conversion sets `is_converting` before
-        // it adds the pipeline to the list, so a record with that flag doesn't count as converted.
-        let is_converted = || self.record(name).is_some_and(|record| !record.is_converting);
-        // `is_restoring` looks for a file in the pipeline's directory, which `end_restore` removes below.
+        // Having a replica isn't enough: while it `is_converting`, the list may not have the pipeline yet.
+        let is_converted = || self.replica_record(name).is_some_and(|record| !record.is_converting);
         if self.pipelines.is_restoring(name) && !is_converted() {
             tracing::debug!(pipeline = name, "continuing an unfinished restore");
-            match self.change(definition, None, HANDOVER_TIMEOUT) {
+            match self.replicate_as(definition) {
                 // A conflict means that the cluster already has another pipeline with this name. Stop trying,
                 // and leave this one local. An alert tells the operator.
-                Ok(_) | Err(Refusal::Conflict(_)) => {}
+                Ok(()) | Err(Refusal::Conflict(_)) => {}
                 Err(refusal) => return Err(postponed(name, refusal)),
             }
         }
-        self.pipelines.end_restore(name);
-        lock(&self.state).restored.retain(|other| other.name != *name);
+        self.pipelines.mark_restore_finished(name);
+        lock(&self.state).pending_restores.retain(|other| other.name != *name);
         Ok(())
     }
 
-    /// Searches the data directory for unfinished restores again, if a read error may have hidden one from
-    /// the last search.
-    fn find_hidden_restores(&self) {
-        let was_last_search_complete = lock(&self.state).knows_restored;
-        if was_last_search_complete {
+    /// Searches the data directory for unfinished restores from a backup, and queues them. Does nothing if an
+    /// earlier search had no read errors, and so has found them all.
+    fn queue_overlooked_restores(&self) {
+        if lock(&self.state).has_found_all_restores {
             return;
         }
         let found = unfinished_restores(self.pipelines.directory());
         let mut state = lock(&self.state);
-        state.knows_restored = found.is_complete;
+        state.has_found_all_restores = found.is_complete;
         for definition in found.definitions {
-            if state.restored.iter().all(|known| known.name != definition.name) {
-                state.restored.push(definition);
+            let is_queued = state.pending_restores.iter().any(|queued| queued.name == definition.name);
+            if !is_queued {
+                state.pending_restores.push(definition);
             }
         }
     }
@@ -157,7 +162,7 @@ impl Cluster {
 
 /// Turns any refusal into a temporary one that names the pipeline, because the next round tries again.
 fn postponed(name: &str, refusal: Refusal) -> Refusal {
-    Refusal::Later(Problem::new(format!("pipeline `{name}`: {}", describe(&refusal.problems()))))
+    Refusal::Later(Problem::new(format!("pipeline `{name}`: {}", one_line(&refusal.problems()))))
 }
 
 /// Tells the operator that a change in the configuration has no effect on a pipeline that exists.
@@ -169,8 +174,7 @@ fn log_if_changed(configured: &Definition, listing: &Listing) {
     bare.service = configured.service.clone();
     bare.consistency = configured.consistency;
     let has_settings = *configured != bare;
-    // `stored` serializes a definition to the text that the list would hold for it.
-    if has_settings && stored(configured).is_ok_and(|text| text != listing.definition) {
+    if has_settings && text_for_list(configured).is_ok_and(|text| text != listing.definition) {
         log(format_args!(
             "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
         ));

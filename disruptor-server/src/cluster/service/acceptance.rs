@@ -22,8 +22,8 @@ use crate::util::log;
 
 /// The names of the log's note, and of the file beside the outputs. Both hold an [`Acceptance`] as text. The
 /// note's name must not begin with `outputs-`, because backups omit such notes.
-const NOTE: &str = "accepted-outputs";
-const FILE: &str = "accepted";
+const ACCEPTANCE_NOTE: &str = "accepted-outputs";
+const ACCEPTANCE_FILE: &str = "accepted";
 
 /// How long a diverged replica tries to become the leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,17 +32,17 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Cluster {
-    /// Accepts a divergence. Only a leader can record that decision. If the service has no leader, the
-    /// diverged replica therefore becomes the leader first.
+    /// Accepts the service's divergence at `sequence`. Only a leader can record that decision. So if this
+    /// replica has diverged there and the service has no leader, this replica becomes the leader first.
     pub(crate) fn accept_divergence(&self, host: &ServiceHost, sequence: Sequence) -> Result<(), Error> {
         let failure = host.backend.status().failure;
-        let has_diverged_there =
+        let has_diverged_at_sequence =
             failure.is_some_and(|it| it.kind == FailureKind::Diverged && it.sequence == Some(sequence));
         // `is_available` is false if this server knows no leader of the service that accepts calls.
-        let must_lead_first = has_diverged_there && !self.is_available(&host.name);
+        let must_lead_first = has_diverged_at_sequence && !self.is_available(&host.name);
         if must_lead_first {
-            // Inside `overrule`, the replica counts as ready to lead, although it has diverged.
-            return host.replica.overrule(|| self.lead_and_accept(host, sequence));
+            // A diverged replica normally reports that it isn't ready to lead, so override that.
+            return host.replica.count_as_ready_during(|| self.lead_and_accept(host, sequence));
         }
         self.accept_and_announce(host, sequence)
     }
@@ -71,11 +71,11 @@ impl Cluster {
         })
     }
 
-    /// Notes in the log that this leader's outputs are the accepted ones, and waits until the note is
-    /// replicated. Does nothing for a local service.
+    /// Tells the other replicas that this leader's outputs are the accepted ones: saves a note in the
+    /// service's log, and waits until the note is replicated. Does nothing for a local service.
     fn announce_acceptance(&self, host: &ServiceHost) -> Result<(), BoxError> {
         let service = &host.name;
-        if !self.has(service) {
+        if !self.has_replica(service) {
             return Ok(());
         }
         // `note_acceptance` needs this lock, which keeps other threads from creating, changing or deleting
@@ -91,8 +91,9 @@ impl Cluster {
         if log.wait_for_notes(NOTE_TIMEOUT) { Ok(()) } else { Err("they don't respond".into()) }
     }
 
-    /// Records that this leader's outputs are the accepted ones, in a file beside the outputs and in the
-    /// log's note. Does nothing unless the service has accepted a divergence that the note lacks.
+    /// Records that this leader's outputs are the right ones, after the service has accepted a divergence.
+    /// The same text goes into a file beside the outputs, and into a note of `log`, which is replicated. Does
+    /// nothing if there is no acceptance, or if the note already has it.
     ///
     /// The caller holds the lock from `lock_changes`, so no other thread writes the note or moves the
     /// outputs.
@@ -101,10 +102,11 @@ impl Cluster {
         let Some(end) = unnoted_acceptance(log)? else { return Ok(()) };
         tracing::debug!(service, end, "this server's outputs are the accepted ones");
         let text = format!("{end} {}", self.node());
-        // Write the file before the note. Outputs count as outdated if the note records a later acceptance
-        // than their file. With the note written first, that would apply to this leader's own outputs.
-        files::replace(&self.pipelines.stream_directory(&outputs_name(service)).join(FILE), text.as_bytes())?;
-        Ok(log.save_note(NOTE, text.as_bytes())?)
+        // Write the file before the note. A replica's outputs count as outdated while its file lags behind
+        // the note, and that must not happen to this leader's outputs.
+        let file = self.pipelines.stream_directory(&outputs_name(service)).join(ACCEPTANCE_FILE);
+        files::replace(&file, text.as_bytes())?;
+        Ok(log.save_note(ACCEPTANCE_NOTE, text.as_bytes())?)
     }
 }
 
@@ -118,50 +120,54 @@ struct Acceptance {
 }
 
 impl Acceptance {
-    /// Parses the text `END NODE` of the note or the file. An empty text gives the default, which stands for
-    /// no acceptance.
+    /// Parses an acceptance from its stored text, `END NODE`. An empty text gives the default value, which
+    /// means that no divergence has been accepted.
     fn parse(text: &[u8]) -> Self {
         let text = String::from_utf8_lossy(text);
         let (end, node) = text.split_once(' ').unwrap_or((&text, ""));
         Self { end: end.parse().unwrap_or(0), node: node.to_owned() }
     }
 
-    /// Whether a replica's outputs are outdated. `self` is from the file beside them, and `noted` is from the
-    /// log's note.
+    /// Whether a replica's outputs are outdated. `self` comes from the file beside those outputs. `noted`
+    /// comes from a note in the service's log, which all replicas share.
     fn is_superseded_by(&self, noted: &Self) -> bool {
-        // The same acceptance can name two nodes. A leader may fail between writing its file and the note.
-        // The next leader then writes the note with its own name, and only its outputs are the right ones.
+        // `end` identifies an acceptance, but the file and the note can name different nodes for the same
+        // `end`. That happens if a leader fails after writing its file, and before writing the note. The next
+        // leader then writes the note with its own name, and only that leader's outputs are the right ones.
         let is_noted_by_other_node = self.end == noted.end && self.node != noted.node;
         self.end < noted.end || is_noted_by_other_node
     }
 }
 
-/// Returns the sequence at which the log ended when a divergence was last accepted. Returns `None` if there
-/// is no such acceptance, or if the log's note already records it.
+/// Looks for an accepted divergence that the other replicas haven't been told of, because `ACCEPTANCE_NOTE`
+/// doesn't record it yet. Returns the sequence at which the log ended at that acceptance.
 pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxError> {
     let Some(end) = last_acceptance(log)? else { return Ok(None) };
-    let noted = Acceptance::parse(&log.note(NOTE)?.unwrap_or_default());
+    let noted = Acceptance::parse(&log.note(ACCEPTANCE_NOTE)?.unwrap_or_default());
     Ok(if noted.end < end { Some(end) } else { None })
 }
 
-/// Copies the log's note of the last accepted divergence into the directory of new outputs, so that they
-/// don't count as outdated.
-pub(super) fn mark_current(log: &Stream, outputs: &Path) -> Result<(), BoxError> {
-    if let Some(noted) = log.note(NOTE)? {
-        files::replace(&outputs.join(FILE), &noted)?;
+/// Copies the record of the last accepted divergence from `log` to a file in the directory `outputs`. Without
+/// that file, new outputs would seem to predate the acceptance, and would count as outdated.
+pub(super) fn mark_as_up_to_date(log: &Stream, outputs: &Path) -> Result<(), BoxError> {
+    if let Some(noted) = log.note(ACCEPTANCE_NOTE)? {
+        files::replace(&outputs.join(ACCEPTANCE_FILE), &noted)?;
     }
     Ok(())
 }
 
-/// Whether the log's note records an accepted divergence that the outputs in the directory `outputs` don't
-/// reflect. Another replica's outputs are then the right ones, so no server may copy these.
+/// Whether an accepted divergence has made another replica's outputs the right ones. No server may then copy
+/// the outputs in the directory `outputs`.
+///
+/// `ACCEPTANCE_NOTE` is replicated, and has the service's last acceptance. `ACCEPTANCE_FILE` has the last
+/// acceptance with which this replica's outputs agree.
 pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
-    let Some(noted) = Reader::note(log, NOTE)? else { return Ok(false) };
-    let recorded = match fs::read(outputs.join(FILE)) {
+    let Some(noted) = Reader::note(log, ACCEPTANCE_NOTE)? else { return Ok(false) };
+    let in_file = match fs::read(outputs.join(ACCEPTANCE_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
-    Ok(Acceptance::parse(&recorded).is_superseded_by(&Acceptance::parse(&noted)))
+    Ok(Acceptance::parse(&in_file).is_superseded_by(&Acceptance::parse(&noted)))
 }
 
 #[cfg(test)]

@@ -89,7 +89,7 @@ struct Fetched {
 
 /// The result of a step.
 #[derive(Debug)]
-pub(super) enum Filled {
+pub(super) enum BackfillStep {
     /// The service can compute all further outputs.
     Done,
     More,
@@ -101,21 +101,19 @@ pub(super) enum Filled {
 
 /// The copying of outputs into a stream that was empty.
 pub(super) struct Backfill {
-    /// The first output that this replica can compute from its log.
-    computable: Sequence,
+    /// The first output that this replica can compute from its log. It is 0 unless the replay must begin at a
+    /// snapshot, as after retention or a reshard.
+    first_computable: Sequence,
     source: Option<String>,
 }
 
 impl Backfill {
-    /// Prepares to copy older outputs from another server. Returns `None` if no output precedes the newest
-    /// snapshot, because the service then computes all its outputs by replaying the log anyway.
+    /// Prepares to copy the *older* outputs from another server: those that precede the newest snapshot.
+    /// Returns `None` if there are none, because the service then computes all outputs from its log.
     pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
-        // `first_output_for` returns the number of outputs before the newest snapshot that isn't past a given
-        // output. With `Sequence::MAX`, that is the newest snapshot of all.
-        let outputs_before_snapshot = first_output_for(log, Sequence::MAX)?;
-        // This is 0 unless a replay must begin at a snapshot, as after retention or a reshard.
-        let computable = first_output(log)?;
-        Ok(if outputs_before_snapshot > 0 { Some(Self { computable, source: None }) } else { None })
+        let has_older_outputs = first_output_after_newest_snapshot(log)? > 0;
+        let first_computable = first_output(log)?;
+        Ok(has_older_outputs.then_some(Self { first_computable, source: None }))
     }
 
     /// Copies one batch from the source, or chooses a source if there is none.
@@ -125,26 +123,26 @@ impl Backfill {
         service: &str,
         outputs: &Stream,
         leads: bool,
-    ) -> Result<Filled, BoxError> {
+    ) -> Result<BackfillStep, BoxError> {
         match self.source.take() {
             Some(source) => self.copy_batch(cluster, service, outputs, source),
             None => self.choose_source(cluster, service, outputs, leads),
         }
     }
 
-    /// Fetches the next outputs from the server `source`, and appends them. After a success, the next step
-    /// uses the same server. Otherwise the next step chooses a source again.
+    /// Fetches the next outputs from the server `source`, and appends them. `self.source` is `None` on entry,
+    /// and is set again only after a success. So after a failure, the next step chooses a source anew.
     fn copy_batch(
         &mut self,
         cluster: &Cluster,
         service: &str,
         outputs: &Stream,
         source: String,
-    ) -> Result<Filled, BoxError> {
+    ) -> Result<BackfillStep, BoxError> {
         let next = outputs.next_sequence();
-        let Some(Fetched { batch, source_end }) = cluster.fetch(&source, service, next) else {
+        let Some(Fetched { batch, source_end }) = cluster.fetch_batch(&source, service, next) else {
             tracing::debug!(service, source, next, "the source of the outputs has failed");
-            return Ok(Filled::Waiting);
+            return Ok(BackfillStep::Waiting);
         };
         if batch.end() > next {
             // A `Replica` appends events in their stored form. `wait` returns once they are on the disk.
@@ -153,7 +151,7 @@ impl Backfill {
             replica.wait(batch.end())?;
         }
         self.source = Some(source);
-        Ok(if batch.end() >= source_end { Filled::Done } else { Filled::More })
+        Ok(if batch.end() >= source_end { BackfillStep::Done } else { BackfillStep::More })
     }
 
     /// Asks the other voters which outputs they have, and picks the server to copy from, if there is one.
@@ -163,7 +161,7 @@ impl Backfill {
         service: &str,
         outputs: &Stream,
         leads: bool,
-    ) -> Result<Filled, BoxError> {
+    ) -> Result<BackfillStep, BoxError> {
         let next = outputs.next_sequence();
         let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
         // A server with an earlier release can't send its outputs until it is upgraded. Wait for its upgrade
@@ -171,29 +169,30 @@ impl Backfill {
         let waits_for_old_releases = self.has_hole(own);
         let survey = cluster.survey(service, waits_for_old_releases);
         let leader = cluster.status(service).and_then(|status| status.leader);
-        let filled = match self.best_offer(survey.offers, own, leader.as_deref()) {
-            // The source's outputs begin at another sequence than this empty stream. A stream's first
-            // sequence is fixed, so the caller must create the stream again.
-            Some((_, offer)) if own.is_empty && offer.first != next => Filled::BeginAt(offer.first),
+        let step = match self.best_offer(survey.offers, own, leader.as_deref()) {
+            // This empty stream would begin at `next`, but the offered outputs begin elsewhere. A stream's
+            // first sequence is fixed, so the caller must create the stream again.
+            Some((_, offer)) if own.is_empty && offer.first != next => BackfillStep::BeginAt(offer.first),
             Some((node, _)) => {
                 self.source = Some(node);
-                Filled::More
+                BackfillStep::More
             }
             None => self.without_source(own, survey.is_anyone_silent, leads),
         };
-        assert!(own.is_empty || !matches!(filled, Filled::BeginAt(_)), "only empty outputs begin elsewhere");
-        tracing::debug!(service, next, source = self.source, ?filled, "looked for a source of outputs");
-        Ok(filled)
+        let begins_elsewhere = matches!(step, BackfillStep::BeginAt(_));
+        assert!(own.is_empty || !begins_elsewhere, "only empty outputs begin elsewhere");
+        let source = self.source.as_deref();
+        tracing::debug!(service, next, source, filled = ?step, "looked for a source of outputs");
+        Ok(step)
     }
 
     /// Whether outputs are missing between this replica's own, and the first one that it can compute.
     fn has_hole(&self, own: OwnOutputs) -> bool {
-        own.next < self.computable
+        own.next < self.first_computable
     }
 
-    /// Returns the offer whose outputs begin earliest, with its server's name. An offer counts only if it
-    /// leaves no hole: it must continue this replica's outputs, if there are any, and reach the first one
-    /// that this replica can compute.
+    /// Returns the usable offer whose outputs begin earliest, with its server's name. A usable offer covers
+    /// the whole gap between this replica's `own` outputs and the first output that it can compute.
     fn best_offer(
         &self,
         offers: Vec<(String, Offer)>,
@@ -202,7 +201,7 @@ impl Backfill {
     ) -> Option<(String, Offer)> {
         let usable = offers.into_iter().filter(|(_, offer)| {
             let continues_own = own.is_empty || offer.first <= own.next;
-            let reaches_computable = offer.next >= self.computable;
+            let reaches_computable = offer.next >= self.first_computable;
             continues_own && reaches_computable
         });
         usable.min_by_key(|(node, offer)| {
@@ -212,46 +211,59 @@ impl Backfill {
         })
     }
 
-    /// Decides how to go on if no server has offered usable outputs.
-    fn without_source(&self, own: OwnOutputs, is_anyone_silent: bool, leads: bool) -> Filled {
-        let is_leader_that_computes_all = leads && self.computable == 0;
-        if is_anyone_silent && !is_leader_that_computes_all {
-            // A silent voter may have the only copy.
-            Filled::Waiting
+    /// Decides how to go on if no server has offered usable outputs. `is_anyone_silent` is true if a voter
+    /// hasn't said which outputs it has. `leads` is true if this server is the service's leader.
+    fn without_source(&self, own: OwnOutputs, is_anyone_silent: bool, leads: bool) -> BackfillStep {
+        let can_compute_all_outputs = self.first_computable == 0;
+        let may_skip_silent_voters = leads && can_compute_all_outputs;
+        if is_anyone_silent && !may_skip_silent_voters {
+            // A silent voter may have the only copy of the older outputs.
+            BackfillStep::Waiting
         } else if own.is_empty && self.has_hole(own) {
             // Give up the older outputs, and begin with the first one that this replica can compute.
-            Filled::BeginAt(self.computable)
+            BackfillStep::BeginAt(self.first_computable)
         } else {
             // There is nothing more to copy, so the service starts with the outputs that it has.
-            Filled::Done
+            BackfillStep::Done
         }
     }
 }
 
+/// Returns the sequence of the first output after the newest usable snapshot. Without such a snapshot,
+/// returns the sequence of the first output that the service can compute from `log`.
+fn first_output_after_newest_snapshot(log: &Stream) -> Result<Sequence, BoxError> {
+    Ok(first_output_for(log, Sequence::MAX)?)
+}
+
 impl Cluster {
-    /// Whether another server has all outputs of the local stream `outputs`, and earlier ones too.
-    pub(super) fn has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool, BoxError> {
+    /// Whether another server's outputs begin earlier than this server's `outputs`, and end no earlier.
+    pub(super) fn peer_has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool, BoxError> {
         let first = outputs.first_sequence()?;
         let next = outputs.committed();
-        let is_longer = |(_, offer): &(String, Offer)| offer.first < first && offer.next >= next;
-        let lacks_beginning = first > 0;
-        Ok(lacks_beginning && self.offers(service).iter().any(is_longer))
+        if first <= 0 {
+            // No output precedes these.
+            return Ok(false);
+        }
+        let offers = self.collect_offers(service);
+        Ok(offers.iter().any(|(_node, offer)| offer.first < first && offer.next >= next))
     }
 
     /// Whether another server has outputs that this one could copy.
-    pub(super) fn has_other_outputs(&self, service: &str) -> bool {
-        !self.offers(service).is_empty()
+    pub(super) fn peer_offers_outputs(&self, service: &str) -> bool {
+        !self.collect_offers(service).is_empty()
     }
 
-    /// Returns the offers of the other voters that respond, each with the name of its server. An offer says
-    /// which outputs that server could send.
-    fn offers(&self, service: &str) -> Vec<(String, Offer)> {
+    /// Asks the other voters which outputs they could send, and returns each offer with its server's name.
+    fn collect_offers(&self, service: &str) -> Vec<(String, Offer)> {
         let waits_for_old_releases = false;
         self.survey(service, waits_for_old_releases).offers
     }
 
-    /// Asks the other voters which outputs they have. A server that runs an earlier release has outputs, but
-    /// can't send them. It counts as silent if `waits_for_old_releases` is true, and is ignored otherwise.
+    /// Asks the other voters which outputs they have. Returns their offers, and whether any voter is
+    /// *silent*: it may have outputs, but can't say so now.
+    ///
+    /// A server with an earlier release can't send its outputs. It counts as silent only if
+    /// `waits_for_old_releases` is true.
     fn survey(&self, service: &str, waits_for_old_releases: bool) -> Survey {
         let Some(details) = self.details(service) else {
             // This server has no running replica of the service's log, so it doesn't know whom to ask.
@@ -267,25 +279,27 @@ impl Cluster {
                 // `ask` also returns `Later` if the server doesn't respond.
                 Some(Response::Later) => survey.is_anyone_silent = true,
                 // The server runs an earlier release.
-                None => survey.is_anyone_silent |= waits_for_old_releases,
+                None if waits_for_old_releases => survey.is_anyone_silent = true,
+                None => {}
             }
         }
         survey
     }
 
-    /// Fetches a batch of outputs that begins at `from` from the server `node`, in as many parts as it needs.
-    /// Returns `None` if the server doesn't send such a batch now.
-    fn fetch(&self, node: &str, service: &str, from: Sequence) -> Option<Fetched> {
+    /// Asks the server `node` for a batch of outputs that begins at the sequence `from`. A large batch
+    /// arrives in parts, one for each request. Returns `None` if the server doesn't send the batch now.
+    fn fetch_batch(&self, node: &str, service: &str, from: Sequence) -> Option<Fetched> {
         let mut bytes = Vec::new();
         let source_end = loop {
-            let request = Request { service, wanted: Some((from, bytes.len())) };
+            let byte_offset = bytes.len();
+            let request = Request { service, wanted: Some((from, byte_offset)) };
             let Response::Outputs(offer) = self.ask(node, &request, COPY_TIMEOUT)? else { return None };
             bytes.extend(offer.part);
             if offer.is_last_part {
                 break offer.next;
             }
         };
-        // The joined parts are the list that `encode_first_outputs` has made.
+        // The other server has encoded `bytes` with `encode_first_outputs`.
         let (first, events): (Sequence, Vec<&[u8]>) = postcard::from_bytes(&bytes).ok()?;
         if first != from {
             return None;
@@ -308,59 +322,63 @@ impl Cluster {
     }
 
     /// Responds to another server's request, which is given without its first byte.
-    pub(in crate::cluster) fn share_outputs(&self, request: &[u8]) -> Vec<u8> {
+    pub(in crate::cluster) fn respond_to_backfill(&self, request: &[u8]) -> Vec<u8> {
         let response = match postcard::from_bytes::<Request<'_>>(request) {
-            Ok(request) => self.offer(&request).unwrap_or(Response::Later),
+            Ok(request) => self.offer_outputs(&request),
             Err(_) => Response::Nothing,
         };
         wire::message(wire::BACKFILL, &response)
     }
 
-    /// Returns the response to another server's request: which outputs this server has, and the requested
-    /// part of them. `Response::Nothing` means that this server has no outputs that should be copied, and
-    /// `None` that the other server should ask again later.
-    fn offer(&self, request: &Request<'_>) -> Option<Response> {
-        let state = self.pipelines.kinds().services.get(request.service).map(|it| it.replica.outputs());
+    /// Tells another server which outputs this server has, and sends the part that it has requested.
+    fn offer_outputs(&self, request: &Request<'_>) -> Response {
+        let state = self.pipelines.kinds().services.get(request.service).map(|host| host.replica.outputs());
         match state {
-            Some(OutputsState::Complete) => {}
-            Some(OutputsState::Unchecked) => return None,
-            Some(OutputsState::Copying | OutputsState::Wrong) | None => return Some(Response::Nothing),
+            Some(OutputsState::Complete) => self.offer_complete_outputs(request).unwrap_or(Response::Later),
+            Some(OutputsState::Unchecked) => Response::Later,
+            Some(OutputsState::Copying | OutputsState::Wrong) | None => Response::Nothing,
         }
+    }
+
+    /// Responds to another server's request for outputs. The caller has checked that this server's outputs
+    /// are complete. Returns `None` if the outputs aren't open, or can't be read.
+    fn offer_complete_outputs(&self, request: &Request<'_>) -> Option<Response> {
         let hosted = self.pipelines.get(&outputs_name(request.service))?;
         let outputs = hosted.pipeline.stream();
-        if is_outdated(&self.pipelines.stream_directory(request.service), outputs.directory()).ok()? {
+        let log_directory = self.pipelines.stream_directory(request.service);
+        if is_outdated(&log_directory, outputs.directory()).ok()? {
             // An operator has accepted a divergence, which made another replica's outputs the right ones.
             // This server hasn't replaced its own outputs yet.
             return Some(Response::Nothing);
         }
         let first = outputs.first_sequence().ok()?;
         let next = outputs.committed();
-        let (part, is_last_part) = match request.wanted {
-            Some((from, offset)) => self.read_part(outputs, from..next, offset)?,
+        let Some((from, byte_offset)) = request.wanted else {
             // The other server asks only which outputs there are.
-            None => (Vec::new(), true),
+            return Some(Response::Outputs(Offer { first, next, part: Vec::new(), is_last_part: true }));
         };
+        let (part, is_last_part) = self.read_part(outputs, from..next, byte_offset)?;
         Some(Response::Outputs(Offer { first, next, part, is_last_part }))
     }
 
-    /// Encodes the first few `wanted` outputs as a list. Returns the part of that list that begins at the
-    /// byte `offset`, and whether it is the last part.
+    /// Encodes the first few `wanted` outputs, and returns the part of the encoding that begins at the byte
+    /// `offset` and fits in one response. The second result is true if this is the last part.
     fn read_part(&self, outputs: &Stream, wanted: Range<Sequence>, offset: usize) -> Option<(Vec<u8>, bool)> {
         let part_bytes = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
-        // Each request encodes the list anew. A list of several outputs could grow between two requests, and
-        // its parts would then not fit together. So such a list is kept small enough for one part. Only a
-        // list with a single large output is ever split, and that list can't change.
+        // The parts of an encoding are fetched by separate requests, and each request encodes anew. A list of
+        // several outputs could grow between two requests, and its parts then wouldn't match. So keep such a
+        // list small enough for one part. Only a single large output, which can't change, is ever split.
         let max_bytes_of_several_outputs = part_bytes / 2;
-        let list = encode_first_outputs(outputs, wanted, max_bytes_of_several_outputs)?;
-        let rest = list.get(offset..)?;
+        let encoded = encode_first_outputs(outputs, wanted, max_bytes_of_several_outputs)?;
+        let rest = encoded.get(offset..)?;
         let is_last_part = rest.len() <= part_bytes;
         let part = if is_last_part { rest } else { &rest[..part_bytes] };
         Some((part.to_vec(), is_last_part))
     }
 }
 
-/// Encodes the first `wanted` outputs as a list, preceded by the sequence of the first. It takes outputs up
-/// to `max_bytes`, or a single larger one. Returns `None` if they can't be read.
+/// Reads outputs from the start of the range `wanted`, and encodes them as `(first sequence, outputs)`. It
+/// reads as many as fit in `max_bytes`, or a single larger output. Returns `None` if they can't be read.
 fn encode_first_outputs(outputs: &Stream, wanted: Range<Sequence>, max_bytes: usize) -> Option<Vec<u8>> {
     let mut batch = Batch::default();
     Mirror::new(outputs).read(wanted, &mut batch, max_bytes).ok()?;

@@ -20,8 +20,8 @@ use crate::cluster::{Cluster, wire};
 /// reason, and not a timeout of its own.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Returns the function through which a service sends the messages of its channels to a receiving service
-/// that another server leads.
+/// Returns the function that a service calls to send messages to another service, if a different server leads
+/// that receiver.
 pub(in crate::cluster) fn relay(cluster: &Arc<Cluster>) -> Relay {
     // The service keeps this function, which must not keep the cluster alive.
     let cluster = Arc::downgrade(cluster);

@@ -24,4 +24,4 @@ pub(super) use channels::relay;
 pub(super) use keeper::Keeper;
 pub(super) use origin::forget_origin;
 pub(crate) use stage_progress::export_groups;
-pub(super) use stage_progress::forget_progress;
+pub(super) use stage_progress::remove_progress_notes;

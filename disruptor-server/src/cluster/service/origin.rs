@@ -33,33 +33,38 @@ impl Cluster {
         // The file with the id may have been lost, but a running replica still knows the id.
         let replicas = lock(&self.replicas);
         let replica = replicas.get(service)?;
-        // A halted replica doesn't count. `undo_conversion` may have halted it to make the log local again,
-        // and a local log has no id.
+        // Use the id only while the replica runs. `undo_conversion`, which makes a replicated log local
+        // again, stops the replica, and a local log has no id.
         let is_running = replica.replication.is_some();
         is_running.then_some(replica.record.listing.id)
     }
 }
 
-/// Returns the text that the file [`ORIGIN`] must have for outputs that are computed from this log: the log's
-/// id, a space, and the name of the last directory to which a replica of the log was moved aside, if any.
+/// Returns the text that identifies this replica of a log in the file [`ORIGIN`]: `id`, a space, and a name.
+///
+/// A replica that conflicts with the others is *moved aside*: its directory is renamed, and a new replica
+/// with the same `id` takes its place. To tell the two apart, the text has the name of the newest renamed
+/// directory. That name is empty if there is no such directory.
 fn origin_of(log: &Path, id: u64) -> io::Result<String> {
-    // The list has the oldest directory first. If it is empty, so is the name.
-    let aside = try_moved_aside(log)?.pop().unwrap_or_default();
-    Ok(format!("{id} {}", aside.file_name().unwrap_or_default().to_string_lossy()))
+    let mut oldest_first = try_moved_aside(log)?;
+    let last_moved_aside = oldest_first.pop().unwrap_or_default();
+    let name_or_empty = last_moved_aside.file_name().unwrap_or_default();
+    Ok(format!("{id} {}", name_or_empty.to_string_lossy()))
 }
 
-/// Returns whether the outputs were computed from this replica of the log. If they have no file `ORIGIN` yet,
-/// this writes one that names this replica, and returns true.
+/// Returns whether `outputs` were computed from this replica of `log`, according to their file `ORIGIN`. If
+/// that file is missing, this writes one that names this replica, and returns true.
 ///
-/// The caller must have held the cluster's lock `origins` since it read the log's `id`. Otherwise the log
-/// could become local meanwhile, and this would record an id that it no longer has.
-pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool, BoxError> {
+/// The caller must take the lock `Cluster::origins` before it reads `id`, and still hold it. Otherwise the
+/// log could become local meanwhile, and this would record an id that the log no longer has.
+pub(super) fn check_or_record_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool, BoxError> {
     let current = origin_of(log.directory(), id)?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {
-        // If an operator has accepted a divergence, record that these outputs already reflect it. Otherwise
-        // they would count as outdated, and be fetched again.
-        acceptance::mark_current(log, outputs.directory())?;
+        // If replicas compute different outputs, an operator can accept one replica's outputs as the right
+        // ones. Mark `outputs` as reflecting the last such decision, or they would count as outdated and be
+        // fetched again.
+        acceptance::mark_as_up_to_date(log, outputs.directory())?;
         // Outputs without the file are new, or were computed from this log before it was replicated. Either
         // way, this replica is their origin.
         files::replace(&path, current.as_bytes())?;
@@ -68,7 +73,8 @@ pub(super) fn has_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool
     Ok(is_same_origin(&recorded, &current))
 }
 
-/// Removes the file `ORIGIN` of these outputs if it names the log with this id.
+/// Removes the file `ORIGIN` from the directory `outputs`, if that file says that the outputs were computed
+/// from the log with this `id`.
 ///
 /// Call this when a replicated log is made local again. The log gets a new id if it is replicated later. With
 /// the old id in the file, the outputs would then seem to come from another log.
@@ -85,8 +91,9 @@ pub(in crate::cluster) fn forget_origin(outputs: &Path, id: u64) -> io::Result<(
     files::sync_parent(&path)
 }
 
-/// Whether a recorded origin still names the log: the log's id is the same, and no replica of it has been
-/// moved aside since. Both origins are texts from `origin_of`.
+/// Whether the `recorded` origin of some outputs still matches the `current` origin of the log. Both are
+/// texts from `origin_of`: the log's id, and the name of the newest directory to which a conflicting replica
+/// of the log was moved aside. They match if the id is the same, and no replica has been moved aside since.
 fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     let recorded = String::from_utf8_lossy(recorded);
     let Some((recorded_id, recorded_aside)) = recorded.split_once(' ') else { return false };
@@ -97,15 +104,20 @@ fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     current_id == recorded_id && !was_moved_aside_since
 }
 
-/// Whether another server may copy these outputs: they were computed from this replica of the log with this
-/// id, and aren't known to be wrong. Returns false if a file can't be read.
+/// Whether another server may copy the outputs in the directory `outputs`. They must have been computed from
+/// this server's replica of the log, and must not be known to be wrong. `log` is that replica's directory,
+/// and `id` is the log's id. Returns false if a file can't be read.
 pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
     let Ok(recorded) = fs::read(outputs.join(ORIGIN)) else { return false };
     let Ok(expected) = origin_of(log, id) else { return false };
-    // Outputs are outdated if an operator has since accepted a divergence, which has made another replica's
-    // outputs the right ones.
-    let is_wrong = outputs.join(DIVERGED).exists() || acceptance::is_outdated(log, outputs).unwrap_or(true);
-    is_same_origin(&recorded, &expected) && !is_wrong
+    let has_replica_diverged = outputs.join(DIVERGED).exists();
+    if has_replica_diverged {
+        return false;
+    }
+    // If replicas compute different results, an operator can accept one replica's outputs as the right ones.
+    // `is_outdated` says that these outputs don't reflect the last such decision.
+    let Ok(is_outdated) = acceptance::is_outdated(log, outputs) else { return false };
+    is_same_origin(&recorded, &expected) && !is_outdated
 }
 
 #[cfg(test)]

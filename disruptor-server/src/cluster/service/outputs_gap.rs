@@ -40,33 +40,36 @@ impl Cluster {
         self.pipelines.stream_directory(&outputs_name(service)).join("journal")
     }
 
-    /// Opens the files of a service's outputs for salvage, and returns them with a gap that damage has left,
-    /// preferably near the file `near`. Returns `None` if there is no gap, or if the files can't be read.
-    fn find_outputs_gap(&self, service: &str, near: &Path) -> Option<(Salvage, Gap)> {
+    /// Opens the journal of a service's outputs as a `Salvage`, which can read damaged files. Returns it with
+    /// a gap that the damage has left, preferably one near `damaged_file`. Returns `None` if there is no
+    /// gap, or if the files can't be read.
+    fn find_outputs_gap(&self, service: &str, damaged_file: &Path) -> Option<(Salvage, Gap)> {
         let salvage = Salvage::open(&self.outputs_journal(service)).ok()?;
-        let gap = salvage.find_gap(near).ok()??;
+        let Ok(Some(gap)) = salvage.find_gap(damaged_file) else { return None };
         Some((salvage, gap))
     }
 
-    /// Whether the outputs have a gap that can probably be filled. Only the first and the last of the lost
-    /// outputs are looked up. `near` is the damaged file, or empty if that is unknown.
-    pub(super) fn can_fill_outputs(&self, service: &str, near: &Path) -> bool {
-        let Some((_, gap)) = self.find_outputs_gap(service, near) else { return false };
+    /// Whether a service's outputs have a gap that the other servers can probably fill. This asks them only
+    /// for the first and the last lost output. `damaged_file` is a hint where to look for the gap, and may be
+    /// an empty path.
+    pub(super) fn can_fill_outputs(&self, service: &str, damaged_file: &Path) -> bool {
+        let Some((_, gap)) = self.find_outputs_gap(service, damaged_file) else { return false };
         let lost = gap.events();
         let is_on_other_server = |sequence| !self.fetch_outputs(service, sequence).is_empty();
-        // A gap may have lost no outputs, as when only a segment's head is damaged. It then needs no other
-        // server.
+        // `lost` can be empty, for example if only the header of a journal file is damaged. No other server
+        // is needed then.
         lost.is_empty() || (is_on_other_server(lost.start) && is_on_other_server(lost.end - 1))
     }
 
     /// Fills a gap in this server's outputs with copies from other servers. Returns a description of the
-    /// repair for the operator. `near` is the damaged file, or empty if that is unknown.
+    /// repair for the operator. `damaged_file` is a hint where to look for the gap, and may be an empty path.
     ///
     /// The outputs pipeline must be closed, and the caller must hold the lock that serializes changes to
     /// pipelines.
-    pub(super) fn fill_outputs(&self, service: &str, near: &Path) -> Result<String, BoxError> {
+    pub(super) fn fill_outputs(&self, service: &str, damaged_file: &Path) -> Result<String, BoxError> {
         self.pipelines.assert_changes_locked();
-        let (salvage, gap) = self.find_outputs_gap(service, near).ok_or("the gap in its outputs has gone")?;
+        let (salvage, gap) =
+            self.find_outputs_gap(service, damaged_file).ok_or("the gap in its outputs has gone")?;
         let lost = gap.events();
         tracing::debug!(service, from = lost.start, to = lost.end, "filling a gap in the outputs");
         let mut patch = Patch::begin(salvage, gap)?;
@@ -77,8 +80,9 @@ impl Cluster {
                 return Err(format!("no other server has sent the output {next}").into());
             }
             // The response may reach beyond the gap.
-            let needed = lost.end.abs_diff(next) as usize;
-            patch.append(&outputs.iter().take(needed).map(Vec::as_slice).collect::<Vec<_>>())?;
+            let still_missing = lost.end.abs_diff(next) as usize;
+            let within_gap: Vec<&[u8]> = outputs.iter().take(still_missing).map(Vec::as_slice).collect();
+            patch.append(&within_gap)?;
         }
         patch.finish()?;
         let journal = self.outputs_journal(service);
@@ -97,9 +101,11 @@ impl Cluster {
         let request = Request { service, log, from };
         let voters = self.details(service).map(|it| it.voters).unwrap_or_default();
         for node in voters.iter().filter(|node| *node != self.node()) {
-            let response = self.backend().request(node, wire::message(wire::OUTPUTS_GAP, &request), TIMEOUT);
-            if let Some([wire::OUTPUTS_GAP, list @ ..]) = response.ok().flatten().as_deref()
-                && let Ok(outputs) = postcard::from_bytes::<Vec<Vec<u8>>>(list)
+            let message = wire::message(wire::OUTPUTS_GAP, &request);
+            let Ok(Some(response)) = self.backend().request(node, message, TIMEOUT) else { continue };
+            // A server with an earlier release responds with another first byte.
+            let [wire::OUTPUTS_GAP, encoded @ ..] = response.as_slice() else { continue };
+            if let Ok(outputs) = postcard::from_bytes::<Vec<Vec<u8>>>(encoded)
                 && !outputs.is_empty()
             {
                 return outputs;
@@ -108,35 +114,39 @@ impl Cluster {
         Vec::new()
     }
 
-    /// Responds to another server's request for the outputs that it has lost, with an empty list if this
-    /// server can't supply them. `request` lacks the byte that names its kind.
-    pub(in crate::cluster) fn share_stored_outputs(&self, request: &[u8]) -> Vec<u8> {
+    /// Responds to a server that has lost some outputs and asks for copies. The response lists no outputs if
+    /// this server can't supply them. The caller has removed the `OUTPUTS_GAP` byte from `request`.
+    pub(in crate::cluster) fn respond_to_outputs_gap(&self, request: &[u8]) -> Vec<u8> {
         let outputs = postcard::from_bytes(request).ok().and_then(|it| self.read_stored_outputs(&it));
         wire::message(wire::OUTPUTS_GAP, &outputs.unwrap_or_default())
     }
 
-    /// Reads a page of intact outputs from the files. Returns `None` if they can't be read, or must not be
-    /// copied.
-    fn read_stored_outputs(&self, Request { service, log, from }: &Request<'_>) -> Option<Vec<Vec<u8>>> {
-        // The service's name comes from another server, so check that it is a service here before using it in
-        // a path. Both servers must also have the same log.
-        if !self.has_service(service) || self.log_id(service) != Some(*log) {
+    /// Reads the outputs from `request.from` on, directly from this server's files. Stops at a lost output,
+    /// or after about `PAGE_BYTES`. Returns `None` if the outputs can't be read, or must not be copied.
+    fn read_stored_outputs(&self, request: &Request<'_>) -> Option<Vec<Vec<u8>>> {
+        let Request { service, log: log_id, from } = *request;
+        // The service's name comes from another server, so check it before using it in a path.
+        if !self.has_service(service) {
             return None;
         }
-        let stream = |name: &str| self.pipelines.stream_directory(name);
-        // Refuse outputs that weren't computed from this server's replica of that log, or are known to be
-        // wrong.
-        if !may_be_copied(&stream(service), &stream(&outputs_name(service)), *log) {
+        let has_same_log = self.log_id(service) == Some(log_id);
+        if !has_same_log {
+            return None;
+        }
+        let log_directory = self.pipelines.stream_directory(service);
+        let outputs_directory = self.pipelines.stream_directory(&outputs_name(service));
+        if !may_be_copied(&log_directory, &outputs_directory, log_id) {
             return None;
         }
         let mut outputs = Vec::new();
         let mut bytes = 0;
+        // `read` calls this for each output, until it returns false.
         let add_until_full = |output: &[u8]| {
             outputs.push(output.to_vec());
             bytes += output.len();
             bytes < PAGE_BYTES
         };
-        Salvage::open(&self.outputs_journal(service)).ok()?.read(*from, add_until_full).ok()?;
+        Salvage::open(&self.outputs_journal(service)).ok()?.read(from, add_until_full).ok()?;
         Some(outputs)
     }
 }

@@ -33,25 +33,31 @@ type StoredState = (String, Sequence, Vec<u8>);
 /// Lists the state of each consumer group, like [`STATES_NOTE`].
 const GROUPS_NOTE: &str = "outputs-groups";
 
-/// Stores the consumer groups of a service's outputs in the service's log, if they have changed.
+/// Copies the state of the consumer groups of a service's `outputs` to the service's `log`, if it has
+/// changed. The log stores it as a *note*, a small named value that is replicated. Fails unless this server
+/// leads the service.
 pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxError> {
-    // Several threads export. Without this lock, one that has read an older state could store it last.
+    // Several threads call this. Without the lock, a slow thread could overwrite a newer state with the older
+    // state that it has read.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _guard = lock(&ONE_AT_A_TIME);
     // Only the leader runs the stages of the outputs.
     if !outputs.runs_stages() {
         return Err("this server no longer leads the service".into());
     }
-    let groups = Mirror::new(outputs.stream()).groups()?.into_iter();
-    let groups: Vec<StoredState> = groups.map(|it| (it.consumer, it.next, it.bytes)).collect();
-    let mut stored: Vec<StoredState> = load(log, GROUPS_NOTE)?;
-    save(log, GROUPS_NOTE, &mut stored, groups)
+    let groups = Mirror::new(outputs.stream()).groups()?;
+    let current: Vec<StoredState> =
+        groups.into_iter().map(|group| (group.consumer, group.next, group.bytes)).collect();
+    let mut last_stored: Vec<StoredState> = load(log, GROUPS_NOTE)?;
+    save_if_changed(log, GROUPS_NOTE, &mut last_stored, current)
 }
 
-/// Removes the notes with the progress of the outputs' stages, before a local log is converted to a
-/// replicated one. An earlier conversion that was undone may have left such notes. The stages may have
-/// advanced since, and the next leader would rewind them to the old positions in the notes.
-pub(in crate::cluster) fn forget_progress(log: &Stream) -> Result<(), Error> {
+/// Removes the progress of the outputs' stages from a service's `log`, which stores it in *notes* (small
+/// named values). Call this before converting a local log to a replicated one.
+///
+/// The log may have such notes from an earlier conversion that was undone. The stages may have advanced
+/// since, and the next leader would rewind them to the old positions in the notes.
+pub(in crate::cluster) fn remove_progress_notes(log: &Stream) -> Result<(), Error> {
     for note in [PROGRESS_NOTE, STATES_NOTE, GROUPS_NOTE] {
         // A stream stores a note as a consumer with this name.
         log.remove_consumer(&format!("_note-{note}"))?;
@@ -67,36 +73,37 @@ fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
 /// Tracks the progress that was last copied between an open log and an open outputs stream.
 #[derive(Debug, Default)]
 pub(super) struct StageProgress {
-    progress: Vec<StoredProgress>,
-    states: Vec<StoredState>,
+    last_progress: Vec<StoredProgress>,
+    last_states: Vec<StoredState>,
     /// The save counter of the outputs stream at the last export. It counts from the stream's opening, so the
     /// first export includes the states whatever the counter says.
-    saves: Option<u64>,
+    exported_save_count: Option<u64>,
     groups: Vec<SavedState>,
 }
 
 impl StageProgress {
-    /// Stores the progress of this server's stages in the log, if it has changed.
+    /// Copies the positions and the saved states of the stages that read `outputs` to the service's `log`,
+    /// which replicates them. Each of the two lists is written only if it has changed.
     pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
         let mirror = Mirror::new(outputs);
-        // `saves` counts the saves of the outputs' states and notes. Read those again only after a new save.
-        let saves = mirror.saves();
-        let has_new_states = self.saves != Some(saves);
+        // If `save_count` is the same as at the last export, no state has been saved or removed since.
+        let save_count = mirror.saves();
+        let has_new_states = self.exported_save_count != Some(save_count);
         // Read the saved states before the positions, so that no exported state is ahead of its stage's
         // exported position.
         let new_states = if has_new_states { Some(read_states(&mirror)?) } else { None };
         let progress = read_progress(&mirror);
-        save(log, PROGRESS_NOTE, &mut self.progress, progress)?;
+        save_if_changed(log, PROGRESS_NOTE, &mut self.last_progress, progress)?;
         if let Some(states) = new_states {
-            save(log, STATES_NOTE, &mut self.states, states)?;
+            save_if_changed(log, STATES_NOTE, &mut self.last_states, states)?;
         }
-        self.saves = Some(saves);
+        self.exported_save_count = Some(save_count);
         Ok(())
     }
 
-    /// Applies the leader's progress to this server's stages, which must not be running: the positions and
-    /// saved states that have changed since the last export or import, and all consumer groups. `stages` has
-    /// the names of this server's stages.
+    /// Copies the leader's progress from `log` to this server's `outputs`: the positions of the stages, their
+    /// saved states, and the consumer groups. Positions and states are skipped if they haven't changed since
+    /// the last export or import. `stages` names this server's stages, which must not be running.
     pub(super) fn import(
         &mut self,
         log: &Stream,
@@ -106,28 +113,30 @@ impl StageProgress {
         let mirror = Mirror::new(outputs);
         let states: Vec<StoredState> = load(log, STATES_NOTE)?;
         let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
-        for (consumer, from, position, outcomes) in changed(&progress, &self.progress) {
+        for (consumer, from, position, outcomes) in changed(&progress, &self.last_progress) {
             // Skip stages that this server doesn't have. Their positions would block retention once this
             // server becomes the leader.
             if stages.contains(&consumer) {
                 mirror.apply(&Progress { consumer, from, position, outcomes })?;
             }
         }
-        // The states come after the positions, because `save_state` ignores a state that is ahead of its
-        // position. They aren't filtered by `stages`, because they include the outputs' notes.
-        for (consumer, next, bytes) in changed(&states, &self.states) {
+        // Apply the states after the positions, because `save_state` ignores a state that is ahead of its
+        // stage's position. Don't filter them by `stages`: `states` also has the notes (small named values)
+        // of `outputs`, which belong to no stage.
+        for (consumer, next, bytes) in changed(&states, &self.last_states) {
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }
         self.import_groups(log, &mirror)?;
-        self.progress = progress;
-        self.states = states;
+        self.last_progress = progress;
+        self.last_states = states;
         Ok(())
     }
 
-    /// Replaces this server's groups with those in the log's note, if there is one.
+    /// Replaces the consumer groups of this server's outputs (`mirror`) with the groups that the leader has
+    /// stored in `log`. Does nothing if no leader has stored any yet.
     fn import_groups(&mut self, log: &Stream, mirror: &Mirror) -> Result<(), BoxError> {
         if log.note(GROUPS_NOTE)?.is_none() {
-            // The service has only just become replicated, and this server has the only groups.
+            // The service has only just become replicated, so its groups exist only on this server.
             return Ok(());
         }
         self.groups = load_groups(log)?;
@@ -136,8 +145,12 @@ impl StageProgress {
     }
 
     /// Returns the first output that one of the leader's stages or groups still has to handle.
-    pub(super) fn needed(&self) -> Option<Sequence> {
-        self.progress.iter().map(|(_, _, position, _)| *position).chain(Mirror::needed_by(&self.groups)).min()
+    pub(super) fn first_needed_output(&self) -> Option<Sequence> {
+        self.last_progress
+            .iter()
+            .map(|(_, _, position, _)| *position)
+            .chain(Mirror::needed_by(&self.groups))
+            .min()
     }
 }
 
@@ -157,7 +170,7 @@ fn changed<T: Clone + PartialEq>(new: &[T], last: &[T]) -> impl Iterator<Item = 
 }
 
 /// Stores a list in a note of the log, unless it equals the `last` one that was stored. Updates `last`.
-fn save<T: Serialize + PartialEq>(
+fn save_if_changed<T: Serialize + PartialEq>(
     log: &Stream,
     note: &str,
     last: &mut Vec<T>,

@@ -17,7 +17,7 @@ use super::Shared;
 use super::access::Access;
 use super::blocking::{NOTES_TIMEOUT, blocking};
 use super::extract::{Path, Payload};
-use super::lookup::{MAX_LISTED_NAMES, check_stage, find, find_led};
+use super::lookup::{MAX_LISTED_NAMES, check_stage, find, find_as_leader};
 use super::object::parse;
 use super::problem::{ApiError, OtherResponses, json};
 use crate::app::App;
@@ -71,17 +71,17 @@ pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, ApiError>
     })
 }
 
-/// Returns a pipeline whose groups this server may change.
-pub(super) fn find_writable(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
-    let hosted = find_led(app, name)?;
-    // `find_led` has refused a standby of a replicated pipeline. The groups of a service's outputs run only
-    // on the service's leader, and `runs_stages` is false for those outputs on any other server.
+/// Returns a pipeline whose groups this server may change. Fails on a standby.
+pub(super) fn find_with_writable_groups(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+    let hosted = find_as_leader(app, name)?;
+    // If the pipeline holds a service's outputs, its groups run only on the service's leader. On any other
+    // server, `runs_stages` is false.
     if hosted.pipeline.runs_stages() { Ok(hosted) } else { Err(PublishError::Standby.into()) }
 }
 
-/// Runs `change`, which changes a pipeline's groups, on a thread that may block. Succeeds only once the
-/// change is replicated, if the pipeline is.
-pub(super) async fn change<T: Send + 'static>(
+/// Runs `change`, which changes a pipeline's consumer groups, on a thread that may block. If the groups are
+/// replicated, this succeeds only once the change is replicated too.
+pub(super) async fn change_and_replicate<T: Send + 'static>(
     app: &Shared,
     hosted: Arc<Hosted>,
     change: impl FnOnce(&Hosted) -> Result<T, ApiError> + Send + 'static,
@@ -93,8 +93,8 @@ pub(super) async fn change<T: Send + 'static>(
         // The thread keeps running even if the request is cancelled, so the thread owns the permit.
         let _permit = permit;
         let result = change(&hosted)?;
-        // The groups of a service's outputs are replicated through the service's log. Only they need this
-        // extra step.
+        // Usually `change` itself waits for the replicas. But if the pipeline holds a service's outputs, its
+        // groups are replicated through the service's log, which takes this extra step.
         if let Some(log) = service_log
             && log.pipeline.spec().is_replicated()
         {
@@ -115,15 +115,15 @@ fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>, A
     if is_outputs && app.cluster.is_some() { Ok(Some(find(app, service)?)) } else { Ok(None) }
 }
 
-/// Stores the groups of a service's outputs as notes of the service's log, and waits until those notes are
-/// replicated.
+/// Replicates the consumer groups of a service's `outputs`. Saves the groups' state in the service's `log` as
+/// a *note* (a small named value), and waits until that note is replicated.
 fn replicate_groups(log: &Stream, outputs: &Hosted) -> Result<(), ApiError> {
     export_groups(log, &outputs.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
     if log.wait_for_notes(NOTES_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed.into()) }
 }
 
 /// Converts the start that a request names into a start in the stream.
-fn resolve(stream: &Stream, start: GroupStart) -> Result<Start, ApiError> {
+fn start_in_stream(stream: &Stream, start: GroupStart) -> Result<Start, ApiError> {
     Ok(match start {
         GroupStart::New => Start::Live,
         GroupStart::At(sequence) => Start::At(sequence),
@@ -143,8 +143,8 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
             let all: Vec<_> = pipelines.list().iter().map(Arc::downgrade).collect();
             // Skip the outputs of services that another server leads, because their groups run on that
             // server.
-            let led = all.iter().filter_map(Weak::upgrade).filter(|it| it.pipeline.runs_stages());
-            for hosted in led {
+            let run_here = all.iter().filter_map(Weak::upgrade).filter(|it| it.pipeline.runs_stages());
+            for hosted in run_here {
                 hosted.pipeline.stream().maintain_groups();
             }
         };
@@ -175,21 +175,23 @@ pub(super) async fn put_group(
     access: Access,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let hosted = find_writable(&app, &names.pipeline)?;
+    let hosted = find_with_writable_groups(&app, &names.pipeline)?;
     let settings: GroupSettings = parse(&body, r#"JSON such as {"ack_wait": "30 s", "attempts": 5}"#)?;
     if let Some(stage) = &settings.after {
         check_stage(&hosted, stage)?;
     }
     let start = settings.start.unwrap_or_default();
     let options = options_of(settings);
-    // Don't fail yet: the role is needed only if the request changes the settings of an existing group.
+    // Only changing the settings of an existing group needs the admin role. So pass the result of this check
+    // on to `create_or_update`, which finds out whether that is the case.
     let admin_check = access.require(crate::Role::Admin);
-    // A service's outputs are synced with a delay. Sync them now, so that `start` takes them into account.
+    // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
+    // readable. Flush them, so that `start` takes them into account.
     hosted.flush().await;
     let put = move |hosted: &Hosted| {
         create_or_update(hosted.pipeline.stream(), &names.group, &options, start, admin_check)
     };
-    change(&app, hosted, put).await
+    change_and_replicate(&app, hosted, put).await
 }
 
 /// Converts a request's settings into a group's options. Omitted settings get their defaults.
@@ -203,8 +205,8 @@ fn options_of(settings: GroupSettings) -> GroupOptions {
     options
 }
 
-/// Creates a group, or sets the options of an existing one, and responds with its status. `admin_check` is
-/// an error unless the caller is an admin, who alone may change the options.
+/// Creates a group, or sets the options of an existing one, and responds with its status. Only an admin may
+/// change the options of an existing group. `admin_check` is `Ok` if the caller is an admin.
 fn create_or_update(
     stream: &Stream,
     name: &str,
@@ -213,23 +215,28 @@ fn create_or_update(
     admin_check: Result<(), ApiError>,
 ) -> Result<Response, ApiError> {
     let (status_code, start) = match stream.group(name) {
-        // An existing group keeps its progress, so `create_group` ignores this start.
+        // The group exists and keeps its progress, so `Start::First` is only a placeholder.
         Ok(_) => (StatusCode::OK, Start::First),
-        // The group doesn't exist, or can't be read. `create_group` loads it again, and reports a lasting
-        // error.
-        Err(_) => (StatusCode::CREATED, resolve(stream, start)?),
+        // The group doesn't exist, or can't be read. A read error can be ignored here: the calls below load
+        // the group again, and fail if the error persists.
+        Err(_) => (StatusCode::CREATED, start_in_stream(stream, start)?),
     };
-    let Err(forbidden) = admin_check else {
-        let group = stream.create_group(name, options, start)?;
-        return Ok(json(status_code, &status(group.info())));
-    };
-    // Don't rely on the look-up above: another request may have created or changed the group since.
-    let info = stream.create_group_if_missing(name, options, start)?.info();
-    if info.options != *options {
-        let help = "the group exists with other settings: send its settings, or use an admin token";
-        return Err(forbidden.help(help));
+    match admin_check {
+        Ok(()) => {
+            // For an existing group, `create_group` sets the options.
+            let group = stream.create_group(name, options, start)?;
+            Ok(json(status_code, &status(group.info())))
+        }
+        Err(forbidden) => {
+            // Don't rely on the look-up above: another request may have created or changed the group since.
+            let info = stream.create_group_if_missing(name, options, start)?.info();
+            if info.options != *options {
+                let help = "the group exists with other settings: send its settings, or use an admin token";
+                return Err(forbidden.help(help));
+            }
+            Ok(json(status_code, &status(info)))
+        }
     }
-    Ok(json(status_code, &status(info)))
 }
 
 /// List the consumer groups of a pipeline
@@ -278,8 +285,11 @@ pub(super) async fn delete_group(
     State(app): State<Shared>,
     Path(names): Path<Names>,
 ) -> Result<StatusCode, ApiError> {
-    let hosted = find_writable(&app, &names.pipeline)?;
-    change(&app, hosted, move |hosted| Ok(hosted.pipeline.stream().remove_group(&names.group)?)).await?;
+    let hosted = find_with_writable_groups(&app, &names.pipeline)?;
+    change_and_replicate(&app, hosted, move |hosted| {
+        Ok(hosted.pipeline.stream().remove_group(&names.group)?)
+    })
+    .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -299,15 +309,16 @@ pub(super) async fn rewind_group(
     Path(names): Path<Names>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let hosted = find_writable(&app, &names.pipeline)?;
+    let hosted = find_with_writable_groups(&app, &names.pipeline)?;
     let Rewind { start, .. } = parse(&body, r#"JSON such as {"start": "first"}"#)?;
-    // A service's outputs are synced with a delay. Sync them now, so that `start` takes them into account.
+    // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
+    // readable. Flush them, so that `start` takes them into account.
     hosted.flush().await;
     let rewind = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();
         let group = find_group(stream, &names.group)?;
-        group.rewind(resolve(stream, start)?)?;
+        group.rewind(start_in_stream(stream, start)?)?;
         Ok(json(StatusCode::OK, &status(group.info())))
     };
-    change(&app, hosted, rewind).await
+    change_and_replicate(&app, hosted, rewind).await
 }

@@ -16,11 +16,11 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use utoipa::IntoParams;
 
-use super::{Names, change, find_group, find_writable};
+use super::{Names, change_and_replicate, find_group, find_with_writable_groups};
 use crate::app::App;
 use crate::http::Shared;
 use crate::http::access::Caller;
-use crate::http::body::{refuse, with_reservation};
+use crate::http::body::{refuse_for_memory, with_reservation};
 use crate::http::connection::Connection;
 use crate::http::extract::{Count, Path, Payload, Query};
 use crate::http::object::expect_empty;
@@ -28,7 +28,7 @@ use crate::http::problem::{ApiError, OtherResponses};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 use crate::services::is_log;
-use crate::stages::lease::led_with;
+use crate::stages::lease::pipeline_to_lead;
 use crate::stages::view::{Passage, View};
 
 const DEFAULT_EVENTS: u64 = 10;
@@ -76,16 +76,25 @@ impl PullQuery {
         Ok(max as usize)
     }
 
-    /// Parses `wait` as a number of seconds, or as a time with a unit.
+    /// Returns how long the request waits for its first event.
     fn wait(&self) -> Result<Duration, ApiError> {
-        let text = self.wait.as_deref().unwrap_or("0");
-        let seconds = text.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-        let wait = seconds.or_else(|| text.parse().ok().map(|TimeSpan(wait)| wait));
-        wait.filter(|wait| *wait <= MAX_WAIT).ok_or_else(|| {
-            ApiError::invalid_parameter("`wait` isn't a time between 0 and 300 seconds")
-                .help("write it like `wait=2` or `wait=0.5`")
-        })
+        match parse_duration(self.wait.as_deref().unwrap_or("0")) {
+            Some(wait) if wait <= MAX_WAIT => Ok(wait),
+            _ => Err(ApiError::invalid_parameter("`wait` isn't a time between 0 and 300 seconds")
+                .help("write it like `wait=2` or `wait=0.5`")),
+        }
     }
+}
+
+/// Parses a number of seconds, or a time with a unit.
+fn parse_duration(text: &str) -> Option<Duration> {
+    if let Ok(seconds) = text.parse::<f64>()
+        && let Ok(duration) = Duration::try_from_secs_f64(seconds)
+    {
+        return Some(duration);
+    }
+    let TimeSpan(duration) = text.parse::<TimeSpan>().ok()?;
+    Some(duration)
 }
 
 /// The body of a response while it is written.
@@ -106,7 +115,7 @@ enum Obstacle {
 impl Obstacle {
     fn into_failure(self, app: &App) -> ApiError {
         match self {
-            Self::Memory => refuse(app, "the memory budget has no room for the events"),
+            Self::Memory => refuse_for_memory(app, "the memory budget has no room for the events"),
             Self::Filter(detail) => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, detail),
         }
     }
@@ -115,10 +124,11 @@ impl Obstacle {
 impl Page {
     /// Begins the body `{"events":[...],"lease":N}`, which `finish` completes.
     fn new(memory: Reservation, hosted: &Hosted) -> Self {
-        // Write each event as a whole JSON object, and not only its data. The page adds the commas itself.
-        // The data of a service's outputs is converted to JSON.
-        let is_bare = false;
-        let writer = Writer::new(Frame::Nothing, is_bare).converting(hosted.pipeline.output_as_json());
+        let writes_only_data = false;
+        // `Frame::Nothing` puts no separator between events, because the page adds the commas itself.
+        let writer = Writer::new(Frame::Nothing, writes_only_data);
+        // If the events are a service's outputs, their data is converted to JSON.
+        let writer = writer.converting(hosted.pipeline.output_as_json());
         Self { bytes: BytesMut::from("{\"events\":["), memory, writer, events: 0, obstacle: None }
     }
 
@@ -163,11 +173,11 @@ impl Page {
         self.writer.write(event, &mut self.bytes);
         // Reopen the event's object, to add the attempt.
         self.bytes.truncate(self.bytes.len() - 1);
-        self.append(",\"attempt\":", attempt.into(), "}");
+        self.append_number(",\"attempt\":", attempt.into(), "}");
         self.events += 1;
     }
 
-    fn append(&mut self, before: &str, number: u64, after: &str) {
+    fn append_number(&mut self, before: &str, number: u64, after: &str) {
         for part in [before, itoa::Buffer::new().format(number), after] {
             self.bytes.extend_from_slice(part.as_bytes());
         }
@@ -176,9 +186,9 @@ impl Page {
     /// Completes the body with the lease's number. The response keeps the page's memory reserved until it is
     /// sent.
     fn finish(mut self, lease: u64) -> Response {
-        self.append("],\"lease\":", lease, "}\n");
-        // Set the reservation to the real size, even if the budget has no room. `add` has counted only the
-        // size of each new payload, and escaping may have made the text longer.
+        self.append_number("],\"lease\":", lease, "}\n");
+        // The reserved size is only an estimate, because a payload can grow when it is escaped as JSON.
+        // Reserve the body's real size now, even if the memory budget has no room.
         self.memory.resize(self.bytes.len());
         let headers = [(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")];
         with_reservation(headers.into_response().into_parts().0, self.bytes.freeze(), self.memory)
@@ -192,10 +202,10 @@ struct Leased {
 }
 
 impl Leased {
-    /// Keeps the events from going back to the group, and returns the number of their lease. Returns `None`
-    /// if there are no events.
+    /// Leaves the events leased to the worker, and returns the number of their lease. Returns `None` if there
+    /// are no events.
     fn keep(mut self) -> Option<u64> {
-        // With `pulled` taken, `drop` has nothing to give back.
+        // Take `pulled`, so that dropping `self` doesn't give the events back to the group.
         let pulled = self.pulled.take()?;
         if pulled.is_empty() { None } else { Some(pulled.lease()) }
     }
@@ -222,7 +232,8 @@ fn view_of(app: &App, hosted: &Hosted, group: &Group, account: &Account) -> View
     view
 }
 
-/// Leases up to `max` events that pass `view`, and writes them to the page.
+/// Leases up to `max` of the group's events to a worker, and writes them to `page`. `view` has the filters
+/// and maps that come before the group.
 fn pull(
     hosted: &Hosted,
     group: Group,
@@ -230,18 +241,17 @@ fn pull(
     mut view: View,
     page: &mut Page,
 ) -> Result<Leased, ApiError> {
-    let is_service = is_log(hosted.pipeline.spec());
+    let is_service_log = is_log(hosted.pipeline.spec());
     let pulled = group.pull_with(max, &mut |event, attempt| {
         // A service's log also holds the service's own entries, such as requests for snapshots. Workers get
         // only the calls.
-        if is_service && disruptor_service::is_internal(event) {
+        if is_service_log && disruptor_service::is_internal(event) {
             return PullChoice::Skip;
         }
-        // Run the upstream filters and maps again. `see` returns the event with the maps' output as its data.
+        // The results of the filters and maps aren't stored, so run them again.
         match view.pass(event) {
-            Passage::Passed => page.add(&view.see(*event), attempt),
-            // A filter drops the event.
-            Passage::Stopped(_) => PullChoice::Skip,
+            Passage::Passed => page.add(&view.mapped(*event), attempt),
+            Passage::Dropped(_) => PullChoice::Skip,
             // A filter or map fails. It didn't when it first handled this event, so the stage's definition
             // has changed since. `Fail` makes the event a dead letter.
             Passage::Failed(stage, reason) => {
@@ -272,17 +282,15 @@ async fn lease(
     let cluster = app.cluster.clone();
     let run = move |hosted: &Hosted| {
         let leased = pull(hosted, group, max, view, &mut page)?;
-        // Confirm that this server still leads: a former leader doesn't know which events its successor's
-        // workers have acknowledged. On an error, dropping `leased` gives the events back to the group.
+        // Confirm that this server still leads. If it doesn't, workers may have acknowledged these events on
+        // the new leader already. On an error, dropping `leased` gives the events back to the group.
         if let Some(cluster) = cluster {
-            // The groups of a service's outputs run on the leader of the service's log. `led_with` then
-            // returns the log's name, and otherwise the pipeline's own.
-            let confirmed = cluster.confirm_lead(led_with(hosted.pipeline.spec()));
+            let confirmed = cluster.confirm_lead(pipeline_to_lead(hosted.pipeline.spec()));
             confirmed.map_err(|error| ApiError::later(error.to_string()))?;
         }
         Ok((leased, page))
     };
-    change(app, hosted, run).await
+    change_and_replicate(app, hosted, run).await
 }
 
 /// Leases up to `max` events, without waiting for new ones. Returns the number of the lease, and the page
@@ -313,13 +321,14 @@ enum NextStep {
     WaitForEvents,
 }
 
-/// Decides how a request without events goes on. `deadline` is the end of its `wait`.
+/// Decides what a request does after a pull has found no events. `deadline` is when the time that the client
+/// has asked to wait is over.
 fn next_step(app: &App, group: &Group, deadline: Instant) -> NextStep {
-    // A group is ready while it may have an event to hand out, and the request then pulls again, even after
-    // `deadline`. If filters skip every event, that could go on and on, so `SEARCH_TIMEOUT` limits it.
+    // If filters skip every event, the request could pull again and again. `SEARCH_TIMEOUT` limits that.
     if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
         return NextStep::RespondEmpty;
     }
+    // The group may have another event to hand out, so pull again, even after `deadline`.
     if group.is_ready() {
         return NextStep::PullAgain;
     }
@@ -353,15 +362,16 @@ pub(in crate::http) async fn pull_events(
     let mut stops = app.stops();
     loop {
         // The pipeline is looked up in each round, so that a waiting worker doesn't keep it open.
-        let hosted = find_writable(&app, &names.pipeline)?;
+        let hosted = find_with_writable_groups(&app, &names.pipeline)?;
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
-        // A service's outputs are synced with a delay. Sync them now, so that this pull can get them.
+        // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
+        // readable. Flush them, so that this pull can get them.
         hosted.flush().await;
         let (lease_number, mut page) = pull_once(&app, hosted, &group, &caller, max).await?;
         if let Some(lease_number) = lease_number {
             return Ok(page.finish(lease_number));
         }
-        // The page is empty. If that is because its first event got no memory, fail instead of waiting.
+        // The page is empty. An `obstacle` means that an event exists, but there was no memory for it.
         if let Some(obstacle) = page.obstacle.take() {
             return Err(obstacle.into_failure(&app));
         }
@@ -375,7 +385,7 @@ pub(in crate::http) async fn pull_events(
                 tokio::select! {
                     () = group.wait_async() => {}
                     () = tokio::time::sleep_until(deadline) => {}
-                    _ = stops.wait_for(|stops| *stops) => {}
+                    _ = stops.wait_for(|is_stopping| *is_stopping) => {}
                 }
             }
         }

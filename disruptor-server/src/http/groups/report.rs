@@ -6,7 +6,7 @@ use axum::response::Response;
 use disruptor_api::{Accepted, Ack, Extension, Nack, Rejection, build};
 use disruptor_engine::{Group, GroupError, Sequence};
 
-use super::{Names, change, find_group, find_writable};
+use super::{Names, change_and_replicate, find_group, find_with_writable_groups};
 use crate::http::Shared;
 use crate::http::extract::{Path, Payload};
 use crate::http::object::parse;
@@ -16,20 +16,20 @@ const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
 
 /// Applies a report (an ack, an extension, a nack or a rejection) to these sequences. Returns the sequences
 /// that the group has ignored, for example because their events are finished or were never delivered.
-type Call = dyn FnOnce(&Group, &[Sequence]) -> Result<Vec<Sequence>, GroupError> + Send;
+type ApplyReport = dyn FnOnce(&Group, &[Sequence]) -> Result<Vec<Sequence>, GroupError> + Send;
 
-/// Applies a worker's report to its group, and responds with the sequences that the group has ignored.
+/// Handles a worker's report, such as an ack or a nack, about the events at `sequences`. `apply` passes the
+/// report to the group, and returns the sequences that the group has ignored. The response lists those.
 async fn report(
     app: &Shared,
     names: Names,
     sequences: Vec<Sequence>,
-    call: Box<Call>,
+    apply: Box<ApplyReport>,
 ) -> Result<Response, ApiError> {
-    let hosted = find_writable(app, &names.pipeline)?;
+    let hosted = find_with_writable_groups(app, &names.pipeline)?;
     let count = sequences.len();
     let group = find_group(hosted.pipeline.stream(), &names.group)?;
-    // `change` runs the closure on a thread that may block, and returns once the change is replicated.
-    let ignored = change(app, hosted, move |_| Ok(call(&group, &sequences)?)).await?;
+    let ignored = change_and_replicate(app, hosted, move |_| Ok(apply(&group, &sequences)?)).await?;
     Ok(json(StatusCode::OK, &build!(Accepted { accepted: (count - ignored.len()) as u64, ignored })))
 }
 
@@ -50,7 +50,7 @@ pub(in crate::http) async fn ack_events(
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
     let Ack { sequences, lease, .. } = parse(&body, EXAMPLE)?;
-    report(&app, names, sequences, Box::new(move |group, all| group.ack(all, lease))).await
+    report(&app, names, sequences, Box::new(move |group, sequences| group.ack(sequences, lease))).await
 }
 
 /// Ask for more time to handle events
@@ -68,13 +68,9 @@ pub(in crate::http) async fn extend_events(
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
     let Extension { sequences, lease, ack_wait, .. } = parse(&body, EXAMPLE)?;
-    report(
-        &app,
-        names,
-        sequences,
-        Box::new(move |group, all| group.extend(all, lease, ack_wait.map(|it| it.0))),
-    )
-    .await
+    let ack_wait = ack_wait.map(|span| span.0);
+    let extend = move |group: &Group, sequences: &[Sequence]| group.extend(sequences, lease, ack_wait);
+    report(&app, names, sequences, Box::new(extend)).await
 }
 
 /// Return events, so that they are delivered again
@@ -95,9 +91,9 @@ pub(in crate::http) async fn nack_events(
 ) -> Result<Response, ApiError> {
     let Nack { sequences, lease, delay, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker returned it".to_owned());
-    let nack = move |group: &Group, all: &[Sequence]| match delay {
-        Some(delay) => group.nack(all, lease, delay.0, &reason),
-        None => group.nack_with_backoff(all, lease, &reason),
+    let nack = move |group: &Group, sequences: &[Sequence]| match delay {
+        Some(delay) => group.nack(sequences, lease, delay.0, &reason),
+        None => group.nack_with_backoff(sequences, lease, &reason),
     };
     report(&app, names, sequences, Box::new(nack)).await
 }
@@ -118,5 +114,6 @@ pub(in crate::http) async fn reject_events(
 ) -> Result<Response, ApiError> {
     let Rejection { sequences, lease, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker rejected it".to_owned());
-    report(&app, names, sequences, Box::new(move |group, all| group.reject(all, lease, &reason))).await
+    let reject = move |group: &Group, sequences: &[Sequence]| group.reject(sequences, lease, &reason);
+    report(&app, names, sequences, Box::new(reject)).await
 }

@@ -17,26 +17,26 @@ use crate::http::problem::ApiError;
 use crate::tickets::{Rejection, names_user};
 
 /// The scheme of an `Authorization` header that carries a ticket.
-const SCHEME: &str = "Ticket";
+const TICKET_SCHEME: &str = "Ticket";
 
 const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
 
 /// Returns the text that a ticket's signature covers, which ties it to one pipeline and one kind of access.
-/// `connects` selects opening a service's connection instead of reading. The two differ because a connection
-/// can write, which a ticket for reading must not allow.
+/// `connects` is true for a ticket that opens a service's connection, and false for a ticket that reads. A
+/// connection can write, so the two texts differ: a ticket for reading must not open a connection.
 pub(in crate::http) fn ticket_purpose(pipeline: &str, connects: bool) -> String {
     if connects { format!("{pipeline}/connect") } else { pipeline.to_owned() }
 }
 
-/// Moves the query parameter `ticket` to the `Authorization` header, or only removes it if the request has a
-/// token. Handlers, errors and redirects then never see the ticket, and a request to the leader carries it
-/// like a token.
+/// Removes the parameter `ticket` from the URL, so that handlers, errors and redirects never see it. Unless
+/// the request has a token, puts the ticket in the `Authorization` header. If the request is forwarded to the
+/// leader, the ticket then travels like a token.
 pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
-    let Some(query) = request.uri().query().filter(|query| query.contains("ticket=")) else { return };
-    let (tickets, others): (Vec<_>, Vec<_>) = query.split('&').partition(|pair| pair.starts_with("ticket="));
-    // If there are several tickets, the last one counts. There may be none, as in `?myticket=1`.
-    let Some(ticket) = tickets.last().and_then(|pair| pair.strip_prefix("ticket=")) else { return };
-    let header = HeaderValue::try_from(format!("{SCHEME} {ticket}"));
+    let Some(query) = request.uri().query() else { return };
+    // If there are several tickets, the last one counts.
+    let Some(ticket) = query.rsplit('&').find_map(|pair| pair.strip_prefix("ticket=")) else { return };
+    let others: Vec<_> = query.split('&').filter(|pair| !pair.starts_with("ticket=")).collect();
+    let header = HeaderValue::try_from(format!("{TICKET_SCHEME} {ticket}"));
     let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
     let (Ok(header), Ok(uri)) = (header, uri) else { return };
     *request.uri_mut() = uri;
@@ -59,19 +59,23 @@ pub(super) fn credential(headers: &HeaderMap) -> &str {
 }
 
 /// Whether the credential must be verified. On a server with tokens, it always must. A server without tokens
-/// verifies only a ticket that names a user, because a service takes that user as the caller.
+/// verifies only a ticket that names a user, because a service trusts that name to identify its caller.
 pub(super) fn needs_check(policy: &Policy, credential: &str) -> bool {
-    !policy.grants.is_empty()
-        || credential.split_once(' ').is_some_and(|(_, ticket)| names_user(ticket.trim()))
+    let server_has_tokens = !policy.grants.is_empty();
+    if server_has_tokens {
+        return true;
+    }
+    let Some((_scheme, secret)) = credential.split_once(' ') else { return false };
+    names_user(secret.trim())
 }
 
 /// What the tickets that a route accepts are signed for.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Tickets<'a> {
     /// The purpose of a ticket without a user, if the route takes one.
-    pub(super) plain: Option<&'a str>,
+    pub(super) plain_purpose: Option<&'a str>,
     /// The service of a user's ticket, if the route takes one.
-    pub(super) of_users: Option<&'a str>,
+    pub(super) user_service: Option<&'a str>,
 }
 
 /// Returns what the holder of a credential may do. `credential` is the value of the `Authorization` header,
@@ -86,10 +90,11 @@ pub(super) fn identify(
     if scheme.eq_ignore_ascii_case("bearer") {
         return identify_bearer(policy, secret, tickets);
     }
-    if scheme == SCHEME {
+    if scheme == TICKET_SCHEME {
         return identify_ticket(policy, secret, tickets);
     }
-    let help = if tickets.plain.is_some() {
+    let accepts_plain_ticket = tickets.plain_purpose.is_some();
+    let help = if accepts_plain_ticket {
         "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets"
     } else {
         SEND_TOKEN
@@ -102,37 +107,40 @@ fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result
     if let Some(grant) = policy.grant(&digest(token.as_bytes())) {
         return Ok(Arc::clone(grant));
     }
-    // Generated clients can send only bearer tokens, so a user's ticket may come as one.
+    // `token` may really be a ticket that names a user, because generated clients can send only `Bearer`.
     if names_user(token) {
-        return identify_user(policy, token, tickets.of_users);
+        return identify_user(policy, token, tickets.user_service);
     }
     let help = "add the token's hash to `server.tokens` in the configuration";
     Err(unauthorized("the server doesn't know this token", help))
 }
 
-/// Returns what the holder of a ticket may do, whether or not it names a user.
+/// Returns what the holder of `ticket` may do. A ticket that names no user is called *plain*. `tickets` says
+/// which tickets this route accepts.
 fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, ApiError> {
     if names_user(ticket) {
-        return identify_user(policy, ticket, tickets.of_users);
+        return identify_user(policy, ticket, tickets.user_service);
     }
-    // `tickets.plain` is what a ticket without a user must be signed for, if the route takes such a ticket.
-    let Some(purpose) = tickets.plain else {
+    let Some(purpose) = tickets.plain_purpose else {
+        // The route accepts no plain ticket.
         let detail = "a ticket allows only reading events, or connecting to a service";
         return Err(unauthorized(detail, SEND_TOKEN));
     };
     let help = "create a new ticket, and reconnect with `last_event_id`";
-    // A server without tokens never gets here: see `needs_check`.
+    // One of the server's tokens, `policy.grants`, must have issued the ticket. A server without tokens never
+    // gets here, because it doesn't check plain tickets (see `needs_check`).
     verify(policy, ticket, &policy.grants, purpose, help)
 }
 
-/// Returns what the holder of a user's ticket may do. `service` is `None` if the route takes no such ticket.
+/// Returns what the holder of a ticket that names a user may do. The ticket must be signed for `service`,
+/// which is `None` if the route accepts no such ticket.
 fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result<Arc<Grant>, ApiError> {
     let Some(service) = service else {
         return Err(unauthorized("a user's ticket allows only calling and querying its service", SEND_TOKEN));
     };
     let help = "get a new ticket from your backend";
     if policy.grants.is_empty() {
-        // On a server without tokens, everyone has the open grant, so that grant is the ticket's issuer.
+        // The server has no tokens, so every caller has `Grant::open()`. That includes the ticket's issuer.
         return verify(policy, ticket, &[Arc::new(Grant::open())], service, help);
     }
     verify(policy, ticket, &policy.grants, service, help)

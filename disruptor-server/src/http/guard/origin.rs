@@ -15,36 +15,36 @@ use crate::settings::Settings;
 
 /// Returns a header as a string. Bytes that aren't UTF-8 become U+FFFD, so such a header matches no name, but
 /// doesn't count as missing.
-fn text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<Cow<'_, str>> {
+fn header_text(headers: &HeaderMap, name: impl AsHeaderName) -> Option<Cow<'_, str>> {
     headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
 
 /// Returns the host and the port of an origin.
-fn site(origin: &str) -> Option<&str> {
+fn site_of(origin: &str) -> Option<&str> {
     origin.split_once("://").map(|(_, site)| site)
 }
 
 /// Whether a request comes from a page that may call the server, so that its response needs CORS headers.
 /// Returns false for a request without `Origin`.
 pub(in crate::http) fn has_allowed_origin(app: &App, headers: &HeaderMap) -> bool {
-    text(headers, ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), &origin, headers))
+    header_text(headers, ORIGIN).is_some_and(|origin| is_allowed(&app.settings(), &origin, headers))
 }
 
 /// Whether `origin` is the server's own origin, or is listed in `server.origins`.
 fn is_allowed(settings: &Settings, origin: &str, headers: &HeaderMap) -> bool {
-    let is_own = site(origin).is_some_and(|site| is_own_site(settings, site, headers));
+    let is_own = site_of(origin).is_some_and(|site| is_own_site(settings, site, headers));
     is_own || settings.origins.iter().any(|allowed| allowed == origin)
 }
 
 /// Whether `site`, the host and port of the page that sent a request, is this server or a proxy before it.
 fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
     // A page that uses DNS rebinding passes this test too. Without tokens, `check_host` then rejects it.
-    if text(headers, HOST).is_some_and(|host| host == site) {
+    if header_text(headers, HOST).is_some_and(|host| host == site) {
         return true;
     }
     // A proxy may have replaced `Host`. So rely on `Sec-Fetch-Site`, in which the browser says whether the
     // page has the same origin as the URL that it calls. A page can't set that header.
-    let is_same_origin = text(headers, "sec-fetch-site").is_some_and(|value| value == "same-origin");
+    let is_same_origin = header_text(headers, "sec-fetch-site").is_some_and(|value| value == "same-origin");
     if !is_same_origin {
         return false;
     }
@@ -56,7 +56,7 @@ fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
 /// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
 /// the server.
 pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
-    if let Some(origin) = text(headers, ORIGIN)
+    if let Some(origin) = header_text(headers, ORIGIN)
         && !is_allowed(settings, &origin, headers)
     {
         let detail = format!("web pages from {} may not call this server", origin.escape_debug());
@@ -73,8 +73,8 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(
 
 /// Accepts a request only if its `Host` is safe from DNS rebinding, or belongs to one of `server.origins`.
 fn check_host(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
-    let host = text(headers, HOST).unwrap_or_default();
-    let is_listed = || settings.origins.iter().any(|origin| site(origin) == Some(&host));
+    let host = header_text(headers, HOST).unwrap_or_default();
+    let is_listed = || settings.origins.iter().any(|origin| site_of(origin) == Some(&host));
     if is_safe_from_rebinding(&host) || is_listed() {
         return Ok(());
     }

@@ -17,7 +17,7 @@ use crate::http::headers::{
     CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID, is_structured,
 };
 use crate::http::problem::ApiError;
-use crate::http::target::takes_conditions;
+use crate::http::target::is_events_route;
 
 /// Parameters with which a client means to prevent a change, in lower case and without `_` or `-`.
 const SAFEGUARDS: [&str; 4] = ["dryrun", "expect", "lease", "revision"];
@@ -88,9 +88,7 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiErro
     let headers = request.headers();
     check_transfer_coding(headers)?;
     let Some(operation) = Operation::find(method, path) else { return Ok(Vec::new()) };
-    // The paths that take conditions are exactly a pipeline's `events` and `events/batch`, so a POST to one
-    // of them is a publish.
-    let publishes = method == Method::POST && takes_conditions(path);
+    let publishes = method == Method::POST && is_events_route(path);
     let mut warnings = Warnings::default();
     if let Some(query) = request.uri().query() {
         check_parameters(operation, method, query, publishes, &mut warnings)?;
@@ -216,14 +214,13 @@ fn has_body(headers: &HeaderMap) -> bool {
 /// a body that is still compressed.
 fn check_transfer_coding(headers: &HeaderMap) -> Result<(), ApiError> {
     let values = headers.get_all(TRANSFER_ENCODING).iter().filter_map(|value| value.to_str().ok());
-    let is_known =
-        |coding: &str| ["", "chunked", "identity"].iter().any(|it| coding.eq_ignore_ascii_case(it));
-    match values.flat_map(|value| value.split(',')).map(str::trim).find(|coding| !is_known(coding)) {
-        None => Ok(()),
-        Some(coding) => Err(ApiError::invalid_parameter(format!(
-            "the server doesn't support the Transfer-Encoding {}",
-            quote(coding)
-        ))
-        .help("declare compression in Content-Encoding")),
+    let is_supported =
+        |coding: &str| ["", "chunked", "identity"].iter().any(|name| coding.eq_ignore_ascii_case(name));
+    for coding in values.flat_map(|value| value.split(',')).map(str::trim) {
+        if !is_supported(coding) {
+            let detail = format!("the server doesn't support the Transfer-Encoding {}", quote(coding));
+            return Err(ApiError::invalid_parameter(detail).help("declare compression in Content-Encoding"));
+        }
     }
+    Ok(())
 }

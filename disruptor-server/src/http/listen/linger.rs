@@ -44,22 +44,31 @@ struct State {
 }
 
 impl Unread {
-    pub(super) fn get(&self) -> bool {
+    /// Whether some input of the connection's latest request hasn't been read.
+    pub(super) fn exists(&self) -> bool {
         // Relaxed: the flag guards no other data.
         self.0.is_unread.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set(&self, is_unread: bool) {
-        // Relaxed: as above.
+    pub(super) fn mark(&self) {
+        self.set(true);
+    }
+
+    pub(super) fn clear(&self) {
+        self.set(false);
+    }
+
+    fn set(&self, is_unread: bool) {
+        // Relaxed: the flag guards no other data.
         self.0.is_unread.store(is_unread, Ordering::Relaxed);
     }
 
-    /// Wraps a request's body, so that its input counts as unread until the body has been read to its end.
-    /// `may_skip` allows the server to read and discard the rest if the handler drops the body earlier. That
-    /// rest is then kept for [`take_dropped`](Self::take_dropped).
+    /// Wraps a request's body, so that `self` reports unread input until the body is read to its end. The
+    /// handler may drop the body earlier. If `may_skip` is true, the rest of the body is then kept for
+    /// [`take_dropped`](Self::take_dropped), so that the server can read and discard it.
     pub(super) fn watch(&self, body: Incoming, may_skip: bool) -> Body {
         self.set(!body.is_end_stream());
-        Body::new(Watched { body: Some(body), may_skip, unread: self.clone() })
+        Body::new(Watched { body: Some(body), may_skip, unread_input: self.clone() })
     }
 
     /// Returns the rest of a body that its handler has dropped unfinished, if the server may skip that rest.
@@ -67,33 +76,33 @@ impl Unread {
         lock(&self.0.dropped).take()
     }
 
-    /// Reads and discards the rest of a body, so that the connection can serve another request. After an
-    /// error, or if nothing arrives for `SKIP_TIMEOUT`, it gives up, and the input still counts as unread.
+    /// Reads and discards the rest of a body, and then clears the flag for unread input. The connection can
+    /// then serve another request. Gives up after an error, or if nothing arrives for `SKIP_TIMEOUT`.
     pub(super) async fn skip(&self, mut body: Incoming) {
         while let Ok(frame) = timeout(SKIP_TIMEOUT, body.frame()).await {
             match frame {
                 Some(Ok(_)) => {}
                 Some(Err(_)) => return,
-                None => return self.set(false),
+                None => return self.clear(),
             }
         }
     }
 }
 
-/// A request's body that clears `unread` once it has been read to its end.
+/// A request's body that clears `unread_input` once it has been read to its end.
 struct Watched {
     /// `None` only while this is dropped.
     body: Option<Incoming>,
     may_skip: bool,
-    unread: Unread,
+    unread_input: Unread,
 }
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        // Keep the unread rest for `take_dropped`. Once it is skipped, the connection can serve another
-        // request.
-        if self.may_skip && self.unread.get() {
-            *lock(&self.unread.0.dropped) = self.body.take();
+        // If the handler drops the body before its end, keep the rest for `take_dropped`. The server then
+        // reads and discards the rest, so that the connection can serve another request.
+        if self.may_skip && self.unread_input.exists() {
+            *lock(&self.unread_input.0.dropped) = self.body.take();
         }
     }
 }
@@ -108,9 +117,10 @@ impl HttpBody for Watched {
     ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(body).poll_frame(context));
-        // The last frame counts as the end too, because a reader needn't poll again to get `None`.
-        if frame.is_none() || self.is_end_stream() {
-            self.unread.set(false);
+        // Check `is_end_stream` too, because the reader may stop after the last frame and never get `None`.
+        let is_fully_read = frame.is_none() || self.is_end_stream();
+        if is_fully_read {
+            self.unread_input.clear();
         }
         Poll::Ready(frame)
     }
@@ -130,7 +140,7 @@ pub(super) async fn discard_input(mut socket: Socket, app: &App) {
     // An error means that the client has already disconnected, which the first read reports too.
     let _ = socket.shutdown().await;
     let mut stops = app.stops();
-    // `pause` is the field of the setting `read_timeout`.
+    // The setting `read_timeout` is stored in the field `pause`.
     let read_timeout = app.settings().limits.pause.0;
     tokio::select! {
         _ = timeout(read_timeout, read_until_silent(&mut socket, IDLE_TIMEOUT)) => return,

@@ -43,12 +43,12 @@ const MAX_HEAD_BYTES: usize = 64 << 10;
 /// path does. After a larger one, the response announces that the connection closes.
 const MAX_SKIPPED_BYTES: u64 = 32 << 10;
 
-/// Serves a connection with hyper. `begun` holds the bytes that the fast path has already read.
+/// Serves a connection with hyper. `already_read` holds the bytes that the fast path has read.
 ///
 /// Returns whether the client may still be sending a request that has been answered. The caller must then
 /// discard that input before it closes the socket, or the client could see a reset instead of the response.
 pub(super) async fn serve_with_hyper<S>(
-    begun: Bytes,
+    already_read: Bytes,
     stream: S,
     app: &Shared,
     client: &Client,
@@ -58,22 +58,21 @@ pub(super) async fn serve_with_hyper<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (rest, writer) = tokio::io::split(stream);
-    // Hyper reads `begun` first, and then the socket. `Input` counts hyper's read buffer against the client's
-    // memory account.
-    let input = Input::new(Cursor::new(begun).chain(rest), &app.memory.client(client.address));
+    let (reader, writer) = tokio::io::split(stream);
+    // `Input` counts hyper's read buffer against the client's memory account.
+    let input = Input::new(Cursor::new(already_read).chain(reader), &app.memory.client(client.address));
     let stream = tokio::io::join(input.clone(), writer);
-    let routes = TowerToHyperService::new(router);
+    let router_service = TowerToHyperService::new(router);
     let state = &State::new(app, &input, &connection);
 
-    // `answer` checks each request, and calls `route` for those that this server's handlers serve.
-    let route = |mut request: Request<Body>, caller: Caller, access: Access| {
+    // `answer` checks each request, and calls `handler` for those that this server serves.
+    let handler = |mut request: Request<Body>, caller: Caller, access: Access| {
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
         // The router can't fail, so unwrap its result.
-        routes.call(request).map(|Ok::<_, Infallible>(response)| response)
+        router_service.call(request).map(|Ok::<_, Infallible>(response)| response)
     };
-    let respond = |request| answer(app, client, request, Instant::now(), route);
+    let respond = |request| answer(app, client, request, Instant::now(), handler);
     let service = service_fn(|request: Request<Incoming>| {
         let request = state.begin_request(request);
         async move {
@@ -85,36 +84,37 @@ where
                 respond(request).await
             };
             let status = response.status();
-            skip_dropped_body(&state.unread, status).await;
+            skip_dropped_body(&state.unread_input, status).await;
             state.begin_response(&mut response);
             Ok::<_, Infallible>(response)
         }
     });
 
     let http = http_builder(app);
-    let mut served = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    let end = poll_fn(|context| state.poll_end(served.as_mut(), context)).await;
+    let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
+    let end = poll_fn(|context| state.poll_end(serving.as_mut(), context)).await;
     if end == End::ServerStops {
         // Let hyper finish the current request, but take no further one.
-        served.as_mut().graceful_shutdown();
+        serving.as_mut().graceful_shutdown();
         // Relaxed: only this connection's task uses the flag.
         if state.is_get.load(Ordering::Relaxed) {
             // A GET may be a reader of events, which could hold up the shutdown by not reading its response.
             // Cutting it off is safe, because it can resume from its last sequence.
-            let _ = tokio::time::timeout(DRAIN_TIMEOUT, served).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, serving).await;
         } else {
-            let _ = served.await;
+            let _ = serving.await;
         }
     }
-    state.unread.get()
+    state.unread_input.exists()
 }
 
 /// Returns hyper's settings for a connection.
 fn http_builder(app: &App) -> http1::Builder {
     let mut http = http1::Builder::new();
-    // With `half_close`, a client that closes its sending side still gets its response. `limits.pause` is the
-    // setting `read_timeout`.
-    http.half_close(true).timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
+    // A client that closes its sending side still gets its response.
+    http.half_close(true);
+    // The setting `read_timeout` is stored in the field `pause`.
+    http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
     http.max_header_size(MAX_HEAD_BYTES);
     http
 }
@@ -146,9 +146,8 @@ struct State<'a, R> {
     input: &'a Input<R>,
     connection: &'a Connection,
     /// Completes if the client is too slow to take a response that holds a reservation.
-    stalled: Mutex<Option<BoxFuture<'static, ()>>>,
-    /// Whether the latest request has input that hasn't been read.
-    unread: Unread,
+    send_timeout: Mutex<Option<BoxFuture<'static, ()>>>,
+    unread_input: Unread,
     /// Whether the latest request is a GET.
     is_get: AtomicBool,
 }
@@ -159,8 +158,8 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
             app,
             input,
             connection,
-            stalled: Mutex::new(None),
-            unread: Unread::default(),
+            send_timeout: Mutex::new(None),
+            unread_input: Unread::default(),
             is_get: AtomicBool::new(false),
         }
     }
@@ -169,89 +168,83 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     fn begin_request(&self, request: Request<Incoming>) -> Request<Body> {
         // Relaxed: only this connection's task uses the flag.
         self.is_get.store(*request.method() == Method::GET, Ordering::Relaxed);
-        // The previous request might have set conditions on which the connection closes. Cancel them.
-        self.connection.begin_request();
-        // The head is complete, so `input` stops reserving memory for it. The next bytes are the body, whose
-        // memory the handler counts.
-        self.input.expect_head(false);
+        self.connection.reset_close_conditions();
+        // `input` reserves memory only for a request's head. The handler reserves it for the body.
+        self.input.stop_counting_head();
         let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
         // If the handler drops a small body, the server skips it by reading it to its end. With `Expect:
         // 100-continue`, that read would ask the client to send a body that nobody wants.
         let may_skip = is_small && !request.headers().contains_key(EXPECT);
-        let mut request = request.map(|body| self.unread.watch(body, may_skip));
+        let mut request = request.map(|body| self.unread_input.watch(body, may_skip));
         request.extensions_mut().insert(self.connection.clone());
         request
     }
 
-    /// Runs just before a response is sent. Tells `input` whether the next bytes are a request's head,
-    /// because `input` reserves memory only for heads. Also starts the response's timeout, if it needs one.
+    /// Runs just before a response is sent. `self.input` counts the bytes of each request head to reserve
+    /// memory for it, so this tells `self.input` whether the next bytes belong to a head.
     fn begin_response(&self, response: &mut Response) {
         let is_streamed = response.body().size_hint().exact().is_none();
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             // All further input belongs to the WebSocket. It is neither a head nor an unread body.
-            self.input.expect_head(false);
-            self.unread.set(false);
+            self.input.stop_counting_head();
+            self.unread_input.clear();
         } else if is_streamed {
             // The rest of the request's body may still arrive while the response is sent.
-            self.input.expect_head(false);
+            self.input.stop_counting_head();
         } else {
             self.end_request(response);
         }
-        self.limit_time_to_receive(response);
+        self.start_send_timeout_if_needed(response);
     }
 
-    /// Notes that a complete response ends the request, so that the next input is the head of another one.
-    /// If the request's body wasn't read to its end, the response says that the connection closes.
+    /// Ends the current request, whose `response` is complete, and prepares for the next request's head. If
+    /// the request's body wasn't read to its end, adds `Connection: close` to the response.
     fn end_request(&self, response: &mut Response) {
-        self.input.expect_head(true);
-        // With `close_after`, a request can have the connection closed once it loses its permission. Cancel
-        // that now, because a proxy might reuse the connection for requests with other tokens.
-        self.connection.keep_open();
-        if self.unread.get() {
+        self.input.start_counting_head();
+        // From now on, revoking this request's token must not close the connection, because a proxy might
+        // reuse the connection for requests with other tokens.
+        self.connection.cancel_close_on_revocation();
+        if self.unread_input.exists() {
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
     }
 
     /// If a response holds reserved memory, limits how long the client may take to receive it. Such a
-    /// response has the extension `Unsent`. `poll_end` polls the timeout that is stored here, and ends the
-    /// connection when it expires.
-    fn limit_time_to_receive(&self, response: &Response) {
+    /// response has the extension `Unsent`. The connection ends when the timeout expires.
+    fn start_send_timeout_if_needed(&self, response: &Response) {
         if let Some(unsent) = response.extensions().get::<body::Unsent>() {
-            let stalled = unsent.clone().stalled(self.app.settings().limits.pause.0);
-            *lock(&self.stalled) = Some(Box::pin(stalled));
+            // The setting `read_timeout` is stored in the field `pause`.
+            let client_is_too_slow = unsent.clone().stalled(self.app.settings().limits.pause.0);
+            *lock(&self.send_timeout) = Some(Box::pin(client_is_too_slow));
         }
     }
 
     /// Lets hyper serve the connection. Is ready once the connection is over, or the server stops.
-    ///
-    /// The connection is also over if the client has disconnected from a streaming response (`is_abandoned`),
-    /// or is too slow to receive a response (`is_stalled`). `is_stopping` registers no waker: this task has
-    /// already subscribed to the shutdown, before it began to serve.
     fn poll_end(
         &self,
-        served: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+        serving: Pin<&mut impl Future<Output = hyper::Result<()>>>,
         context: &mut Context<'_>,
     ) -> Poll<End> {
         // A broken connection isn't logged, because it affects only the client, and the client sees the error
         // itself.
-        if let Poll::Ready(result) = served.poll(context) {
+        if let Poll::Ready(result) = serving.poll(context) {
             // Hyper responds by itself to a head that is invalid or too large, and leaves the rest unread.
             if result.is_err_and(|error| error.is_parse()) {
-                self.unread.set(true);
+                self.unread_input.mark();
             }
-            Poll::Ready(End::ConnectionOver)
-        } else if self.connection.is_abandoned(self.input, context) || self.is_stalled(context) {
-            Poll::Ready(End::ConnectionOver)
-        } else if self.app.is_stopping() {
-            Poll::Ready(End::ServerStops)
-        } else {
-            Poll::Pending
+            return Poll::Ready(End::ConnectionOver);
         }
+        // The client has disconnected from a streaming response, or is too slow to receive a response.
+        if self.connection.is_abandoned(self.input, context) || self.has_send_timed_out(context) {
+            return Poll::Ready(End::ConnectionOver);
+        }
+        // No waker is registered here for the shutdown. `listen::serve_connection` has done that already.
+        if self.app.is_stopping() { Poll::Ready(End::ServerStops) } else { Poll::Pending }
     }
 
     /// Whether the client has taken too long to receive a response that holds reserved memory. The connection
     /// must then close.
-    fn is_stalled(&self, context: &mut Context<'_>) -> bool {
-        lock(&self.stalled).as_mut().is_some_and(|stalled| stalled.as_mut().poll(context).is_ready())
+    fn has_send_timed_out(&self, context: &mut Context<'_>) -> bool {
+        lock(&self.send_timeout).as_mut().is_some_and(|timeout| timeout.as_mut().poll(context).is_ready())
     }
 }

@@ -9,10 +9,10 @@ use disruptor_api::Published;
 
 use super::publish_to;
 use super::query::{ConditionHeaders, PublishHeaders, PublishQuery};
-use crate::http::Shared;
 use crate::http::access::Caller;
 use crate::http::extract::{Path, Query};
 use crate::http::problem::{ApiError, OtherResponses};
+use crate::http::{IGNORE_LOGGED, Shared};
 
 /// Publish several events
 ///
@@ -44,8 +44,5 @@ pub(in crate::http) async fn publish_batch(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    // Only HTTP's fast path needs to know when the events have their place in the log, so that it can start
-    // the connection's next request. This handler isn't on that path, so the callback does nothing.
-    let on_logged = || ();
-    publish_to(&app, &pipeline, caller, query, &headers, body, &on_logged).await
+    publish_to(&app, &pipeline, caller, query, &headers, body, IGNORE_LOGGED).await
 }

@@ -88,7 +88,8 @@ impl<'a> Identity<'a> {
         let data = match (members.data, members.data_base64) {
             // The format forbids having both. Hash everything, so that no difference is overlooked.
             (Some(_), Some(_)) => event,
-            (json, base64) => json.or(base64).map_or("", RawValue::get).as_bytes(),
+            (Some(data), None) | (None, Some(data)) => data.get().as_bytes(),
+            (None, None) => &[],
         };
         Some((identity, data))
     }
@@ -114,8 +115,8 @@ impl<'a> Identity<'a> {
         check_length("key", final_key.unwrap_or_default())?;
         check_length("kind", final_kind)?;
         let hash = self.digest(final_key, data);
-        // A key or kind from `query` is set on each message after these fields, and overwrites them. So leave
-        // the field empty here, which avoids a copy for each event.
+        // If `query` has a key or a kind, `Envelope::messages_with_fields` sets it on every event later.
+        // Leave that field empty here, which avoids a copy for each event.
         Ok(CloudFields {
             key: if query.key.is_some() { None } else { own_key.map(str::to_owned) },
             kind: if query.kind.is_some() { String::new() } else { own_kind.to_owned() },
@@ -127,9 +128,11 @@ impl<'a> Identity<'a> {
     /// data, so that no event is lost if a sender reuses an id. It omits attributes such as `traceparent`,
     /// which can change in a retry.
     fn digest(&self, key: Option<&str>, data: &[u8]) -> u128 {
-        let texts = [Some(&*self.source), Some(&*self.id), Some(&*self.kind), self.subject.as_deref(), key];
+        let subject = self.subject.as_deref().unwrap_or_default();
+        let key = key.unwrap_or_default();
+        let texts = [&*self.source, &*self.id, &*self.kind, subject, key].map(str::as_bytes);
         let mut hash = Sha256::new();
-        for part in texts.map(|text| text.unwrap_or_default().as_bytes()).into_iter().chain([data]) {
+        for part in texts.into_iter().chain([data]) {
             // The length keeps the parts apart, so that "ab", "c" and "a", "bc" get different hashes.
             hash.update((part.len() as u64).to_le_bytes());
             hash.update(part);
@@ -161,18 +164,22 @@ impl CloudFields {
 /// quotes and the backslash escapes between them, and then percent-decodes once. Returns `None` if the result
 /// isn't UTF-8.
 fn decode_header(value: &[u8]) -> Option<String> {
-    let mut unquoted = Vec::new();
-    let value = match value {
-        [b'"', inner @ .., b'"'] => {
-            let mut bytes = inner.iter().copied();
-            while let Some(byte) = bytes.next() {
-                unquoted.push(if byte == b'\\' { bytes.next().unwrap_or(byte) } else { byte });
-            }
-            &unquoted[..]
-        }
-        plain => plain,
+    let decoded: Vec<u8> = match value {
+        [b'"', inner @ .., b'"'] => percent_decode(&unescape(inner)).collect(),
+        plain => percent_decode(plain).collect(),
     };
-    String::from_utf8(percent_decode(value).collect()).ok()
+    String::from_utf8(decoded).ok()
+}
+
+/// Replaces each backslash and the byte after it with just that byte. A backslash at the end stays.
+fn unescape(text: &[u8]) -> Vec<u8> {
+    let mut unescaped = Vec::new();
+    let mut bytes = text.iter().copied();
+    while let Some(byte) = bytes.next() {
+        let literal = if byte == b'\\' { bytes.next().unwrap_or(byte) } else { byte };
+        unescaped.push(literal);
+    }
+    unescaped
 }
 
 /// Returns the attributes in the `ce-` headers and in Content-Type.
@@ -269,6 +276,7 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
 /// Splits JSON text into events, and fails unless there is exactly one.
 fn only_event(text: Bytes) -> Result<Events, ApiError> {
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
+    // Reject a body that isn't JSON, instead of taking it as one event of text.
     let takes_text = false;
     // Any count but 1 is an error. This limit only bounds the memory for a body with many values.
     let max_events = 2;

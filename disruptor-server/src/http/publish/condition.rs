@@ -32,7 +32,7 @@ fn parse_event(text: &str) -> Option<LastEvent> {
 impl Expectation {
     /// Reads the request's condition from `expect` or from `If-Match`. Returns `None` if it has no condition.
     pub(super) fn parse(query: &PublishQuery, headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
-        let Some(expect) = &query.expect else { return Ok(Self::of_header(headers)) };
+        let Some(expect) = &query.expect else { return Ok(Self::from_if_match(headers)) };
         if headers.contains_key(IF_MATCH) {
             return Err(ApiError::invalid_parameter("the request has both `expect` and If-Match")
                 .help("send only one of them"));
@@ -55,7 +55,7 @@ impl Expectation {
     /// A tag is accepted with or without quotes. A weak tag, such as `W/"7"`, is accepted too, because
     /// proxies that compress a response weaken its tag. A tag that isn't an event's id is dropped. If no tag
     /// is left, the condition always fails.
-    fn of_header(headers: &HeaderMap) -> Option<Self> {
+    fn from_if_match(headers: &HeaderMap) -> Option<Self> {
         if !headers.contains_key(IF_MATCH) {
             return None;
         }
@@ -64,8 +64,8 @@ impl Expectation {
         if tags == ["*"] {
             return None;
         }
-        let parse_tag = |tag: &&str| parse_event(tag.trim_start_matches("W/").trim_matches('"'));
-        Some(Self::Pipeline(tags.iter().filter_map(parse_tag).collect()))
+        let ids = tags.iter().map(|tag| tag.trim_start_matches("W/").trim_matches('"'));
+        Some(Self::Pipeline(ids.filter_map(parse_event).collect()))
     }
 
     fn events(&self) -> &[LastEvent] {
@@ -76,26 +76,27 @@ impl Expectation {
         }
     }
 
-    /// Whether the condition is strict: it names an event as `SEQUENCE@TIME`, and not by its sequence alone.
-    /// The time tells the event from one that has the same sequence in a recreated pipeline.
-    pub(super) fn is_strict(&self) -> bool {
+    /// Whether the condition names an event as `SEQUENCE@TIME`, and not by its sequence alone. The time tells
+    /// the event from one that has the same sequence in a recreated pipeline.
+    pub(super) fn names_timed_event(&self) -> bool {
         self.events().iter().any(|event| event.time.is_some())
     }
 
     /// Whether the condition names an event as `SEQUENCE@TIME`, and this server hasn't committed that
     /// sequence. A newer leader may have the event, so the caller then checks that this server still leads.
-    pub(super) fn is_strictly_ahead_of(&self, hosted: &Hosted) -> bool {
-        let committed = hosted.pipeline.stream().committed();
-        self.events().iter().any(|event| event.time.is_some() && event.sequence >= committed)
+    pub(super) fn names_timed_event_ahead_of(&self, hosted: &Hosted) -> bool {
+        let first_uncommitted = hosted.pipeline.stream().committed();
+        self.events().iter().any(|event| event.time.is_some() && event.sequence >= first_uncommitted)
     }
 
-    /// Returns the condition that the stream checks when it appends. `key` is the new events' key, which
-    /// `If-Match` ignores. Fails with 412 if the request names only events that this pipeline doesn't have.
+    /// Returns the condition that the stream checks when it appends. `key` is the new events' key, which a
+    /// condition on the whole pipeline ignores. Fails with 412 if the request names only events that this
+    /// pipeline doesn't have.
     pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
-        // The stream compares only sequences, so check the rest of each event's id, such as its time, here.
-        // The result still holds at the append, because a committed event never changes while its pipeline is
-        // open. For `Key`, this call is needed only for its error.
-        let sequences = self.sequences_in(hosted)?;
+        // A request may name an event as `SEQUENCE@TIME`, but the stream compares only sequences. So check
+        // the times here. This check still holds at the append, because a committed event never changes while
+        // its pipeline is open.
+        let sequences = self.check_named_events(hosted)?;
         Ok(match self {
             Self::Key(last) => Condition::key(key, event_or_none(last.sequence)),
             Self::NoRetainedEvent => Condition::no_retained_event(key),
@@ -103,15 +104,15 @@ impl Expectation {
         })
     }
 
-    /// Returns the sequences of the events that the request names, leaving out foreign events. An event is
-    /// foreign if its id proves that this pipeline doesn't have it, for example because the pipeline's event
-    /// with that sequence has another time. Fails with 412 if the request names only foreign events.
-    fn sequences_in(&self, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
-        let Some(first) = self.events().first() else { return Ok(Vec::new()) };
+    /// Returns the sequences of the events that the condition names, except *foreign* events, which this
+    /// pipeline provably doesn't have. For example, `SEQUENCE@TIME` is foreign if the pipeline's event with
+    /// that sequence has another time. Fails with 412 if the condition names only foreign events.
+    fn check_named_events(&self, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
+        let Some(first_named) = self.events().first() else { return Ok(Vec::new()) };
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted));
         let sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
         if sequences.is_empty() {
-            let detail = format!("the pipeline doesn't have the event {first}");
+            let detail = format!("the pipeline doesn't have the event {first_named}");
             let help = "it was replaced or has lost events: read it from the start, and then decide again";
             return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
         }
@@ -119,13 +120,13 @@ impl Expectation {
     }
 }
 
-/// Returns the lowest of these sequences that can still be the pipeline's last event. `If-Match` may name
-/// several, but a condition has only one.
+/// Returns the lowest of these sequences that can still be the pipeline's last event. The header `If-Match`
+/// may name several sequences, but the stream's `Condition` takes only one.
 fn choose_last(sequences: &[Sequence], hosted: &Hosted) -> Sequence {
     let last_committed = hosted.pipeline.stream().committed() - 1;
     // An event before the last committed one has a successor already, so it can never be the last again.
     let lowest = sequences.iter().copied().filter(|sequence| *sequence >= last_committed).min();
-    // If there is none, the condition must fail, and `MIN` matches no event.
+    // If no sequence is left, the condition must fail. `MIN` achieves that, because it matches no event.
     lowest.unwrap_or(Sequence::MIN)
 }
 

@@ -24,13 +24,14 @@ const CSV_FACTOR: usize = 3;
 pub(super) enum Layout {
     /// The whole body is one event.
     Bytes,
-    /// One or several JSON values, or an array of events. With `takes_text`, a body that doesn't look like
-    /// JSON is one event.
-    Json { takes_text: bool },
+    /// One or several JSON values, or an array of events.
+    Json,
+    /// Like `Json`, but a body that doesn't look like JSON is one event.
+    JsonOrText,
     /// NDJSON.
     Lines,
     /// CSV, with an event for each row.
-    Table(Options),
+    Csv(Options),
 }
 
 /// Why an attempt to decode a body has failed.
@@ -53,11 +54,12 @@ fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Result<Even
     let max_events = max_bytes / INDEX_BYTES_PER_EVENT;
     match layout {
         Layout::Bytes => Ok(Events::one(body.clone())),
-        Layout::Json { takes_text } => {
-            Events::find_at_most(body.clone(), *takes_text, max_events).map_err(Undecoded::under_memory_limit)
+        Layout::Json | Layout::JsonOrText => {
+            let takes_text = matches!(layout, Layout::JsonOrText);
+            Events::find_at_most(body.clone(), takes_text, max_events).map_err(Undecoded::under_memory_limit)
         }
         Layout::Lines => decode_lines(body, max_events),
-        Layout::Table(options) => decode_table(body, options.clone(), max_bytes),
+        Layout::Csv(options) => decode_csv(body, options.clone(), max_bytes),
     }
 }
 
@@ -70,16 +72,17 @@ fn decode_lines(body: &Bytes, max_events: usize) -> Result<Events, Undecoded> {
     disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)).map_err(Undecoded::Invalid)
 }
 
-/// Converts the rows of a table to events, with at most `max_bytes` of additional memory.
-fn decode_table(body: &Bytes, mut options: Options, max_bytes: usize) -> Result<Events, Undecoded> {
-    // The options already limit the size of the JSON. Lower that limit if `max_bytes` requires it. Only then
-    // can `TooLarge` mean that more memory would help.
+/// Converts the rows of a CSV table to JSON events, with at most `max_bytes` of additional memory.
+fn decode_csv(body: &Bytes, mut options: Options, max_bytes: usize) -> Result<Events, Undecoded> {
+    // The conversion needs `CSV_FACTOR` times as much memory as the JSON that it produces. `options` already
+    // has a limit on the size of that JSON. Lower the limit if it is too high for `max_bytes`.
     let has_lowered_limit = options.limit_json_bytes(max_bytes / CSV_FACTOR);
     let decoded = disruptor_decode::decode(body.clone(), options);
     if has_lowered_limit {
+        // A `TooLarge` error may be due to the lowered limit, so more memory may help.
         decoded.map_err(Undecoded::under_memory_limit)
     } else {
-        // `TooLarge` refers to the options' own limit, so it is final.
+        // More memory wouldn't raise the limit, so even a `TooLarge` error is final.
         decoded.map_err(Undecoded::Invalid)
     }
 }
@@ -92,23 +95,23 @@ pub(super) async fn decode(
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events, ApiError> {
     let body_memory = memory.bytes();
-    let mut extra_memory = UNRESERVED_BYTES;
-    // The first attempt may use `UNRESERVED_BYTES` without reserving them. While the events don't fit, raise
-    // the limit, reserve it, and decode again.
+    // The decoder may use up to `limit` bytes besides the body. The first attempt doesn't reserve them.
+    let mut limit = UNRESERVED_BYTES;
     let events = loop {
-        match decode_within(&body, layout, extra_memory) {
+        match decode_within(&body, layout, limit) {
             Ok(events) => break events,
             Err(Undecoded::Invalid(error)) => return Err(error.into()),
             Err(Undecoded::NeedsMoreMemory) => {}
         }
+        // Reserve more memory, and decode again.
         let available = memory.max_bytes().saturating_sub(body_memory);
-        extra_memory = raise_limit(extra_memory, body.len(), available).ok_or_else(|| memory.too_large())?;
-        memory.reserve(body_memory + extra_memory).await?;
+        limit = raise_limit(limit, body.len(), available).ok_or_else(|| memory.too_large())?;
+        memory.reserve_total(body_memory + limit).await?;
     };
-    // Now count what the events really add to the body, instead of the limit. The added bytes count `COPIES`
-    // times, because the events are in memory a second time once they are encoded for the journal.
+    // Set `memory` to what is really needed: the body, and the bytes that decoding has added. The added bytes
+    // will be in memory `COPIES` times: as they are now, and encoded for the journal.
     let added_bytes = events.held_bytes().saturating_sub(body.len());
-    memory.charge(body_memory + COPIES * added_bytes);
+    memory.charge_total(body_memory + COPIES * added_bytes);
     Ok(events)
 }
 

@@ -49,20 +49,32 @@ pub(super) struct Envelope {
 #[derive(Clone, Debug)]
 struct RequestKey {
     key: String,
+    /// The request's number, if several requests share the key.
     part: Option<u32>,
     /// What follows the request's last event.
     followed_by: Next,
 }
 
-/// Where some events are in their request. The default stands for a whole request.
-#[derive(Clone, Copy, Default)]
+/// Where some events are in their request.
+#[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
-    /// The number of earlier events in the request.
-    pub(super) before: u64,
-    /// The receipt of those earlier events.
-    pub(super) previous: Option<&'a Receipt>,
-    /// Whether more events follow. `None` at the end of the request.
-    pub(super) next: Option<Next>,
+    pub(super) earlier_events: u64,
+    /// The receipt of the earlier events.
+    pub(super) previous_receipt: Option<&'a Receipt>,
+    pub(super) followed_by: FollowedBy,
+}
+
+impl Place<'_> {
+    pub(super) const WHOLE_REQUEST: Self =
+        Self { earlier_events: 0, previous_receipt: None, followed_by: FollowedBy::EndOfRequest };
+}
+
+/// What follows some events in their request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FollowedBy {
+    MoreEvents,
+    EndOfRequest,
+    Unknown,
 }
 
 impl RequestKey {
@@ -72,41 +84,46 @@ impl RequestKey {
     /// `Idempotency-Part` whether more parts follow.
     fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
         let key = idempotency_key(headers)?;
-        let Some(part) = headers.get(IDEMPOTENCY_PART) else {
+        let Some(part_header) = headers.get(IDEMPOTENCY_PART) else {
             return Ok(key.map(|key| Self { key: key.to_owned(), part: None, followed_by: Next::End }));
         };
-        let key =
-            key.ok_or_else(|| ApiError::invalid_parameter("Idempotency-Part needs an Idempotency-Key"))?;
-        let detail =
-            "Idempotency-Part must be `more`, `last` or `unknown`, and the key must end in `-NUMBER`";
-        Self::of_part(key, part.as_bytes()).map(Some).ok_or_else(|| ApiError::invalid_parameter(detail))
+        let Some(numbered_key) = key else {
+            return Err(ApiError::invalid_parameter("Idempotency-Part needs an Idempotency-Key"));
+        };
+        match Self::parse_numbered(numbered_key, part_header.as_bytes()) {
+            Some(request_key) => Ok(Some(request_key)),
+            None => Err(ApiError::invalid_parameter(
+                "Idempotency-Part must be `more`, `last` or `unknown`, and the key must end in `-NUMBER`",
+            )),
+        }
     }
 
     /// Parses a key of the form `KEY-NUMBER`, with the value of `Idempotency-Part`.
-    fn of_part(numbered_key: &str, part: &[u8]) -> Option<Self> {
-        let followed_by = match part {
+    fn parse_numbered(numbered_key: &str, part_header: &[u8]) -> Option<Self> {
+        let followed_by = match part_header {
             b"more" => Next::Part,
             b"last" => Next::End,
             b"unknown" => Next::Unknown,
             _ => return None,
         };
-        let (key, number) = numbered_key.rsplit_once('-').filter(|(key, _)| !key.is_empty())?;
-        Some(Self { key: key.to_owned(), part: Some(number.parse().ok()?), followed_by })
+        let (key, digits) = numbered_key.rsplit_once('-')?;
+        if key.is_empty() {
+            return None;
+        }
+        let part_number = digits.parse().ok()?;
+        Some(Self { key: key.to_owned(), part: Some(part_number), followed_by })
     }
 
-    /// Returns the idempotency key with which to publish the request's next `count` events. `before` is the
-    /// number of its earlier events. Fails if together they exceed `MAX_EVENTS_WITH_KEY`.
-    ///
-    /// The key also tells the stream what follows these events. It assumes that they end the request, and
-    /// `key_for_chunk` corrects that if they don't.
-    fn stream_key(&self, before: u64, count: usize) -> Result<IdempotencyKey<'_>, ApiError> {
-        if before + count as u64 > MAX_EVENTS_WITH_KEY {
+    /// Returns the idempotency key for `count` events, as if they were the request's last. The key records
+    /// how many events precede them, and what follows the request. Fails if the request has too many events.
+    fn stream_key(&self, earlier_events: u64, count: usize) -> Result<IdempotencyKey<'_>, ApiError> {
+        if earlier_events + count as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
                 format!("a request with an Idempotency-Key can have at most {MAX_EVENTS_WITH_KEY} events");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("divide the events among several requests, each with a key of its own"));
         }
-        let key = IdempotencyKey::new(&self.key).after(before as u32).followed_by(self.followed_by);
+        let key = IdempotencyKey::new(&self.key).after(earlier_events as u32).followed_by(self.followed_by);
         Ok(match self.part {
             Some(part) => key.part(part),
             None => key,
@@ -114,15 +131,14 @@ impl RequestKey {
     }
 }
 
-/// Returns the key for one chunk of a request. `before` is the number of earlier events, and `next` says
-/// what follows the chunk.
+/// Adapts an idempotency key that was made for the end of a request to one chunk of the request's events.
 #[inline]
-fn key_for_chunk(key: IdempotencyKey<'_>, before: u64, next: Option<Next>) -> IdempotencyKey<'_> {
-    let key = key.after(before as u32);
+fn key_for_chunk(key: IdempotencyKey<'_>, earlier_events: u64, next: FollowedBy) -> IdempotencyKey<'_> {
+    let key = key.after(earlier_events as u32);
     match next {
-        Some(next) => key.followed_by(next),
-        // The chunk ends the request, and the key already says what follows the request.
-        None => key,
+        FollowedBy::MoreEvents => key.followed_by(Next::Event),
+        FollowedBy::Unknown => key.followed_by(Next::Unknown),
+        FollowedBy::EndOfRequest => key,
     }
 }
 
@@ -161,7 +177,7 @@ impl Envelope {
         Ok(Self { cloud_mode: Mode::of(headers)?, ..self })
     }
 
-    /// Stores the request's content type with its events, if it describes each of them.
+    /// Remembers the content type that is later stored with each event, if the request has one to store.
     pub(super) fn keep_content_type(
         &mut self,
         headers: &HeaderMap,
@@ -221,22 +237,22 @@ impl Envelope {
         memory: &mut BodyMemory<'_>,
     ) -> Result<(), ApiError> {
         if let Some(mode) = &self.cloud_mode {
-            memory.reserve(memory.bytes() + events.len() * FIELDS_BYTES).await?;
+            memory.reserve_total(memory.bytes() + events.len() * FIELDS_BYTES).await?;
             self.cloud_fields = mode.fields(events, &self.query)?;
         }
         Ok(())
     }
 
-    pub(super) fn has_key(&self) -> bool {
+    pub(super) fn has_idempotency_key(&self) -> bool {
         self.request_key.is_some()
     }
 
-    /// Whether the request can be repeated without storing any event twice. That takes an idempotency key, or
-    /// that all events are CloudEvents, whose ids let the stream drop duplicates.
+    /// Whether the request can be repeated without storing any event twice.
     pub(super) fn is_idempotent(&self) -> bool {
+        // A CloudEvent has an id, by which the stream drops duplicates.
         let has_only_cloud_events =
             self.cloud_mode.is_some() && self.cloud_fields.iter().all(Option::is_some);
-        self.has_key() || has_only_cloud_events
+        self.has_idempotency_key() || has_only_cloud_events
     }
 
     /// Returns the number of bytes that the request's fields add to this many stored events.
@@ -252,7 +268,7 @@ impl Envelope {
 
     /// Waits until no other request is publishing with this request's idempotency key, and keeps others from
     /// using the key until the result is dropped. Returns `None` if the request has no key.
-    pub(super) async fn claim<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
+    pub(super) async fn claim_idempotency_key<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
         match &self.request_key {
             Some(key) => Some(hosted.claim(&key.key).await),
             None => None,
@@ -267,11 +283,14 @@ impl Envelope {
     }
 
     /// Returns the messages for some consecutive events of the request, with their envelope fields set.
-    /// `before` is the number of earlier events in the request.
-    fn messages<'a>(&'a self, part: Part<'a>, before: u64) -> impl Iterator<Item = Message<'a>> + Clone {
+    fn messages_with_fields<'a>(
+        &'a self,
+        part: Part<'a>,
+        earlier_events: u64,
+    ) -> impl Iterator<Item = Message<'a>> + Clone {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let attributes = self.attributes();
-        messages(part).zip(before as usize..).map(move |(mut message, index)| {
+        messages(part).zip(earlier_events as usize..).map(move |(mut message, index)| {
             // A CloudEvent's own fields come first, so that the query's key and kind overwrite them.
             if let Some(Some(fields)) = self.cloud_fields.get(index) {
                 message = fields.apply(message);
@@ -295,19 +314,33 @@ impl Envelope {
         })
     }
 
-    /// Checks the idempotency key without publishing anything. Fails if the key was already used for
-    /// different events. `events` must be the last events of the request, and `before` is the number of
-    /// earlier ones. A request without a key always passes.
-    pub(super) fn check(&self, hosted: &Hosted, events: &Events, before: u64) -> Result<(), ApiError> {
-        let Some(key) = &self.request_key else { return Ok(()) };
-        let messages = events.parts(usize::MAX).flat_map(|part| self.messages(part, before));
-        let publisher = hosted.pipeline.stream().publisher();
-        Ok(publisher.check_key(key.stream_key(before, events.len())?, messages)?)
+    /// Fails if the request's idempotency key, if it has one, was already used for different events. `events`
+    /// must be all that the request has for this pipeline. Nothing is published.
+    pub(super) fn check_key_reuse(&self, hosted: &Hosted, events: &Events) -> Result<(), ApiError> {
+        let earlier_events = 0;
+        self.check_key_reuse_after(hosted, earlier_events, events)
     }
 
-    /// Queues events, and adds their receipts to `sent` without waiting for their commit. They go in chunks
-    /// of at most `max_events`, or all at once if the request has a condition. The caller must hold the
-    /// result of [`claim`](Self::claim), so that no other request publishes with the same idempotency key.
+    /// Fails if the request's idempotency key, if it has one, was already used for different events. `events`
+    /// must be the last events of the request. Nothing is published.
+    pub(super) fn check_key_reuse_after(
+        &self,
+        hosted: &Hosted,
+        earlier_events: u64,
+        events: &Events,
+    ) -> Result<(), ApiError> {
+        let Some(key) = &self.request_key else { return Ok(()) };
+        let messages =
+            events.parts(usize::MAX).flat_map(|part| self.messages_with_fields(part, earlier_events));
+        let publisher = hosted.pipeline.stream().publisher();
+        Ok(publisher.check_key(key.stream_key(earlier_events, events.len())?, messages)?)
+    }
+
+    /// Queues events in chunks of at most `max_events`, and adds the chunks' receipts to `sent`. A request
+    /// with a condition is queued as one chunk. This doesn't wait for the commit. `place` says where the
+    /// events are in their request.
+    ///
+    /// The caller must hold the lock from `claim_idempotency_key`, so that no other request uses that key.
     pub(super) async fn publish(
         &self,
         hosted: &Hosted,
@@ -316,8 +349,9 @@ impl Envelope {
         place: Place<'_>,
         sent: &mut Vec<Sent>,
     ) -> Result<(), ApiError> {
+        // `key` is the idempotency key for the request's end. `publish_chunks` adapts it to each chunk.
         let key = match &self.request_key {
-            Some(key) => Some(key.stream_key(place.before, events.len())?),
+            Some(key) => Some(key.stream_key(place.earlier_events, events.len())?),
             None => None,
         };
         let Some(expectation) = &self.expectation else {
@@ -325,7 +359,7 @@ impl Envelope {
         };
         // Box this future, so that the futures of all other requests stay small.
         let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
-        // `store` recognises a request without events by an empty `sent`.
+        // The caller `store` recognises a request without events by an empty `sent`.
         if !events.is_empty() {
             sent.push(Sent { receipt, events: events.len() as u64 });
         }
@@ -333,7 +367,7 @@ impl Envelope {
     }
 
     /// Queues events in chunks of at most `max_events`, and adds each chunk's receipt to `sent`. After a
-    /// failure, `sent` still has the earlier chunks.
+    /// failure, `sent` still has the earlier chunks. `place` says where the events are in their request.
     async fn publish_chunks(
         &self,
         hosted: &Hosted,
@@ -344,23 +378,22 @@ impl Envelope {
         sent: &mut Vec<Sent>,
     ) -> Result<(), ApiError> {
         let has_fields = self.has_fields();
-        // These count events from the start of the request.
-        let mut start = place.before;
+        // `start` and `end` are positions among all events of the request.
+        let mut start = place.earlier_events;
         let end = start + events.len() as u64;
         for chunk in events.parts(max_events.min(MAX_CHUNK_EVENTS)) {
             let length = chunk.len() as u64;
             let is_last_chunk = start + length >= end;
-            // What follows this chunk in the request. `None` means that the request ends with it.
-            let next = if is_last_chunk { place.next } else { Some(Next::Event) };
-            let chunk_key = key.map(|key| key_for_chunk(key, start, next));
-            // If the journal has lost the events of the `previous` receipt, `publish` refuses this chunk. So
-            // the request's stored events never have a gap.
-            let previous = sent.last().map(|sent| &sent.receipt).or(place.previous);
-            // Both branches publish the same events. The second skips the checks for fields on each event.
+            let followed_by = if is_last_chunk { place.followed_by } else { FollowedBy::MoreEvents };
+            let chunk_key = key.map(|key| key_for_chunk(key, start, followed_by));
+            // With this receipt, `hosted.publish` refuses the chunk if the journal has lost the previous one.
+            // So the request's stored events never have a gap.
+            let previous_receipt = sent.last().map(|sent| &sent.receipt).or(place.previous_receipt);
             let receipt = if has_fields {
-                hosted.publish(previous, chunk_key, self.messages(chunk, start)).await?
+                hosted.publish(previous_receipt, chunk_key, self.messages_with_fields(chunk, start)).await?
             } else {
-                hosted.publish(previous, chunk_key, messages(chunk)).await?
+                // A fast path for a request that sets no fields, such as `kind`, on its events.
+                hosted.publish(previous_receipt, chunk_key, messages(chunk)).await?
             };
             sent.push(Sent { receipt, events: length });
             start += length;
@@ -368,12 +401,12 @@ impl Envelope {
         Ok(())
     }
 
-    /// Publishes all events of a conditional request with consecutive sequences.
+    /// Publishes all events of a request if `expectation` holds. The events get consecutive sequences.
     async fn publish_if(
         &self,
         hosted: &Hosted,
         expectation: &Expectation,
-        key: Option<IdempotencyKey<'_>>,
+        idempotency_key: Option<IdempotencyKey<'_>>,
         events: &Events,
     ) -> Result<Receipt, ApiError> {
         let stream = hosted.pipeline.stream();
@@ -381,21 +414,27 @@ impl Envelope {
         if events.len() > stream.ring_size() {
             return Err(PublishError::TooManyEvents { events: events.len(), most: stream.ring_size() }.into());
         }
-        // A conditional request is published whole (`needs_whole_body`), so it has 0 earlier events.
-        let messages: Vec<_> = events.parts(usize::MAX).flat_map(|part| self.messages(part, 0)).collect();
-        // This is the events' key, and not the idempotency key. A condition on the whole pipeline ignores it.
-        let condition = expectation.to_condition(self.query.key.as_deref().unwrap_or_default(), hosted)?;
-        Ok(hosted.publish_if(condition, key, &messages).await?)
+        // A conditional request is published whole (`needs_whole_body`), so no events come before these.
+        let earlier_events = 0;
+        let messages: Vec<_> = events
+            .parts(usize::MAX)
+            .flat_map(|part| self.messages_with_fields(part, earlier_events))
+            .collect();
+        // `query.key` can be missing only if the condition is on the whole pipeline. Such a condition ignores
+        // `event_key`, so the empty default does no harm.
+        let event_key = self.query.key.as_deref().unwrap_or_default();
+        let condition = expectation.to_condition(event_key, hosted)?;
+        Ok(hosted.publish_if(condition, idempotency_key, &messages).await?)
     }
 
     /// Whether the request's condition names an event as `SEQUENCE@TIME`, and not by its sequence alone.
-    pub(super) fn is_strict(&self) -> bool {
-        self.expectation.as_ref().is_some_and(Expectation::is_strict)
+    pub(super) fn expects_timed_event(&self) -> bool {
+        self.expectation.as_ref().is_some_and(Expectation::names_timed_event)
     }
 
-    /// Whether the request's condition names an event that this server hasn't committed. Only names of the
-    /// form `SEQUENCE@TIME` count.
+    /// Whether the request's condition names an event as `SEQUENCE@TIME`, and this server hasn't committed
+    /// that sequence.
     pub(super) fn expects_later_event(&self, hosted: &Hosted) -> bool {
-        self.expectation.as_ref().is_some_and(|expectation| expectation.is_strictly_ahead_of(hosted))
+        self.expectation.as_ref().is_some_and(|expectation| expectation.names_timed_event_ahead_of(hosted))
     }
 }

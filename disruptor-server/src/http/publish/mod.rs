@@ -31,14 +31,14 @@ use disruptor_decode::{Events, Options};
 
 use super::access::Caller;
 use super::body::{BodyMemory, read_all, verify_compression};
-use super::commits::confirm_end;
-use super::encoding::Encoded;
+use super::commits::ensure_replica_is_current;
+use super::encoding::BodyDecompressor;
 use super::extract::{Path, Query};
-use super::headers::{DRY_RUN, wants_lines};
+use super::headers::{DRY_RUN, prefers_ndjson};
 use super::last_event::LastEvent;
 use super::ownership::find_writable;
 use super::problem::{ApiError, OtherResponses};
-use super::{OnLogged, Shared};
+use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::pipelines::Hosted;
 use decode::{Layout, decode};
 use envelope::Envelope;
@@ -88,12 +88,12 @@ pub(super) async fn publish(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    publish_to(&app, &pipeline, caller, query, &headers, body, &|| ()).await
+    publish_to(&app, &pipeline, caller, query, &headers, body, IGNORE_LOGGED).await
 }
 
-/// Publishes the events in a request's body, and returns the response. `on_logged` tells the fast path that
-/// the events are queued, so that the connection's next request may start before they are committed. It isn't
-/// always called, for example not for streamed NDJSON, or for a pipeline with a single producer.
+/// Publishes the events in a request's body, and returns the response. Once the events are queued, this may
+/// call `on_logged`, which lets the connection's next request start before the commit. Some requests never
+/// call it, such as streamed NDJSON and requests to a pipeline with a single producer.
 pub(super) async fn publish_to(
     app: &Shared,
     pipeline: &str,
@@ -105,14 +105,13 @@ pub(super) async fn publish_to(
 ) -> Result<Response, ApiError> {
     let mut hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers);
-    // The options for parsing CSV, if the query has `format=csv`.
-    let csv = query.table().map_err(ApiError::invalid_parameter)?;
+    let csv = query.csv_options().map_err(ApiError::invalid_parameter)?;
     let mut envelope = Envelope::new(query, headers)?.with_cloud_events(headers)?;
     if csv.is_some() && envelope.is_binary_cloud_event() {
         return Err(cloud_event_as_csv());
     }
     // A dry run only asks whether the idempotency key would be accepted.
-    let is_dry_run = envelope.has_key() && headers.contains_key(DRY_RUN);
+    let is_dry_run = envelope.has_idempotency_key() && headers.contains_key(DRY_RUN);
     let needs_whole_body = csv.is_some() || envelope.needs_whole_body() || is_dry_run;
     if media == Media::Lines && !needs_whole_body {
         // Box this future, so that the futures of all small requests stay small.
@@ -122,27 +121,24 @@ pub(super) async fn publish_to(
     let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
     let events = split_body(body, headers, media, csv, &mut envelope, &mut memory).await?;
     let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
-    // Enlarge the body's reservation by the fields that each queued event gets. `reserve` takes the total.
-    memory.reserve(memory.bytes() + field_bytes).await?;
+    // Enlarge the body's reservation by the fields that each queued event gets.
+    memory.reserve_total(memory.bytes() + field_bytes).await?;
     if is_dry_run {
-        // `check` fails if the idempotency key was already used for other events. It publishes nothing.
-        let earlier_events = 0;
-        envelope.check(&hosted, &events, earlier_events)?;
+        envelope.check_key_reuse(&hosted, &events)?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
 
     if envelope.expects_later_event(&hosted) {
-        // The request's condition names an event that this server lacks, so the client would be told that the
-        // pipeline was replaced. That is wrong if a newer leader has the event. So first make sure that this
-        // server has the newest events.
+        // The request's condition names an event that this server lacks, so `store` would report that the
+        // pipeline was replaced or has lost events. But a newer leader may have the event, so first make sure
+        // that this server is up to date.
         //
         // Box this future, so that the futures of all other requests stay small.
-        Box::pin(confirm_end(app, pipeline)).await?;
+        Box::pin(ensure_replica_is_current(app, pipeline)).await?;
         // The pipeline may have been reopened meanwhile.
         hosted = find_writable(app, pipeline)?;
     }
-    // Wait until no other request is publishing with this idempotency key, and reserve the key for this one.
-    let claim = envelope.claim(&hosted).await;
+    let claim = envelope.claim_idempotency_key(&hosted).await;
     let published = store(&hosted, &envelope, &events, claim, on_logged).await?;
     Ok(response_for(&hosted, &envelope, &published))
 }
@@ -163,11 +159,12 @@ async fn publish_while_reading(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    // A compressed body has its checksum at the end, when its lines would already be published. So a small
-    // compressed body is verified first.
+    // A compressed body has its checksum at the end, which is too late to keep damaged lines from being
+    // published. So verify the checksum in advance. That happens only if the body is known to be small.
     let body = verify_compression(app, pipeline, caller, headers, body).await?;
-    let encoded = Encoded::of(headers)?;
-    stream::publish_lines(app, hosted, caller, envelope, body, encoded, wants_lines(headers)).await
+    let decompressor = BodyDecompressor::of(headers)?;
+    let streams_acks = prefers_ndjson(headers);
+    stream::publish_lines(app, hosted, caller, envelope, body, decompressor, streams_acks).await
 }
 
 /// Splits a whole body into events. Also adds the fields that depend on the body to `envelope`: the content
@@ -181,15 +178,15 @@ async fn split_body(
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events, ApiError> {
     let layout = match csv {
-        // The content type of CSV describes the whole body, so it isn't stored with each row's event.
-        Some(options) => Layout::Table(options),
+        // Don't keep the content type of CSV. It describes the whole table, and not the event of one row.
+        Some(options) => Layout::Csv(options),
         None => {
             envelope.keep_content_type(headers, media, &body)?;
             layout_of(media, &body)
         }
     };
     let events = if envelope.is_binary_cloud_event() {
-        // The body is one event, so `layout` isn't needed. `publish_to` has refused `csv` for this case.
+        // The body is one event, so `layout` isn't needed. The caller has refused to combine this with CSV.
         cloud_events::binary_data(body, media)?
     } else {
         decode(body, &layout, memory).await?
@@ -207,25 +204,24 @@ fn queued_field_bytes(hosted: &Hosted, envelope: &Envelope, events: &Events) -> 
 }
 
 /// Returns the response that acknowledges the published events. If the request's condition names an event as
-/// `SEQUENCE@TIME` (`is_strict`), the response's `ETag` names the last published event in that form too.
+/// `SEQUENCE@TIME`, the response's `ETag` names the last published event in that form too.
 #[inline]
 fn response_for(hosted: &Hosted, envelope: &Envelope, published: &Published) -> Response {
     let mut response = acknowledge(published);
-    if envelope.is_strict() {
-        let (name, tag) = LastEvent::of(hosted, published.sequence).to_tag();
-        response.headers_mut().insert(name, tag);
+    if envelope.expects_timed_event() {
+        let (header_name, etag) = LastEvent::of(hosted, published.sequence).to_tag();
+        response.headers_mut().insert(header_name, etag);
     }
     response
 }
 
-/// Returns how a body that isn't CSV is split into events. A blank NDJSON body goes to the JSON decoder,
-/// which rejects it for having no event. With `takes_text`, a body that doesn't look like JSON becomes one
-/// event of text.
+/// Returns how a body that isn't CSV is split into events.
 fn layout_of(media: Media, body: &[u8]) -> Layout {
     match media {
         Media::Bytes => Layout::Bytes,
         Media::Lines if !body.trim_ascii().is_empty() => Layout::Lines,
-        Media::Lines | Media::Json => Layout::Json { takes_text: false },
-        Media::Unknown => Layout::Json { takes_text: true },
+        // Blank NDJSON goes to the JSON decoder too, which rejects it for having no event.
+        Media::Lines | Media::Json => Layout::Json,
+        Media::Unknown => Layout::JsonOrText,
     }
 }

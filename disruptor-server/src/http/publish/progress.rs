@@ -46,17 +46,17 @@ impl Progress {
     }
 
     /// Records in a failure how many events were stored despite the failure.
-    pub(super) fn fail(self, failure: ApiError) -> ApiError {
-        // Report no events if the idempotency key is rejected before this request has stored any. The counted
-        // events then belong to the earlier request with that key.
-        let is_wholly_refused = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
-        if is_wholly_refused { failure } else { failure.stored_before(self.events) }
+    pub(super) fn add_count_to(self, failure: ApiError) -> ApiError {
+        // If the idempotency key is rejected before this request has stored anything new, the counted events
+        // belong to the earlier request with that key. So don't report them.
+        let counts_other_request = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
+        if counts_other_request { failure } else { failure.add_stored_events(self.events) }
     }
 }
 
-/// Waits until the receipt's event is committed, and returns its sequence. A failure says how many events of
-/// the receipt's batch are stored. `is_idempotent` says whether a retry of the request would be deduplicated.
-pub(super) async fn committed(
+/// Waits until the events of `receipt` are committed, and returns the last one's sequence. A failure says how
+/// many of them are stored. `is_idempotent` says whether a retry of the request would be deduplicated.
+pub(super) async fn wait_for_commit(
     hosted: &Hosted,
     receipt: &Receipt,
     is_idempotent: bool,
@@ -73,7 +73,7 @@ pub(super) async fn committed(
     };
     result.map_err(|error| {
         let failure = explain_failed_commit(error, is_replicated, is_idempotent);
-        failure.stored_before(receipt.committed_events() as u64)
+        failure.add_stored_events(receipt.committed_events() as u64)
     })
 }
 

@@ -54,14 +54,16 @@ pub(in crate::http) struct PublishQuery {
 impl PublishQuery {
     /// Returns the decoder's options for a CSV table, or `None` if the query lacks `format=csv`. An error is
     /// the message for the client.
-    pub(super) fn table(&self) -> Result<Option<Options>, String> {
-        match self.format.as_deref() {
-            Some("csv") => {}
-            Some(other) => return Err(format!("`format` can only be `csv`, not `{}`", other.escape_debug())),
-            None if [&self.separator, &self.decimal, &self.types].into_iter().all(Option::is_none) => {
-                return Ok(None);
+    pub(super) fn csv_options(&self) -> Result<Option<Options>, String> {
+        let Some(format) = self.format.as_deref() else {
+            let has_csv_options = self.separator.is_some() || self.decimal.is_some() || self.types.is_some();
+            if has_csv_options {
+                return Err("`separator`, `decimal` and `types` need `format=csv`".to_owned());
             }
-            None => return Err("`separator`, `decimal` and `types` need `format=csv`".to_owned()),
+            return Ok(None);
+        };
+        if format != "csv" {
+            return Err(format!("`format` can only be `csv`, not `{}`", format.escape_debug()));
         }
         let mut options = Options::new(Format::Csv);
         // With `Syntax::Query`, hints in errors show an option as a query parameter, such as

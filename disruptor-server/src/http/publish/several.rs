@@ -24,7 +24,6 @@ use super::decode::{Layout, decode};
 use super::envelope::Envelope;
 use super::query::{PublishHeaders, PublishQuery};
 use super::store::store;
-use crate::http::Shared;
 use crate::http::access::{Access, Caller};
 use crate::http::body::{BodyMemory, read_all};
 use crate::http::extract::Query;
@@ -32,12 +31,11 @@ use crate::http::forward::Leader;
 use crate::http::headers::DRY_RUN;
 use crate::http::ownership::find_writable;
 use crate::http::problem::{ApiError, OtherResponses, json};
+use crate::http::{IGNORE_LOGGED, Shared};
 use crate::pipelines::{Claim, Hosted};
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;
-
-const LAYOUT: Layout = Layout::Json { takes_text: false };
 
 /// Rejects all query parameters, so that a condition such as `expect` is never ignored.
 #[derive(Default, Deserialize)]
@@ -79,16 +77,16 @@ pub(in crate::http) async fn publish_to_several(
     // The body's memory isn't charged to any of the pipelines that it names.
     let no_pipeline = "";
     let (body, mut memory) = read_all(&app, no_pipeline, caller, &headers, body).await?;
-    let all = parse(&body)?;
-    for pipeline in all.keys() {
+    let json_by_pipeline = parse(&body)?;
+    for pipeline in json_by_pipeline.keys() {
         access.require_pipeline(&app, pipeline)?;
     }
-    let (here, elsewhere) = decode_all(&app, &headers, &body, all, &mut memory).await?;
+    let (here, elsewhere) = decode_all(&app, &headers, &body, json_by_pipeline, &mut memory).await?;
     // Publish nothing unless every pipeline accepts the idempotency key. So ask the other leaders first.
     // `store_here` then checks the local pipelines before it publishes. A single pipeline needs no check in
     // advance, because publishing checks the key too.
     let has_several_pipelines = here.len() + elsewhere.len() > 1;
-    if envelope.has_key() && has_several_pipelines {
+    if envelope.has_idempotency_key() && has_several_pipelines {
         for remote in &elsewhere {
             remote.check_key(&app, caller, &headers).await?;
         }
@@ -96,7 +94,7 @@ pub(in crate::http) async fn publish_to_several(
     let mut stored = store_here(&envelope, &here).await?;
     for remote in elsewhere {
         let result = remote.publish(&app, caller, &headers).await;
-        let (pipeline, published) = result.map_err(|failure| failure.stored_before(stored.events))?;
+        let (pipeline, published) = result.map_err(|failure| failure.add_stored_events(stored.events))?;
         stored.add(pipeline, published);
     }
     Ok(json(StatusCode::OK, &stored.by_pipeline))
@@ -108,21 +106,21 @@ async fn decode_all(
     app: &Shared,
     headers: &HeaderMap,
     body: &Bytes,
-    all: BTreeMap<String, &RawValue>,
+    json_by_pipeline: BTreeMap<String, &RawValue>,
     memory: &mut BodyMemory<'_>,
 ) -> Result<(Vec<Local>, Vec<Remote>), ApiError> {
     let mut here = Vec::new();
     let mut elsewhere = Vec::new();
-    for (pipeline, raw_events) in all {
+    for (pipeline, raw_events) in json_by_pipeline {
         if let Some(leader) = Leader::find(app, &pipeline, headers).await? {
-            let text = array(body, &pipeline, raw_events)?;
+            let text = array_text(body, &pipeline, raw_events)?;
             // Decode the events only to find a wrong one before anything is published. The leader gets the
             // text, and decodes it again.
-            decode(text.clone(), &LAYOUT, memory).await?;
+            decode(text.clone(), &Layout::Json, memory).await?;
             elsewhere.push(Remote { pipeline, leader, text });
         } else {
             let hosted = find_writable(app, &pipeline)?;
-            let events = decode(array(body, &pipeline, raw_events)?, &LAYOUT, memory).await?;
+            let events = decode(array_text(body, &pipeline, raw_events)?, &Layout::Json, memory).await?;
             here.push(Local { pipeline, hosted, events });
         }
     }
@@ -131,15 +129,13 @@ async fn decode_all(
 
 /// Publishes to the pipelines of this server, one after another, if all of them accept the idempotency key.
 async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored, ApiError> {
-    // All claims end within this function, before the request goes on to other servers. Holding one while
-    // waiting for another server could cause a deadlock.
+    // A claim locks the idempotency key in one pipeline. All claims end within this function, because holding
+    // one while the request waits for another server could cause a deadlock.
     let claims = claim_and_check_key(envelope, here).await?;
     let mut stored = Stored::default();
     for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
-        // `store` waits for the commit. Its last argument, `on_logged`, is a no-op here, so the connection's
-        // next request doesn't start early.
-        let result = store(hosted, envelope, events, claim, &|| ()).await;
-        let published = result.map_err(|failure| failure.stored_before(stored.events))?;
+        let result = store(hosted, envelope, events, claim, IGNORE_LOGGED).await;
+        let published = result.map_err(|failure| failure.add_stored_events(stored.events))?;
         stored.add(pipeline.clone(), published);
     }
     Ok(stored)
@@ -154,10 +150,8 @@ async fn claim_and_check_key<'a>(
     let mut claims = Vec::new();
     // All requests take their claims in name order, which avoids deadlocks between them.
     for Local { hosted, events, .. } in here {
-        claims.push(envelope.claim(hosted).await);
-        // `events` is all that the request has for this pipeline, so no events come before them.
-        let earlier_events = 0;
-        envelope.check(hosted, events, earlier_events)?;
+        claims.push(envelope.claim_idempotency_key(hosted).await);
+        envelope.check_key_reuse(hosted, events)?;
     }
     Ok(claims)
 }
@@ -222,16 +216,18 @@ impl Remote {
 /// Returns the JSON that a body has for each pipeline.
 fn parse(body: &[u8]) -> Result<BTreeMap<String, &RawValue>, ApiError> {
     let mut json_text = serde_json::Deserializer::from_slice(body);
-    // `end` rejects anything after the object.
-    let all = json_text.deserialize_map(ByPipeline).and_then(|all| json_text.end().map(|()| all));
-    all.map_err(|error| {
+    let invalid = |error: serde_json::Error| {
         ApiError::bad_request(format!("this isn't an object with pipelines: {error}"))
             .help("send {\"PIPELINE\": [EVENT, …], …}")
-    })
+    };
+    let events_by_pipeline = json_text.deserialize_map(ByPipeline).map_err(invalid)?;
+    // `end` rejects anything after the object.
+    json_text.end().map_err(invalid)?;
+    Ok(events_by_pipeline)
 }
 
 /// Returns the part of `body` that holds the events of a pipeline, which must be an array.
-fn array(body: &Bytes, pipeline: &str, events: &RawValue) -> Result<Bytes, ApiError> {
+fn array_text(body: &Bytes, pipeline: &str, events: &RawValue) -> Result<Bytes, ApiError> {
     if !events.get().starts_with('[') {
         let detail = format!("the events of `{pipeline}` aren't an array");
         return Err(ApiError::bad_request(detail).help("put them in brackets"));
@@ -287,16 +283,18 @@ fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> 
 async fn read_response(pipeline: &str, response: Response) -> Result<Published, ApiError> {
     let (head, body) = response.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-    let unknown = || {
+    let unreadable = || {
         let detail = format!("the leader of `{pipeline}` answered {} in an unknown format", head.status);
         ApiError::new(StatusCode::BAD_GATEWAY, detail).help("check `server.cluster.url` on that server")
     };
     if head.status.is_success() {
-        return serde_json::from_slice(&body).map_err(|_| unknown());
+        return serde_json::from_slice(&body).map_err(|_| unreadable());
     }
+    let mut refusal = serde_json::from_slice::<Refusal>(&body).map_err(|_| unreadable())?;
     // A missing `status` is parsed as 0. Such JSON isn't an error from one of our servers.
-    let refusal = serde_json::from_slice::<Refusal>(&body).ok().filter(|refusal| refusal.status > 0);
-    let mut refusal = refusal.ok_or_else(unknown)?;
+    if refusal.status == 0 {
+        return Err(unreadable());
+    }
     refusal.detail = format!("at the leader of `{pipeline}`: {}", refusal.detail);
     // The delay for a retry is only in the header, and not in the JSON.
     let seconds = head.headers.get(RETRY_AFTER).and_then(|seconds| seconds.to_str().ok()?.parse().ok());

@@ -11,7 +11,7 @@ use disruptor_decode::Events;
 use disruptor_engine::{Outcome, Receipt};
 
 use super::envelope::{Envelope, Place};
-use super::progress::{Progress, Sent, committed};
+use super::progress::{Progress, Sent, wait_for_commit};
 use crate::http::OnLogged;
 use crate::http::lookup::check_stage;
 use crate::http::problem::ApiError;
@@ -24,7 +24,8 @@ const MAX_WAIT_SECONDS: f64 = 300.0;
 
 /// Publishes events, and waits until they are committed. If the query has `until`, this also waits for what
 /// that stage does with the event. `claim` keeps other requests from using this request's idempotency key.
-/// `on_logged` lets the connection's next request start early, and isn't called for a single producer.
+/// `on_logged` lets the connection's next request start early. It is called once the events are queued,
+/// unless the pipeline has a single producer.
 pub(super) async fn store(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -36,10 +37,9 @@ pub(super) async fn store(
     let (sent, progress) = publish_and_commit(hosted, envelope, events, claim, on_logged).await?;
     let Some(Sent { receipt, .. }) = sent.last() else {
         // The request has no events. Still fail if its idempotency key was used for a request that had some.
-        let earlier_events = 0;
-        envelope.check(hosted, events, earlier_events)?;
-        // The response then has the sequence of the pipeline's last event.
-        return Ok(build!(Published { sequence: hosted.pipeline.stream().committed() - 1 }));
+        envelope.check_key_reuse(hosted, events)?;
+        let last_committed = hosted.pipeline.stream().committed() - 1;
+        return Ok(build!(Published { sequence: last_committed }));
     };
     let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
     if let Some(stage) = envelope.query.until.as_deref() {
@@ -53,8 +53,7 @@ pub(super) async fn store(
 }
 
 /// Publishes events in chunks, and waits until they are committed. Returns the chunks and their totals.
-/// `claim` reserves the request's idempotency key, and `on_logged` lets the connection's next request
-/// start.
+/// `claim` is a lock on the request's idempotency key.
 async fn publish_and_commit(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -62,27 +61,28 @@ async fn publish_and_commit(
     claim: Option<Claim<'_>>,
     on_logged: OnLogged<'_>,
 ) -> Result<(Vec<Sent>, Progress), ApiError> {
-    // The turn is the right to publish. If the pipeline has a single producer, only one request has it.
+    // `turn` is the right to publish. It is exclusive if the pipeline has a single producer.
     let turn = take_turn(hosted)?;
     let mut sent = Vec::new();
     // A chunk fills at most half of the stream's queue.
     let max_events = hosted.pipeline.stream().ring_size() / 2;
-    let queued = envelope.publish(hosted, events, max_events, Place::default(), &mut sent).await;
-    // The key is reserved only until the events are queued.
+    let publish_result = envelope.publish(hosted, events, max_events, Place::WHOLE_REQUEST, &mut sent).await;
+    // The idempotency key needs its lock only while the events are being queued.
     drop(claim);
-    // The events have their place in the stream, so the connection's next request may start. With a single
-    // producer it must wait, because this request keeps the turn until the commit.
+    // The events' order is now fixed, so call `on_logged`, which lets the connection's next request start.
+    // But while this request holds an exclusive `turn`, the next request would fail, so it must wait.
     if !turn.is_exclusive() {
         on_logged();
     }
     // Even if publishing has failed, wait for the events that were sent, so that the error can count them.
     let progress = wait_for_commits(hosted, &sent, envelope.is_idempotent()).await?;
-    queued.map_err(|failure| progress.fail(failure))?;
+    publish_result.map_err(|failure| progress.add_count_to(failure))?;
     drop(turn);
     Ok((sent, progress))
 }
 
 /// Waits up to `timeout` for what a stage does with a stored event. Returns `None` if that remains unknown.
+/// `is_idempotent` says whether the request can be repeated without storing its event twice.
 async fn wait_for_outcome(
     hosted: &Hosted,
     receipt: &Receipt,
@@ -128,8 +128,8 @@ async fn wait_for_commits(
 ) -> Result<Progress, ApiError> {
     let mut progress = Progress::default();
     for sent in chunks {
-        let result = committed(hosted, &sent.receipt, is_idempotent).await;
-        let sequence = result.map_err(|failure| progress.fail(failure))?;
+        let result = wait_for_commit(hosted, &sent.receipt, is_idempotent).await;
+        let sequence = result.map_err(|failure| progress.add_count_to(failure))?;
         progress.add(sequence, sent);
     }
     Ok(progress)

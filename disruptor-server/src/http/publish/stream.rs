@@ -3,8 +3,8 @@
 //! A *part* is a piece of the body as it arrives, and a *chunk* is the events that are queued together. The
 //! *envelope* has what the request sets on all its events, such as its idempotency key.
 //!
-//! With an idempotency key, each event is stored with whether more events follow (`Next`). The stream can
-//! then tell the retry of a partly stored request from a longer request. So the latest events are *held back*
+//! With an idempotency key, each event is stored with whether more events follow. The stream can then
+//! tell the retry of a partly stored request from a longer request. So the latest events are *held back*
 //! until more lines arrive, the body ends, or the client is silent for a while.
 
 use std::pin::pin;
@@ -15,17 +15,17 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use disruptor_decode::{Decoder, Error, Events, Format, Options};
-use disruptor_engine::{Next, Receipt};
+use disruptor_engine::Receipt;
 use futures_util::future::{Either, select};
 use tokio::sync::{mpsc, watch};
 
-use super::envelope::{Envelope, Place};
-use super::progress::{Progress, Sent, acknowledge, committed};
+use super::envelope::{Envelope, FollowedBy, Place};
+use super::progress::{Progress, Sent, acknowledge, wait_for_commit};
 use super::store::take_turn;
 use crate::http::Shared;
 use crate::http::access::Caller;
 use crate::http::body::{BodyMemory, COPIES};
-use crate::http::encoding::Encoded;
+use crate::http::encoding::BodyDecompressor;
 use crate::http::headers::UNBUFFERED;
 use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
@@ -42,47 +42,47 @@ const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// waiting for their ack.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// Says that no events follow, because the request has ended.
-const END_OF_REQUEST: Option<Next> = None;
-
 /// A request's progress, and its result once it has ended.
 #[derive(Clone, Default)]
 struct State {
     progress: Progress,
-    end: Option<Result<(), ApiError>>,
+    result: Option<Result<(), ApiError>>,
 }
 
-/// Publishes all lines. If `acknowledges` is set, the response streams a line whenever events become durable.
+/// Publishes all lines. If `streams_acks` is set, the response streams a line whenever events become durable.
 /// Otherwise the response is sent at the end, and its status shows whether all events were published.
+/// `decompressor` is `None` if the body isn't compressed.
 pub(super) async fn publish_lines(
     app: &Shared,
     hosted: Arc<Hosted>,
     caller: Caller,
     envelope: Envelope,
     body: Body,
-    encoded: Option<Box<Encoded>>,
-    acknowledges: bool,
+    decompressor: Option<Box<BodyDecompressor>>,
+    streams_acks: bool,
 ) -> Result<Response, ApiError> {
     // A pipeline with a single producer lets one request publish at a time. `turn` is that right, and is kept
     // until the events are committed.
     let turn = take_turn(&hosted)?;
-    let (sender, state) = watch::channel(State::default());
-    // Don't hold lines back from a client that is waiting for their acks.
-    let linger = if acknowledges { Duration::ZERO } else { LINGER };
+    let (state_sender, state) = watch::channel(State::default());
+    // Lines with an idempotency key are held back for `linger`, to see whether more follow. Don't delay them
+    // if the client is waiting for their acks.
+    let linger = if streams_acks { Duration::ZERO } else { LINGER };
     let app = Arc::clone(app);
     let work = async move {
-        let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller).decompressing(encoded);
-        let end = publish_and_commit(&hosted, &envelope, body, linger, memory, app.stops(), &sender).await;
+        let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller).decompressing(decompressor);
+        let result =
+            publish_and_commit(&hosted, &envelope, body, linger, memory, app.stops(), &state_sender).await;
         drop(turn);
-        sender.send_modify(|state| state.end = Some(end));
+        state_sender.send_modify(|state| state.result = Some(result));
     };
-    if acknowledges {
+    if streams_acks {
         // The publishing must go on after this function has returned the response's head.
         tokio::spawn(work);
         return respond_with_acks(state).await;
     }
     work.await;
-    let progress = result(&state.borrow())?;
+    let progress = progress_or_failure(&state.borrow())?;
     Ok(acknowledge(&progress.to_published()))
 }
 
@@ -90,14 +90,14 @@ pub(super) async fn publish_lines(
 async fn respond_with_acks(mut state: watch::Receiver<State>) -> Result<Response, ApiError> {
     // Delay the response until the first events are acknowledged or the request ends, so that an early
     // failure gets an error status.
-    let _ = state.wait_for(|state| state.progress.events > 0 || state.end.is_some()).await;
-    let first = state.borrow().clone();
-    if !first.progress.has_new {
-        // The request has stored no new event: any acknowledged ones were duplicates. So if it has failed,
-        // for example because its idempotency key was rejected, return the failure with its error status.
-        // Once new events are stored, the status is 200, and a failure is the response's last line.
-        result(&first)?;
+    let _ = state.wait_for(|state| state.progress.events > 0 || state.result.is_some()).await;
+    let early_state = state.borrow().clone();
+    if !early_state.progress.has_new {
+        // The request has stored no new event: any acknowledged ones were duplicates. If it has failed, for
+        // example because its idempotency key was rejected, `?` returns the failure with its error status.
+        progress_or_failure(&early_state)?;
     }
+    // From here on, the status is 200, and a failure is reported in the response's last line.
     let headers = [(CONTENT_TYPE, HeaderValue::from_static("application/x-ndjson")), UNBUFFERED];
     Ok((headers, ack_lines(state)).into_response())
 }
@@ -112,7 +112,7 @@ fn ack_lines(mut changes: watch::Receiver<State>) -> Body {
         changes.changed().await.ok()?;
         let state = changes.borrow_and_update().clone();
         let line = Bytes::from(ack_line(&state));
-        let later_changes = if state.end.is_none() { Some(changes) } else { None };
+        let later_changes = if state.result.is_none() { Some(changes) } else { None };
         Some((Ok::<_, std::convert::Infallible>(line), later_changes))
     });
     Body::from_stream(lines)
@@ -120,7 +120,7 @@ fn ack_lines(mut changes: watch::Receiver<State>) -> Body {
 
 /// Returns the line that reports the request's progress or its failure.
 fn ack_line(state: &State) -> String {
-    match result(state) {
+    match progress_or_failure(state) {
         Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
         Err(failure) => failure.to_line(),
     }
@@ -128,12 +128,14 @@ fn ack_line(state: &State) -> String {
 
 /// Returns the progress so far, or the request's failure with the number of events that it has stored. A
 /// request without events counts as failed.
-fn result(State { progress, end }: &State) -> Result<Progress, ApiError> {
-    match end {
-        Some(Err(failure)) => Err(progress.fail(failure.clone())),
-        _ if progress.events == 0 => Err(Error::no_event().into()),
-        _ => Ok(*progress),
+fn progress_or_failure(State { progress, result }: &State) -> Result<Progress, ApiError> {
+    if let Some(Err(failure)) = result {
+        return Err(progress.add_count_to(failure.clone()));
     }
+    if progress.events == 0 {
+        return Err(Error::no_event().into());
+    }
+    Ok(*progress)
 }
 
 /// Publishes the lines of a body as they arrive. Concurrently, it waits for their commits, and counts the
@@ -148,11 +150,19 @@ async fn publish_and_commit(
     stops: watch::Receiver<bool>,
     state: &watch::Sender<State>,
 ) -> Result<(), ApiError> {
-    let (receipts, mut waiting) = mpsc::channel::<Sent>(MAX_WAITING_CHUNKS);
-    let intake =
-        Intake { hosted, envelope, memory, receipts, published: 0, last: None, held: None, to_recheck: None };
+    let (receipt_sender, mut receipts) = mpsc::channel::<Sent>(MAX_WAITING_CHUNKS);
+    let intake = Intake {
+        hosted,
+        envelope,
+        memory,
+        receipt_sender,
+        published_events: 0,
+        last_receipt: None,
+        held: None,
+        possibly_last_events: None,
+    };
     let publishing = intake.run(body, linger, stops);
-    let committing = count_commits(hosted, envelope, &mut waiting, state);
+    let committing = count_commits(hosted, envelope, &mut receipts, state);
     match select(pin!(publishing), pin!(committing)).await {
         Either::Left((publish_result, committing)) => {
             // The publishing has ended, so wait for the remaining commits. A failed commit takes precedence,
@@ -162,7 +172,7 @@ async fn publish_and_commit(
         }
         Either::Right((commit_result, publishing)) => {
             // `count_commits` ends first only if a commit has failed, because `intake` keeps the channel
-            // open. Return at once, which stops reading the request.
+            // open. So `?` returns here, which stops reading the request.
             commit_result?;
             publishing.await
         }
@@ -174,11 +184,11 @@ async fn publish_and_commit(
 async fn count_commits(
     hosted: &Hosted,
     envelope: &Envelope,
-    waiting: &mut mpsc::Receiver<Sent>,
+    receipts: &mut mpsc::Receiver<Sent>,
     state: &watch::Sender<State>,
 ) -> Result<(), ApiError> {
-    while let Some(sent) = waiting.recv().await {
-        let sequence = committed(hosted, &sent.receipt, envelope.is_idempotent()).await?;
+    while let Some(sent) = receipts.recv().await {
+        let sequence = wait_for_commit(hosted, &sent.receipt, envelope.is_idempotent()).await?;
         state.send_modify(|state| state.progress.add(sequence, &sent));
     }
     Ok(())
@@ -197,19 +207,19 @@ struct Intake<'a> {
     hosted: &'a Hosted,
     envelope: &'a Envelope,
     memory: BodyMemory<'a>,
-    receipts: mpsc::Sender<Sent>,
-    published: u64,
+    receipt_sender: mpsc::Sender<Sent>,
+    published_events: u64,
     /// The receipt of the last published event.
-    last: Option<Receipt>,
+    last_receipt: Option<Receipt>,
     /// Events with an idempotency key that are held back until the server knows whether more events follow.
     held: Option<Events>,
     /// The most recent events, if they were published before the server knew whether more events follow.
-    to_recheck: Option<Events>,
+    possibly_last_events: Option<Events>,
 }
 
 impl Intake<'_> {
-    /// Publishes the whole body. If reading fails, the events that were held back are still published, with
-    /// `Next::Unknown` because the rest of the request is missing.
+    /// Publishes the whole body. `read` may hold back the newest events until it knows whether more follow.
+    /// This publishes any such events when `read` returns, even if `read` has failed.
     async fn run(
         mut self,
         mut body: Body,
@@ -217,11 +227,13 @@ impl Intake<'_> {
         stops: watch::Receiver<bool>,
     ) -> Result<(), ApiError> {
         if let Err(failure) = self.read(&mut body, linger, stops).await {
-            self.publish_held(Some(Next::Unknown)).await?;
+            self.publish_held(FollowedBy::Unknown).await?;
             return Err(failure);
         }
-        self.publish_held(END_OF_REQUEST).await?;
-        // After a silence, the last events are published already, without being marked as the request's end.
+        self.publish_held(FollowedBy::EndOfRequest).await?;
+        // If the client paused for `linger` before it ended the body, `read` has already published the last
+        // events, without knowing that they were the last. Only now can the server tell whether an earlier
+        // request with the same idempotency key had more events, which is an error.
         self.recheck_last_events()
     }
 
@@ -229,13 +241,13 @@ impl Intake<'_> {
     /// idempotency key again, this time as the request's end. That fails if an earlier request with the same
     /// key had more events. Nothing is published.
     fn recheck_last_events(&mut self) -> Result<(), ApiError> {
-        let Some(events) = self.to_recheck.take() else { return Ok(()) };
-        let earlier_events = self.published - events.len() as u64;
-        self.envelope.check(self.hosted, &events, earlier_events)
+        let Some(events) = self.possibly_last_events.take() else { return Ok(()) };
+        let earlier_events = self.published_events - events.len() as u64;
+        self.envelope.check_key_reuse_after(self.hosted, earlier_events, &events)
     }
 
-    /// Decodes the body as it arrives, and passes its events to [`add`](Self::add). Held events are published
-    /// once nothing has arrived for `linger`.
+    /// Decodes the body as it arrives, and publishes its events. The newest ones may be held back to see
+    /// whether more follow, but only until nothing has arrived for `linger`.
     async fn read(
         &mut self,
         body: &mut Body,
@@ -250,16 +262,16 @@ impl Intake<'_> {
                     self.decode(&mut decoder, Some(part)).await?;
                     // Shrink the request's reserved memory to what it keeps during the next wait: the
                     // decoder's unfinished line, and the events that are held back or may be checked again.
-                    self.memory.charge(COPIES * decoder.buffered_bytes() + self.kept_bytes());
+                    self.memory.charge_total(COPIES * decoder.buffered_bytes() + self.kept_bytes());
                 }
                 Arrival::End => return self.decode(&mut decoder, None).await,
-                Arrival::Silence => self.publish_held(Some(Next::Unknown)).await?,
+                Arrival::Silence => self.publish_held(FollowedBy::Unknown).await?,
             }
         }
     }
 
-    /// Waits for the next part of the body, but only for `linger` while events are held back. Fails if the
-    /// server is stopping.
+    /// Waits for the next part of the body. If unpublished events are waiting in `held`, this gives up after
+    /// `linger`, and returns `Silence`. Fails once the server stops.
     async fn wait_for_body(
         &mut self,
         body: &mut Body,
@@ -268,110 +280,108 @@ impl Intake<'_> {
     ) -> Result<Arrival, ApiError> {
         let is_holding = self.held.is_some();
         let timeout = async {
-            // Even a sleep of zero can last until the timer's next tick.
+            // Skip a sleep of zero, because even that can last until the timer's next tick.
             if !linger.is_zero() {
                 tokio::time::sleep(linger).await;
             }
         };
         tokio::select! {
             biased;
-            part = self.memory.next_part(body, STREAM_READ_TIMEOUT) => match part? {
+            part = self.memory.next_chunk(body, STREAM_READ_TIMEOUT) => match part? {
                 Some(part) => Ok(Arrival::Part(part)),
                 None => Ok(Arrival::End),
             },
-            _ = stops.wait_for(|stops| *stops) => {
+            _ = stops.wait_for(|is_stopping| *is_stopping) => {
                 Err(ApiError::later("the server is stopping").help("resend the lines that weren't stored"))
             }
             () = timeout, if is_holding => Ok(Arrival::Silence),
         }
     }
 
-    /// Decodes a part of the body, and passes the complete events to `add`. `None` is the end of the body.
+    /// Decodes a part of the body, and publishes or holds its complete events. `None` is the end of the body.
     async fn decode(&mut self, decoder: &mut Decoder, part: Option<Bytes>) -> Result<(), ApiError> {
         // A body is in memory `COPIES` times: as received, and as encoded events. Reserve one copy more,
         // because the decoder's buffer has spare capacity after it grows to hold a long line.
         let length = part.as_ref().map_or(0, Bytes::len);
-        self.reserve((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
+        self.reserve_at_least((COPIES + 1) * (decoder.buffered_bytes() + length)).await?;
         match part {
             Some(part) => decoder.push(part),
             None => decoder.finish(),
         }
         for events in decoder {
-            self.add(events?).await?;
+            self.publish_or_hold(events?).await?;
         }
         Ok(())
     }
 
-    /// Publishes the events that were held back. Then publishes these too, or holds them back in turn.
-    async fn add(&mut self, events: Events) -> Result<(), ApiError> {
+    /// Takes the request's next events. Without an idempotency key, they are published at once. With a key,
+    /// each stored event records whether more follow, so the newest ones wait in `held` until that is known.
+    async fn publish_or_hold(&mut self, events: Events) -> Result<(), ApiError> {
         if events.is_empty() {
             return Ok(());
         }
-        self.publish_held(Some(Next::Event)).await?;
+        self.publish_held(FollowedBy::MoreEvents).await?;
         self.reserve_for(&events).await?;
         self.held = Some(events);
-        // Any events that were published after a silence have turned out not to be the request's last. So
-        // `recheck_last_events` must not check them.
-        self.to_recheck = None;
-        if self.envelope.has_key() {
-            // With an idempotency key, each event is stored with whether more follow, which isn't known yet.
+        self.possibly_last_events = None;
+        if self.envelope.has_idempotency_key() {
             return Ok(());
         }
-        // Without a key, it doesn't matter what follows, so publish the events that were just put in `held`.
-        self.publish_held(None).await
+        // Without a key, it doesn't matter what follows.
+        self.publish_held(FollowedBy::EndOfRequest).await
     }
 
     /// Grows the request's memory, so that these events can be published.
     async fn reserve_for(&mut self, events: &Events) -> Result<(), ApiError> {
         // The events are already allocated, so count them without waiting.
-        self.memory.charge(self.memory.bytes().max(events.held_bytes()));
-        // Publishing adds the request's fields, such as its key, to each event, one chunk at a time. That
-        // memory isn't allocated yet, so wait for it.
-        let chunk_events = events.len().min(self.max_events());
+        self.memory.charge_total(self.memory.bytes().max(events.held_bytes()));
+        // Publishing copies fields such as `kind` into each event of one chunk. Those copies aren't allocated
+        // yet, so wait until the memory budget has room for them.
+        let chunk_events = events.len().min(self.max_chunk_events());
         let field_bytes = self.envelope.field_bytes(chunk_events);
-        self.reserve(self.memory.bytes() + field_bytes).await
+        self.reserve_at_least(self.memory.bytes() + field_bytes).await
     }
 
     /// Returns the maximum number of events in a chunk, which is a quarter of what the stream's queue holds.
-    fn max_events(&self) -> usize {
+    fn max_chunk_events(&self) -> usize {
         self.hosted.pipeline.stream().ring_size() / 4
     }
 
     /// Returns the size of the events that are kept while the request waits for more data.
     fn kept_bytes(&self) -> usize {
-        self.held.iter().chain(&self.to_recheck).map(Events::held_bytes).sum()
+        self.held.iter().chain(&self.possibly_last_events).map(Events::held_bytes).sum()
     }
 
     /// Grows the request's memory to at least this size.
-    async fn reserve(&mut self, bytes: usize) -> Result<(), ApiError> {
-        self.memory.reserve(bytes.max(self.memory.bytes())).await
+    async fn reserve_at_least(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.memory.reserve_total(bytes.max(self.memory.bytes())).await
     }
 
-    /// Publishes the events that are held back, if there are any. `next` says what follows them.
-    async fn publish_held(&mut self, next: Option<Next>) -> Result<(), ApiError> {
+    /// Publishes the events that are held back, if there are any.
+    async fn publish_held(&mut self, followed_by: FollowedBy) -> Result<(), ApiError> {
         let Some(events) = self.held.take() else { return Ok(()) };
-        let max_events = self.max_events();
+        let max_events = self.max_chunk_events();
         let mut queued = Vec::new();
-        // While these events are queued, keep other requests from publishing with the same idempotency key.
-        let key_claim = self.envelope.claim(self.hosted).await;
-        let place = Place { before: self.published, previous: self.last.as_ref(), next };
+        // Until these events are in the queue, keep other requests from publishing with this idempotency key.
+        let key_claim = self.envelope.claim_idempotency_key(self.hosted).await;
+        let previous_receipt = self.last_receipt.as_ref();
+        let place = Place { earlier_events: self.published_events, previous_receipt, followed_by };
         let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut queued).await;
         drop(key_claim);
         // Even after a failure, some chunks may have been queued.
         self.pass_on_receipts(queued).await;
-        // If it is unknown what follows, these events may turn out to be the request's last. Keep them for
-        // `recheck_last_events`.
-        self.to_recheck = if next == Some(Next::Unknown) { Some(events) } else { None };
+        // Keep the events for `recheck_last_events`, in case they turn out to be the request's last.
+        self.possibly_last_events = if followed_by == FollowedBy::Unknown { Some(events) } else { None };
         result
     }
 
     /// Counts the queued chunks as published, and sends their receipts to `count_commits`.
     async fn pass_on_receipts(&mut self, queued: Vec<Sent>) {
         for sent in queued {
-            self.published += sent.events;
-            self.last = Some(sent.receipt.clone());
+            self.published_events += sent.events;
+            self.last_receipt = Some(sent.receipt.clone());
             // If the receiver is gone, the request has already failed.
-            let _ = self.receipts.send(sent).await;
+            let _ = self.receipt_sender.send(sent).await;
         }
     }
 }

@@ -77,7 +77,7 @@ fn with_fast_path(input: &[u8], chunk_bytes: usize) -> (Vec<Parsed>, Vec<u8>) {
 #[cfg_attr(not(feature = "_fuzzing"), expect(unreachable_pub, reason = "only the feature exports it"))]
 pub fn check_fast_path(input: &[u8]) {
     let in_one_packet = with_fast_path(input, input.len().max(1));
-    // The size is arbitrary. It depends on the input, so that a fuzzer tries many sizes.
+    // Derive the packet size from the input, so that a fuzzer tries many sizes. The 23 is arbitrary.
     let small_packet_bytes = 1 + input.len() % 23;
     let in_small_packets = with_fast_path(input, small_packet_bytes);
     assert_eq!(in_small_packets, in_one_packet);

@@ -14,15 +14,15 @@ const MAX_TURNS: u32 = 8;
 
 thread_local! {
     /// The number of requests that this thread has started. It is only a hint, because tasks can change threads.
-    static REQUESTS: Cell<u32> = const { Cell::new(0) };
+    static THREAD_REQUESTS: Cell<u32> = const { Cell::new(0) };
 }
 
 #[derive(Default)]
 pub(super) struct Gather {
-    /// The value of `REQUESTS` when this connection last read it.
-    seen: u32,
+    /// The value of `THREAD_REQUESTS` when this connection last read it.
+    last_seen_count: u32,
     /// Whether other connections had started requests when this one started its latest.
-    has_company: bool,
+    are_others_active: bool,
     /// Holds the sync back. Dropping it lets the sync start.
     delayed_sync: Option<Cork>,
     /// The number of turns for which that sync has been delayed.
@@ -39,30 +39,32 @@ impl Gather {
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         let may_delay_longer = self.delayed_sync.is_some() && self.turns < MAX_TURNS;
-        // Another turn is worthwhile only while the others keep starting requests.
+        // Each yield gives the other connections one turn. That pays only while they keep starting requests.
         if may_delay_longer && self.have_others_started() {
             self.turns += 1;
             wake_after_others(context);
             return Poll::Pending;
         }
-        // Let the delayed sync start, if there is one.
+        // Dropping `delayed_sync` lets the sync start.
         self.delayed_sync = None;
         self.advance_and_delay_sync(context, advance)
     }
 
-    /// Calls `advance`. If it publishes events and returns `Pending`, and other connections are active, the
-    /// sync of those events is delayed so that the others' events can share it. The task is woken after the
-    /// others have run, and `poll` then decides whether the sync may start.
+    /// Calls `advance`, which may publish events. If other connections are active, this may delay syncing
+    /// those events to the disk, so that one sync serves all connections. The task is woken after the other
+    /// connections have run, and `poll` then decides whether the sync may start.
     fn advance_and_delay_sync<T>(
         &mut self,
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        // `corked` holds back the sync of what `advance` publishes, until `delayed_sync` is dropped. Unless
-        // it is stored below, that happens when this function returns.
+        // `delayed_sync` is a guard: it holds back the sync of the events that `advance` publishes. Unless
+        // the guard is stored in `self`, it is dropped when this function returns, and the sync may start.
         let (polled, delayed_sync) = corked(|| advance(self, context));
-        if delayed_sync.is_some() && self.has_company && polled.is_pending() {
+        let waits_for_sync = delayed_sync.is_some() && polled.is_pending();
+        if waits_for_sync && self.are_others_active {
             self.delayed_sync = delayed_sync;
+            // `turns` counts how often the other connections get to run during this delay.
             self.turns = 1;
             wake_after_others(context);
         }
@@ -71,27 +73,29 @@ impl Gather {
 
     /// Counts a request that this connection has started, and notes whether other connections are active.
     pub(super) fn count_request(&mut self) {
-        self.has_company = self.have_others_started();
-        // `have_others_started` has set `seen` to the value of `REQUESTS`. Add this request to both, so that
-        // it isn't later mistaken for another connection's.
-        self.seen = self.seen.wrapping_add(1);
-        REQUESTS.set(self.seen);
+        // If the count has changed since this connection last saw it, another one has started a request.
+        let thread_requests = THREAD_REQUESTS.get();
+        self.are_others_active = thread_requests != self.last_seen_count;
+        // Add this request to both counts, so that it isn't later mistaken for another connection's.
+        self.last_seen_count = thread_requests.wrapping_add(1);
+        THREAD_REQUESTS.set(self.last_seen_count);
     }
 
     /// Whether the task should return `Pending` before it sends its responses, so that the other active
     /// connections can build theirs first. If so, this has already scheduled the task's next wake-up.
-    pub(super) fn gives_way(&self, context: &mut Context<'_>) -> bool {
-        if self.has_company {
+    pub(super) fn yield_if_others_active(&self, context: &mut Context<'_>) -> bool {
+        if self.are_others_active {
             wake_after_others(context);
         }
-        self.has_company
+        self.are_others_active
     }
 
-    /// Whether other connections have started requests since the last call. This updates `seen`.
+    /// Whether other connections have started requests since this one last looked. This updates
+    /// `last_seen_count`.
     fn have_others_started(&mut self) -> bool {
-        let before = self.seen;
-        self.seen = REQUESTS.get();
-        self.seen != before
+        let before = self.last_seen_count;
+        self.last_seen_count = THREAD_REQUESTS.get();
+        self.last_seen_count != before
     }
 }
 

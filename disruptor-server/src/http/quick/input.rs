@@ -26,23 +26,31 @@ pub(super) struct Parsed {
 
 /// The receiving side of a connection.
 pub(super) struct Input {
-    pub(super) read: BytesMut,
-    /// Whether `read` has no complete request.
-    pub(super) needs_more: bool,
+    pub(super) buffer: BytesMut,
+    /// Whether `buffer` has no complete request.
+    pub(super) needs_more_bytes: bool,
     /// A request that waits for the requests before it.
-    pub(super) next: Option<Parsed>,
-    enlarged: Option<Reservation>,
+    pub(super) parsed: Option<Parsed>,
+    large_buffer_memory: Option<Reservation>,
     /// Whether no more requests for the fast path will arrive.
     pub(super) has_ended: bool,
 }
 
 impl Input {
     pub(super) fn new() -> Self {
-        Self { read: BytesMut::new(), needs_more: true, next: None, enlarged: None, has_ended: false }
+        Self {
+            buffer: BytesMut::new(),
+            needs_more_bytes: true,
+            parsed: None,
+            large_buffer_memory: None,
+            has_ended: false,
+        }
     }
 
-    /// Reads from the socket, and returns whether bytes have arrived. If none have, either `has_ended` is now
-    /// true, or the task will be woken when bytes arrive. `is_idle` says that no request is in flight.
+    /// Reads from the socket into the buffer, and returns whether bytes have arrived. If none have,
+    /// either `has_ended` is now true, or the task will be woken when bytes arrive.
+    ///
+    /// `is_idle` says that no request is in flight. `account` is charged if the buffer must become large.
     pub(super) fn poll_read<S: AsyncRead + Unpin>(
         &mut self,
         stream: &mut S,
@@ -53,52 +61,52 @@ impl Input {
         if self.has_ended {
             return false;
         }
-        // `read` holds the beginning of a request. If that has outgrown one read, the memory budget must
-        // cover the larger buffer.
-        let needs_large_buffer = self.read.len() >= READ_BYTES;
-        if needs_large_buffer && !self.enlarge(account) {
+        // The buffer keeps an incomplete request. Once that has `READ_BYTES`, reserve memory to read more.
+        let needs_large_buffer = self.buffer.len() >= READ_BYTES;
+        if needs_large_buffer && !self.reserve_for_large_buffer(account) {
             // Leave the fast path. In hyper, the request can wait for memory, like any large request.
             self.has_ended = true;
             return false;
         }
-        // The body of a request in flight is a slice of this buffer's allocation, so `reserve` can't reuse
-        // that space. Ask for little room then, to avoid a new allocation.
-        self.read.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
-        let Poll::Ready(result) = pin!(stream.read_buf(&mut self.read)).poll(context) else { return false };
+        // While a request is in flight, its body still occupies a part of the buffer's allocation. Ask for
+        // only `MIN_READ_BYTES` in that case, to avoid a new allocation.
+        self.buffer.reserve(if is_idle { READ_BYTES } else { MIN_READ_BYTES });
+        let Poll::Ready(result) = pin!(stream.read_buf(&mut self.buffer)).poll(context) else { return false };
         self.has_ended = matches!(result, Ok(0) | Err(_));
         !self.has_ended
     }
 
-    /// Moves the first request to `next`, if it is complete. A request that doesn't suit the fast path stays
-    /// in the buffer, and ends the input.
+    /// Moves the first request from `buffer` to `parsed`, if it is complete. A request that the fast path
+    /// can't handle stays in `buffer` for hyper. In that case, `has_ended` is set, which stops the reading.
     pub(super) fn parse(&mut self) {
-        let before = self.read.len();
-        let taken = take_request(&mut self.read);
+        let bytes_before = self.buffer.len();
+        let taken = take_request(&mut self.buffer);
         self.has_ended = taken.is_err();
-        if let Ok(Some(request)) = taken {
-            self.next = Some(Parsed { request, bytes: before - self.read.len() });
-            // Any remaining bytes may be another complete request.
-            self.needs_more = self.read.is_empty();
-        } else {
+        let Ok(Some(request)) = taken else {
             // The request is incomplete, or doesn't suit the fast path.
-            self.next = None;
-            self.needs_more = true;
-        }
+            self.parsed = None;
+            self.needs_more_bytes = true;
+            return;
+        };
+        let request_bytes = bytes_before - self.buffer.len();
+        self.parsed = Some(Parsed { request, bytes: request_bytes });
+        // Any remaining bytes may be another complete request.
+        self.needs_more_bytes = self.buffer.is_empty();
     }
 
     /// Drops a request of this size from the buffer. The caller has already started it without `parse`.
     pub(super) fn skip(&mut self, bytes: usize) {
-        self.read.advance(bytes);
-        self.needs_more = self.read.is_empty();
+        self.buffer.advance(bytes);
+        self.needs_more_bytes = self.buffer.is_empty();
     }
 
     /// Reserves memory once for a buffer that holds the largest request. Returns false if the budget has no
     /// room.
-    fn enlarge(&mut self, account: impl Fn() -> Account) -> bool {
-        if self.enlarged.is_none() {
+    fn reserve_for_large_buffer(&mut self, account: impl Fn() -> Account) -> bool {
+        if self.large_buffer_memory.is_none() {
             // The buffer grows by doubling, so it can become twice as large as the request.
-            self.enlarged = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
+            self.large_buffer_memory = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
         }
-        self.enlarged.is_some()
+        self.large_buffer_memory.is_some()
     }
 }

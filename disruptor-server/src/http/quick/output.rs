@@ -31,7 +31,7 @@ impl Answer {
 }
 
 /// Reads the whole body of a response. A body of one chunk isn't copied.
-pub(super) async fn collect(response: Response) -> Answer {
+pub(super) async fn collect_body(response: Response) -> Answer {
     let (parts, mut body) = response.into_parts();
     let mut text = Bytes::new();
     while let Some(Ok(frame)) = body.frame().await {
@@ -50,7 +50,7 @@ pub(super) struct Output {
     date: Date,
     /// Whether the connection closes once the buffered responses are sent. If it is set before a `push`, that
     /// response says `connection: close`.
-    pub(super) is_last: bool,
+    pub(super) is_closing: bool,
 }
 
 impl Output {
@@ -98,8 +98,8 @@ impl Output {
         if status != StatusCode::NO_CONTENT {
             push_header("content-length", itoa::Buffer::new().format(text.len()).as_bytes());
         }
-        push_header("date", self.date.at(now).as_bytes());
-        if self.is_last {
+        push_header("date", self.date.current_text(now).as_bytes());
+        if self.is_closing {
             push_header("connection", b"close");
         }
         into.extend_from_slice(b"\r\n");
@@ -134,16 +134,16 @@ impl Output {
 #[derive(Default)]
 struct Date {
     text: String,
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
 impl Date {
     /// Returns the current date, from a cache. `now` only decides whether the cached text has expired.
-    fn at(&mut self, now: Instant) -> &str {
-        let has_expired = self.until.is_none_or(|until| until <= now);
+    fn current_text(&mut self, now: Instant) -> &str {
+        let has_expired = self.expires_at.is_none_or(|expiry| expiry <= now);
         if has_expired {
             self.text = httpdate::fmt_http_date(SystemTime::now());
-            self.until = Some(now + Duration::from_secs(1));
+            self.expires_at = Some(now + Duration::from_secs(1));
         }
         &self.text
     }

@@ -10,8 +10,8 @@ use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri};
 use bytes::{Buf, BytesMut};
 use httparse::Status;
 
-use crate::http::headers::{IDEMPOTENCY_KEY, wants_lines};
-use crate::http::target::{find_pipeline, find_route};
+use crate::http::headers::{IDEMPOTENCY_KEY, prefers_ndjson};
+use crate::http::target::{parse_publish_target, parse_service_target};
 
 /// The maximum size of a request on the fast path, including its head.
 pub(super) const MAX_REQUEST_BYTES: usize = 32 << 10;
@@ -44,7 +44,7 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     let headers = to_map(head.headers, &copy).ok_or(Unusual)?;
     // A client that asks for NDJSON gets its acknowledgements as a streamed response, which the fast path
     // can't send.
-    if wants_lines(&headers) {
+    if prefers_ndjson(&headers) {
         return Err(Unusual);
     }
     if read.len() < head_bytes + body_bytes {
@@ -62,9 +62,8 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
 #[inline]
 fn check_head(head: &httparse::Request<'_, '_>, head_bytes: usize) -> Result<usize, Unusual> {
     let path = head.path.unwrap_or_default();
-    // `find_pipeline` matches a publish request, and `find_route` a call or a query of a service. Neither
-    // matches a path with a query string.
-    let is_known = find_pipeline(path).is_some() || find_route(path).is_some();
+    // A path with a query string parses as neither target.
+    let is_known = parse_publish_target(path).is_some() || parse_service_target(path).is_some();
     let is_http_1_1 = head.version == Some(1);
     if head.method != Some("POST") || !is_http_1_1 || !is_known {
         return Err(Unusual);
@@ -115,8 +114,9 @@ fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
     let mut lengths =
         headers.iter().filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
     let digits = lengths.next()?.value;
+    let is_repeated = lengths.next().is_some();
     // Check the digits first, because `parse` would also accept a sign, as in `+2`.
-    if lengths.next().is_some() || !digits.iter().all(u8::is_ascii_digit) {
+    if is_repeated || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
     str::from_utf8(digits).ok()?.parse().ok()

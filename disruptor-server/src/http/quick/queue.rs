@@ -18,7 +18,7 @@ const MAX_REQUESTS: usize = 128;
 const MAX_BYTES: usize = 64 << 10;
 
 /// The memory of a request without its bytes: its future, its headers, and its response.
-const REQUEST_BYTES: usize = 8 << 10;
+const OVERHEAD_PER_REQUEST: usize = 8 << 10;
 
 /// Whether the newest request has its place in the log. That request's future sets the flag through a
 /// callback, while it is polled.
@@ -34,7 +34,7 @@ impl Logged {
     }
 
     pub(super) fn get(&self) -> bool {
-        // Relaxed: as above.
+        // Relaxed: only the connection's task uses the flag.
         self.flag.load(Ordering::Relaxed)
     }
 }
@@ -55,9 +55,11 @@ struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Returns true once the response is there.
+    /// Polls the request, unless it has finished. Returns whether it has its response.
     fn poll(&mut self, context: &mut Context<'_>) -> bool {
-        if let Some(Poll::Ready(response)) = self.future.as_mut().map(|it| it.as_mut().poll(context)) {
+        if let Some(future) = &mut self.future
+            && let Poll::Ready(response) = future.as_mut().poll(context)
+        {
             self.future = None;
             self.response = Some(response);
         }
@@ -74,54 +76,66 @@ impl<'a> Queue<'a> {
         self.requests.is_empty()
     }
 
-    /// Returns whether another request may start. If the newest request isn't in the log yet, this polls it
-    /// first, which is what moves it there.
-    pub(super) fn poll_turn(&mut self, context: &mut Context<'_>) -> bool {
-        // A request must not overtake the one before it.
-        if !self.poll_newest(context) {
+    /// Polls the newest request, and returns whether another request may start.
+    pub(super) fn poll_ready_for_next(&mut self, context: &mut Context<'_>) -> bool {
+        // Events must be stored in the order of their requests. So the newest request must have added its
+        // events to the pipeline, or have finished, before the next request starts.
+        let is_logged_or_finished = self.poll_newest(context);
+        if !is_logged_or_finished {
             return false;
         }
         self.requests.len() < MAX_REQUESTS && self.bytes < MAX_BYTES
     }
 
-    /// Polls the newest request, unless it is in the log. Returns true once it is in the log or has its
-    /// response, or if there is no request.
+    /// Polls the newest request, unless it is *logged*, which means that its events have their sequences.
+    /// Returns true if that request is logged or has its response, or if there is no request.
     fn poll_newest(&mut self, context: &mut Context<'_>) -> bool {
         let Some(newest) = self.requests.back_mut() else { return true };
         if self.is_newest_logged.get() {
             return true;
         }
         let has_response = newest.poll(context);
-        // The request's future sets the flag while it is polled, and may then still wait for its sync.
+        // Read `is_newest_logged` again, because the request may have set it during that poll.
         has_response || self.is_newest_logged.get()
     }
 
-    /// Whether several requests may be in flight at once. Tries to reserve the memory for that, unless it is
-    /// reserved already. The reservation stays until the queue is dropped.
-    pub(super) fn may_overlap(&mut self, account: impl FnOnce() -> Account) -> bool {
+    /// Reserves the memory for having several requests in flight, unless it is reserved already. Returns
+    /// false if the budget has no room. The reservation stays until the queue is dropped.
+    pub(super) fn reserve_for_overlap(&mut self, account: impl FnOnce() -> Account) -> bool {
         if self.memory.is_none() {
-            let bytes = MAX_REQUESTS * REQUEST_BYTES + 3 * MAX_BYTES;
+            let bytes = MAX_REQUESTS * OVERHEAD_PER_REQUEST + 3 * MAX_BYTES;
             self.memory = account().try_reserve(Use::Buffers, bytes);
         }
         self.memory.is_some()
     }
 
-    /// Whether the client has ever had several requests in flight. The memory is reserved only for that case,
-    /// and then stays reserved.
+    /// Whether the client has ever had several requests in flight.
     pub(super) fn has_overlapped(&self) -> bool {
+        // `memory` is reserved when two requests first overlap, and stays reserved.
         self.memory.is_some()
     }
 
-    /// Adds a request whose size is `bytes`. `is_logged` says that it is in the log already. Otherwise it
-    /// starts when the next [`poll_turn`](Self::poll_turn) polls its future.
-    pub(super) fn push(&mut self, future: BoxFuture<'a, Answer>, bytes: usize, is_logged: bool) {
-        self.is_newest_logged.set(is_logged);
+    /// Adds a request whose size is `bytes`. It starts when `poll_ready_for_next` polls its future.
+    pub(super) fn push_unpolled(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
+        self.is_newest_logged.set(false);
+        self.push(future, bytes);
+    }
+
+    /// Adds a request whose size is `bytes`, and which is in the log already.
+    pub(super) fn push_logged(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
+        self.is_newest_logged.set(true);
+        self.push(future, bytes);
+    }
+
+    fn push(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
         self.bytes += bytes;
         self.requests.push_back(Entry { future: Some(future), response: None, bytes });
     }
 
-    /// Returns the response to the oldest request, if it is ready. The requests behind it only wait for their
-    /// sync, so they need no polling until it is their turn.
+    /// Polls the oldest request. If its response is ready, removes the request and returns the response.
+    ///
+    /// Later requests needn't be polled here. `poll_ready_for_next` gets each of them into the log, and after
+    /// that they only wait for their events to be synced to the disk.
     pub(super) fn poll_response(&mut self, context: &mut Context<'_>) -> Option<Answer> {
         if !self.requests.front_mut()?.poll(context) {
             return None;

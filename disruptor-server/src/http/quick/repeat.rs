@@ -13,7 +13,7 @@ use std::time::Instant;
 use axum::response::IntoResponse;
 use futures_util::future::BoxFuture;
 
-use super::output::{Answer, collect};
+use super::output::{Answer, collect_body};
 use super::parse::MAX_HEADERS;
 use crate::app::{App, Policy};
 use crate::clients::Client;
@@ -22,7 +22,7 @@ use crate::http::guard::{self, Pass};
 use crate::http::idempotency::check_key;
 use crate::http::problem::ApiError;
 use crate::http::service;
-use crate::http::target::{Route, Target, find_route};
+use crate::http::target::{Route, Target, parse_service_target};
 use crate::traces;
 
 /// The effect of these headers depends only on their values and the settings, and they add nothing to a
@@ -46,7 +46,7 @@ const MAX_HEAD_BYTES: usize = 1 << 10;
 #[derive(Default)]
 pub(super) struct Repeats {
     /// The head of the newest request, which hasn't passed the checks yet.
-    proposed: Option<(Head, Arc<Policy>)>,
+    unchecked: Option<(Head, Arc<Policy>)>,
     checked: Option<(Head, Pass)>,
 }
 
@@ -58,39 +58,40 @@ pub(super) struct Repeated<'a> {
 }
 
 impl Repeats {
-    /// Returns the head of the call at the start of `read`, with the current settings, under which it will be
-    /// checked. Returns `None` if later calls with this head couldn't skip the checks.
+    /// Returns the HTTP head of the call at the start of `read`, and the settings with which the call will be
+    /// checked. Returns `None` if later calls with the same head must each go through all checks too.
     pub(super) fn head_of(app: &App, read: &[u8]) -> Option<(Head, Arc<Policy>)> {
         let head = Head::parse(read)?;
-        // A call that skips the checks would be missing from the log of requests and from the traces.
-        if app.logs() || traces::has_request_spans() {
+        // A call that skips the checks also skips request logging and tracing. So if either is on, no call
+        // may skip the checks.
+        if app.logs_requests() || traces::has_request_spans() {
             return None;
         }
         Some((head, app.settings()))
     }
 
-    /// Remembers the head of the request that goes through all checks next, until `confirm` says that it has
-    /// passed them. `None` means that this request can't serve as a model for later calls.
-    pub(super) fn propose(&mut self, head: Option<(Head, Arc<Policy>)>) {
-        self.proposed = head;
+    /// Remembers the HTTP head of the request that is about to be checked. Pass `None` if later requests with
+    /// the same head must not skip the checks.
+    pub(super) fn set_unchecked_head(&mut self, head: Option<(Head, Arc<Policy>)>) {
+        self.unchecked = head;
     }
 
-    /// Lets later calls with the head from `propose` skip the checks. Call this once the newest request has
-    /// been appended to the service's log on this server, which shows that it has passed all checks.
-    pub(super) fn confirm(&mut self) {
-        if let Some((head, policy)) = self.proposed.take() {
-            let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
-            // A `Pass` stores the result of the checks, such as who the caller is. `Pass::new` returns `None`
-            // if the credential has expired since the checks.
-            if let Some(pass) = Pass::new(policy, credential, &head.service) {
-                self.checked = Some((head, pass));
-            }
+    /// Moves the newest request's HTTP head from `unchecked` to `checked`, so that later calls with the same
+    /// head skip the checks. Use this only once that request is in the service's log on this server, which
+    /// proves that the request has passed all checks.
+    pub(super) fn mark_head_as_checked(&mut self) {
+        let Some((head, policy)) = self.unchecked.take() else { return };
+        let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
+        // A `Pass` stores the result of the checks, such as who the caller is. `Pass::new` returns `None` if
+        // the credential has expired since the checks.
+        if let Some(pass) = Pass::new(policy, credential, &head.service) {
+            self.checked = Some((head, pass));
         }
     }
 
-    /// Appends the call at the start of `read` to the service's log, if its head repeats one that has passed
-    /// the checks, and the service accepts it now. Returns `None` if the call wasn't appended, and must go
-    /// through the parser and all checks.
+    /// Tries to append the call at the start of `read` to the service's log. The call must have the same HTTP
+    /// head as an earlier call that has passed the checks, and the service must accept it at once. `None`
+    /// means that nothing was appended, so the call must go through the parser and all checks.
     pub(super) fn try_call<'a>(
         &mut self,
         app: &'a App,
@@ -104,29 +105,29 @@ impl Repeats {
             Some(key) => Some(check_key(key).ok()?),
             None => None,
         };
-        // The pass covers only the head, so each body must still be checked. The pass also becomes invalid
-        // once the settings have changed, or the caller's ticket has expired.
-        let may_skip_checks = is_small(body, &pass.policy) && needs_no_conversion(body) && pass.is_valid(app);
-        if !may_skip_checks {
+        let is_simple_body = is_small(body, &pass.policy) && needs_no_conversion(body);
+        // `pass` is the result of checking the earlier call's head. It is valid until the settings change or
+        // the caller's credential expires.
+        if !is_simple_body || !pass.is_valid(app) {
             return None;
         }
-        // The rate limit still applies. `admit` returns how many of the requests may proceed.
+        // The rate limit still applies. Ask `admit` for one request. It returns how many may proceed.
         let may_call = || guard::admit(&pass.policy, client, arrived, 1) == 1;
         let replied =
             service::try_call(app, &head.service, body, id, pass.caller.as_ref(), arrived, &may_call)?;
-        // Forget the head of an earlier request. `confirm` runs once the newest request is in the log, as
-        // this call now is, and would take that as proof that the earlier head has passed the checks.
-        self.proposed = None;
+        // Because this call has succeeded, `mark_head_as_checked` will trust any head in `unchecked`. But
+        // such a head is from an earlier request, which may have failed the checks. So forget that head.
+        self.unchecked = None;
         Some(Repeated { answer: Box::pin(await_answer(app, replied)), bytes })
     }
 }
 
-/// Waits for the service's reply, and returns it as an answer, whose status it counts.
+/// Waits for the service's reply, and returns it as an answer. Counts the answer's status in `app.counters`.
 async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, ApiError>>) -> Answer {
     let answer = match replied.await {
         Ok(text) => Answer::Json(text),
         // Box this future, so that the futures of all other calls stay small.
-        Err(failure) => Box::pin(collect(failure.into_response())).await,
+        Err(failure) => Box::pin(collect_body(failure.into_response())).await,
     };
     app.counters.count_answers(answer.status().as_u16(), 1);
     answer
@@ -135,8 +136,9 @@ async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, A
 /// Whether a body needs no reservation of memory, and is within the size limit for requests.
 #[inline]
 fn is_small(body: &[u8], policy: &Policy) -> bool {
-    // A body is in memory `COPIES` times. The connection's own reservation covers up to `FREE_BYTES`.
-    COPIES * body.len() <= FREE_BYTES && body.len() as u64 <= policy.limits.request.0
+    // A body is in memory `COPIES` times. Each connection has already reserved `FREE_BYTES`.
+    let needs_no_reservation = COPIES * body.len() <= FREE_BYTES;
+    needs_no_reservation && body.len() as u64 <= policy.limits.request.0
 }
 
 /// Whether a body begins like JSON in UTF-8, which reaches the service unchanged whatever its media type is.
@@ -193,7 +195,8 @@ impl Head {
         let mut fixed_start = 0;
         for (field, value_range) in &self.fields {
             let fixed_text = &self.text[fixed_start..value_range.start];
-            let (value, after_value) = split_value(rest.strip_prefix(fixed_text)?)?;
+            let after_fixed_text = rest.strip_prefix(fixed_text)?;
+            let (value, after_value) = split_value(after_fixed_text)?;
             match field {
                 Field::Key => key = Some(value),
                 Field::Length => length = parse_length(value),
@@ -203,7 +206,8 @@ impl Head {
         }
         let after_head = rest.strip_prefix(&self.text[fixed_start..])?;
         let head_bytes = read.len() - after_head.len();
-        let body = after_head.get(..length?)?;
+        let body_bytes = length?;
+        let body = after_head.get(..body_bytes)?;
         Some(Call { key, body, bytes: head_bytes + body.len() })
     }
 }
@@ -247,7 +251,7 @@ fn called_service(read: &[u8]) -> Option<&str> {
         return None;
     }
     let target = str::from_utf8(target).ok()?;
-    let Target { service, route: Route::Call } = find_route(target)? else { return None };
+    let Target { service, route: Route::Call } = parse_service_target(target)? else { return None };
     Some(service)
 }
 
@@ -269,7 +273,8 @@ fn find_fields(
         } else {
             return None;
         };
-        if header.value.is_empty() || fields.iter().any(|(known, _)| *known == field) {
+        let is_repeated = fields.iter().any(|(earlier, _)| *earlier == field);
+        if header.value.is_empty() || is_repeated {
             return None;
         }
         fields.push((field, range_of(header.value)));

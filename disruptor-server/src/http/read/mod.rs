@@ -31,7 +31,7 @@ use super::conditions::Volatile;
 use super::connection::Connection;
 use super::extract::{Count, Path, Query};
 use super::headers::{
-    INSTANCE, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json, wants_lines,
+    INSTANCE, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json, prefers_ndjson,
 };
 use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
@@ -163,17 +163,18 @@ pub(super) async fn read(
         super::upgrade::check(&handshake, &headers)?;
     }
     let is_websocket = handshake.is_ok();
+    // `frame` is the text around each event. A WebSocket needs none, because each event is its own message.
     let frame = if is_websocket { Frame::Nothing } else { choose_frame(&headers, &query) };
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
-    // A service's outputs are synced with a delay. Sync them now, so that a client that has a call's reply
-    // finds the call's outputs.
+    // If a service writes to this pipeline, its events become readable only after a delayed sync. Sync now,
+    // so that a client that already has the reply to a call also finds the events from that call.
     hosted.flush().await;
     let beginning = Beginning::find(&app, &pipeline, &hosted, &query, caller, &headers).await?;
     let consumer = open_consumer(&hosted, &query, beginning.sequence)?;
     let plan = ReadPlan::new(&hosted, &query, frame, beginning);
-    let reading = plan.start(&app, consumer, &connection, caller);
+    let reading = plan.reading(&app, consumer, &connection, caller);
     if let (Ok(_), Some(Extension(upgrade))) = (handshake, on_upgrade) {
         return Ok(socket::accept(&headers, upgrade, reading));
     }
@@ -188,7 +189,7 @@ pub(super) async fn read(
         Frame::Array => page::body(reading, plan.beginning.sequence..plan.end).await?,
         Frame::Lines | Frame::Nothing => plan.lines_body(reading, &headers),
     };
-    Ok(plan.with_headers(body, resume))
+    Ok(plan.response_with(body, resume))
 }
 
 /// Returns a consumer of the events that the query's `after` and `key` select, from the sequence `first` on.
@@ -214,26 +215,25 @@ struct ReadPlan<'a> {
 
 impl<'a> ReadPlan<'a> {
     fn new(hosted: &'a Hosted, query: &'a ReadQuery, frame: Frame, beginning: Beginning) -> Self {
-        // Browsers reconnect when an SSE stream ends, so SSE requests follow new events by default. So do
-        // WebSockets, whose frame is `Nothing`.
-        let follows = query.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing));
+        let is_websocket = frame == Frame::Nothing;
+        // Server-sent events follow new events by default, because a browser reconnects if their stream ends.
+        let follows_by_default = frame == Frame::ServerSent || is_websocket;
+        let follows = query.follow.unwrap_or(follows_by_default);
         let end = hosted.pipeline.stream().committed();
         Self { hosted, query, frame, beginning, end, follows }
     }
 
     /// Returns the `Reading` that serializes the consumer's events for this client.
-    fn start(&self, app: &Shared, consumer: Reader, connection: &Connection, caller: Caller) -> Reading {
+    fn reading(&self, app: &Shared, consumer: Reader, connection: &Connection, caller: Caller) -> Reading {
         let pipeline = &self.hosted.pipeline;
         let is_bare = self.query.bare.unwrap_or(false);
         let writer = Writer::new(self.frame, is_bare).converting(pipeline.output_as_json());
-        // The outlet is the reader's access to its socket and to the memory budget. Its buffers count against
-        // both the pipeline and the client's address.
-        let outlet =
-            Outlet::new(connection.clone(), pipeline.stream().memory().clone().with_client(caller.address));
+        // Charge the reader's buffers to both the pipeline and the client's address.
+        let account = pipeline.stream().memory().clone().with_client(caller.address);
+        let outlet = Outlet::new(connection.clone(), account);
         let until = if self.follows { None } else { Some(self.end) };
         let mut reading = Reading::new(app, self.hosted, consumer, writer, until, self.max_events(), outlet);
-        // A request that doesn't name its first event takes whatever retention has left.
-        if !self.beginning.is_named {
+        if !self.beginning.must_be_exact {
             reading.allow_later_start(self.beginning.sequence);
         }
         reading
@@ -247,10 +247,11 @@ impl<'a> ReadPlan<'a> {
 
     /// Returns a body of server-sent events. `resume` is the id of the event before the first requested one.
     fn server_sent_body(&self, reading: Reading, resume: LastEvent) -> Body {
-        // A browser reconnects with the last id that it has received. If it has none yet, send `resume`
-        // before any event. The exception is a `resume` whose event doesn't exist yet: at a reconnect, the
-        // server would reject that id as belonging to another pipeline.
-        let browser_has_id = self.beginning.last.is_some();
+        // A browser reconnects with the last id that it has received. If it has no id yet, start the body
+        // with a `greeting` that gives it `resume` as that id.
+        let browser_has_id = self.beginning.resumes_after.is_some();
+        // But the event that `resume` names must be committed. Otherwise the server would reject the id at a
+        // reconnect, as belonging to another pipeline.
         let sends_id = !browser_has_id && resume.sequence < self.hosted.pipeline.stream().committed();
         let greeting = if sends_id { Some(id_block(resume)) } else { None };
         // The heartbeat is a comment, which browsers ignore.
@@ -268,7 +269,7 @@ impl<'a> ReadPlan<'a> {
 
     /// Returns the response with this body. `resume` is the id with which the reader resumes if it receives
     /// no event.
-    fn with_headers(&self, body: Body, resume: LastEvent) -> Response {
+    fn response_with(&self, body: Body, resume: LastEvent) -> Response {
         let headers = [
             (CONTENT_TYPE, HeaderValue::from_static(media_type(self.frame))),
             (CACHE_CONTROL, HeaderValue::from_static("no-store")),
@@ -276,20 +277,23 @@ impl<'a> ReadPlan<'a> {
             (VARY, HeaderValue::from_static("accept")),
             UNBUFFERED,
         ];
-        // The `ETag` changes only with a new event. If the body can change sooner, `Volatile` prevents a 304.
+        // The `ETag` changes only with a new event, but some bodies change without one. The marker `Volatile`
+        // keeps the server from answering such a request with 304 Not Modified.
         let volatile = if self.may_change_without_new_event() { Some(Extension(Volatile)) } else { None };
         // The instance id tells this pipeline from earlier and later ones with the same name.
         let instance = self.hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
-        // The `ETag` names the pipeline's last event, which keeps changing during a response that follows.
+        // A response that follows new events has no `ETag`, because the pipeline's last event keeps changing.
         let tag = if self.follows { None } else { Some([self.etag_header()]) };
         (headers, instance, volatile, tag, body).into_response()
     }
 
     /// Whether the same request may get another response although the pipeline has no new event.
     fn may_change_without_new_event(&self) -> bool {
+        // With `after`, the response grows as that stage processes more of the existing events.
         let depends_on_stage = self.query.after.is_some();
-        // Once retention removes events, it moves the beginning of a request that names no first event.
-        let depends_on_retention = self.beginning.oldest > 0 && !self.beginning.is_named;
+        let has_removed_events = self.beginning.oldest > 0;
+        // A beginning that needn't be exact can move as retention removes more events.
+        let depends_on_retention = has_removed_events && !self.beginning.must_be_exact;
         depends_on_stage || depends_on_retention
     }
 
@@ -305,11 +309,11 @@ impl<'a> ReadPlan<'a> {
 
 /// Chooses the format of a response that isn't a WebSocket.
 fn choose_frame(headers: &HeaderMap, query: &ReadQuery) -> Frame {
-    // A page has an end, so it can't follow new events.
-    let offers_page = query.follow != Some(true);
-    if prefers_event_stream(headers, offers_page) {
+    // A JSON array must end, so it isn't offered to a client that follows new events.
+    let offers_array = query.follow != Some(true);
+    if prefers_event_stream(headers, offers_array) {
         Frame::ServerSent
-    } else if offers_page && prefers_json(headers) {
+    } else if offers_array && prefers_json(headers) {
         Frame::Array
     } else {
         Frame::Lines
@@ -329,7 +333,8 @@ fn media_type(frame: Frame) -> &'static str {
 /// in `Accept`.
 fn takes_heartbeats(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
-    !agent.starts_with(b"disruptor-client/") || wants_lines(headers)
+    let is_old_rust_client = agent.starts_with(b"disruptor-client/") && !prefers_ndjson(headers);
+    !is_old_rust_client
 }
 
 /// Returns the body of a response. An error is reported as the body's last line, because the status has
@@ -341,16 +346,18 @@ fn streamed_body(
     greeting: Option<String>,
     heartbeat: Option<&'static str>,
 ) -> Body {
-    // The state of this stream is the `Reading`, or `None` once the last part has been sent.
-    let parts = stream::unfold(Some(Box::new(reading)), move |reading| async move {
-        let mut reading = reading?;
+    // Each step yields a part and the next state: the `Reading`, or `None` once the last part has been sent.
+    let parts = stream::unfold(Some(Box::new(reading)), move |state| async move {
+        let mut reading = state?;
         let next = next_bytes(&mut reading, heartbeat).await;
-        match next {
-            ControlFlow::Continue(bytes) => Some((Ok(bytes), Some(reading))),
-            ControlFlow::Break(end) => last_part(end, &reading, frame).map(|part| (part, None)),
-        }
+        let (part, next_state) = match next {
+            ControlFlow::Continue(bytes) => (Ok(bytes), Some(reading)),
+            ControlFlow::Break(end) => (last_part(end, &reading, frame)?, None),
+        };
+        Some((part, next_state))
     });
-    Body::from_stream(stream::iter(greeting.map(Bytes::from).map(Ok)).chain(parts))
+    let greeting_part = greeting.map(|text| Ok(Bytes::from(text)));
+    Body::from_stream(stream::iter(greeting_part).chain(parts))
 }
 
 /// Waits for the next bytes of a body, which are events or the `heartbeat`, or for the end of reading.
@@ -368,13 +375,15 @@ async fn next_bytes(reading: &mut Reading, heartbeat: Option<&'static str>) -> C
     }
 }
 
-/// Returns what follows the events of a body after reading has ended, if anything.
+/// Returns the end of a body once reading has ended: a line that reports a failure, or an I/O error that
+/// aborts the connection. Returns `None` if the body simply ends after its last event.
 fn last_part(end: End, reading: &Reading, frame: Frame) -> Option<io::Result<Bytes>> {
     if reading.is_within_event() {
         // Abort the connection, so that the client doesn't mistake the partial line for a complete response.
         return Some(Err(io::Error::from(io::ErrorKind::UnexpectedEof)));
     }
-    let mut line = final_failure(end, reading.follows())?.to_line();
+    let failure = final_failure(end, reading.follows())?;
+    let mut line = failure.to_line();
     if frame == Frame::ServerSent {
         line = format!("event: problem\ndata: {line}\n");
     }
@@ -383,8 +392,8 @@ fn last_part(end: End, reading: &Reading, frame: Frame) -> Option<io::Result<Byt
 
 /// Returns the error with which a response ends, if any.
 ///
-/// A reader that follows new events reconnects after any end, so it needs no error if the server stops or the
-/// pipeline closes. Any other reader does: without an error, it would assume that it has all events.
+/// A reader that `follows` new events reconnects after any end, so it needs no error if the server stops or
+/// the pipeline closes. Any other reader needs the error, or it would assume that it has all events.
 fn final_failure(end: End, follows: bool) -> Option<ApiError> {
     match end {
         End::Complete => None,

@@ -1,7 +1,7 @@
 //! Limits a reader to sending what its socket can accept, and to buffering what the memory budget allows.
 //!
 //! A *reader* sends a pipeline's events to one client, in *chunks*. Between two chunks it may keep its
-//! buffers, if it has reserved memory for them. Its *turn* is the time for which it holds that reservation.
+//! buffers, if it has reserved memory for them.
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
@@ -33,26 +33,26 @@ pub(super) struct Outlet {
     reservation: Reservation,
     reserved_at: Instant,
     /// The size of the buffers that the reader had to free because the budget had no room.
-    wanted: usize,
+    awaited_bytes: usize,
 }
 
 impl Outlet {
     pub(super) fn new(connection: Connection, account: Account) -> Self {
         let reservation = account.empty(Use::Readers);
-        Self { connection, room: 0, reservation, reserved_at: Instant::now(), wanted: 0 }
+        Self { connection, room: 0, reservation, reserved_at: Instant::now(), awaited_bytes: 0 }
     }
 
     /// Returns the number of bytes that the reader may send now, which is 0 while it has to wait for memory.
     pub(super) fn room(&self) -> usize {
-        if self.wanted == 0 { self.room } else { 0 }
+        if self.awaited_bytes == 0 { self.room } else { 0 }
     }
 
     /// Records that the reader has sent this many bytes, which leaves less room in the socket.
-    pub(super) fn spend(&mut self, bytes: usize) {
+    pub(super) fn record_sent(&mut self, bytes: usize) {
         self.room = self.room.saturating_sub(bytes);
     }
 
-    /// Whether the reader must [wait for its socket](Self::wait_for_socket).
+    /// Whether the reader must [wait for its socket](Self::wait_for_room).
     pub(super) fn is_full(&self) -> bool {
         self.room == 0
     }
@@ -60,14 +60,14 @@ impl Outlet {
     /// Returns a future that waits until the socket accepts more data. The future's output is the number of
     /// bytes to pass to [`set_room`](Self::set_room). The more connections there are, the less data each
     /// connection may queue in the kernel.
-    pub(super) fn wait_for_socket(&self) -> impl Future<Output = usize> + Unpin + use<> {
+    pub(super) fn wait_for_room(&self) -> impl Future<Output = usize> + Unpin + use<> {
         let account = self.reservation.account();
         let socket = self.connection.socket().clone();
         let allowed_bytes = account.share(Use::Connections);
-        let used_bytes = account.used(Use::Connections).max(1);
-        // `headroom` is how many times the memory of all connections fits into their budget. If they use a
-        // tenth of it, each may queue ten times the minimum.
-        let headroom = allowed_bytes / used_bytes;
+        let used_bytes = account.used(Use::Connections);
+        // For example, if all connections together use a tenth of `allowed_bytes`, `headroom` is 10, and each
+        // may queue ten times `MIN_SEND_BYTES`. `max(1)` avoids a division by zero.
+        let headroom = allowed_bytes / used_bytes.max(1);
         let max_bytes = headroom.saturating_mul(MIN_SEND_BYTES).clamp(MIN_SEND_BYTES, MAX_SEND_BYTES);
         poll_fn(move |context| socket.poll_room(context, max_bytes))
     }
@@ -76,36 +76,36 @@ impl Outlet {
         self.room = bytes;
     }
 
-    /// If `keep` has failed to reserve memory, waits for that memory for up to `MEMORY_TIMEOUT`. Afterwards
+    /// If a reservation for buffers has failed, waits for that memory for up to `MEMORY_TIMEOUT`. Afterwards
     /// the reader may send again, even without the reservation.
     pub(super) async fn wait_for_memory(&mut self) {
-        if self.wanted > 0 {
-            let _ = tokio::time::timeout(MEMORY_TIMEOUT, self.reservation.resize_async(self.wanted)).await;
-            self.wanted = 0;
+        if self.awaited_bytes > 0 {
+            let _ =
+                tokio::time::timeout(MEMORY_TIMEOUT, self.reservation.resize_async(self.awaited_bytes)).await;
+            self.awaited_bytes = 0;
             self.reserved_at = Instant::now();
         }
     }
 
-    /// Reserves memory for the buffers that the reader keeps until its next chunk. Returns false if the
-    /// budget has no room, or if this reader's turn is over. The reader must then free its buffers, and call
-    /// `wait_for_memory` before it sends more.
-    pub(super) fn keep(&mut self, bytes: usize) -> bool {
+    /// Reserves `bytes` of memory, so that the reader may keep its buffers until it sends again. Returns
+    /// false if the budget has no room, or if this reader has held its memory for too long while others wait.
+    /// The reader must then free its buffers, and call `wait_for_memory` before it sends more.
+    pub(super) fn try_reserve_buffers(&mut self, bytes: usize) -> bool {
         if bytes <= MAX_UNRESERVED_BYTES {
-            self.release();
+            self.release_reservation();
             return true;
         }
-        let begins_turn = self.reservation.bytes() == 0;
-        if begins_turn {
+        let is_new_reservation = self.reservation.bytes() == 0;
+        if is_new_reservation {
             self.reserved_at = Instant::now();
         }
-        // While other readers wait for memory, a turn ends after `KEEP_TIMEOUT`.
         let must_yield = self.reserved_at.elapsed() >= KEEP_TIMEOUT && self.is_contended();
-        let is_kept = !must_yield && self.reservation.try_resize(bytes);
-        if !is_kept {
+        let is_reserved = !must_yield && self.reservation.try_resize(bytes);
+        if !is_reserved {
             // `wait_for_memory` will ask for this much.
-            self.wanted = bytes;
+            self.awaited_bytes = bytes;
         }
-        is_kept
+        is_reserved
     }
 
     /// Whether any reader is waiting for memory.
@@ -116,12 +116,12 @@ impl Outlet {
     /// Called when a reader starts to wait for events or for its socket. Returns how long the reader may keep
     /// its buffers. Returns `None` if it must free them now, because it has no reservation or other readers
     /// are waiting for memory.
-    pub(super) fn keep_timeout(&self) -> Option<Duration> {
+    pub(super) fn time_to_keep_buffers(&self) -> Option<Duration> {
         if self.reservation.bytes() > 0 && !self.is_contended() { Some(KEEP_TIMEOUT) } else { None }
     }
 
     /// Records that the reader has freed its buffers.
-    pub(super) fn release(&mut self) {
+    pub(super) fn release_reservation(&mut self) {
         self.reservation.resize(0);
     }
 }

@@ -49,15 +49,20 @@ impl Page {
         }
     }
 
-    /// Returns the last part of the page after reading has ended. If reading has ended early, the page is cut
-    /// short after its last event, and the cause isn't reported. The cause is returned as an error only if
-    /// the page has no event yet, or is in the middle of one.
+    /// Returns the text that closes the page. `end` says why reading has stopped. Fails only if reading has
+    /// stopped early, and the page has no event yet or is in the middle of one.
     fn close_after(&mut self, end: End) -> Result<Bytes, ApiError> {
-        let has_reached_limit = self.reading.has_reached_limit();
         let ends_with_whole_event = self.event_bytes > 0 && !self.reading.is_within_event();
         match end {
-            End::Complete => Ok(self.close(has_reached_limit)),
-            _ if ends_with_whole_event => Ok(self.close(true)),
+            End::Complete => {
+                let is_cut_short = self.reading.has_reached_limit();
+                Ok(self.close(is_cut_short))
+            }
+            // Reading has stopped early, but the page is valid as it is, so don't report the cause.
+            _ if ends_with_whole_event => {
+                let is_cut_short = true;
+                Ok(self.close(is_cut_short))
+            }
             End::Gone(failure) | End::Failed(failure) => Err(failure),
             End::Stopping | End::Closed => Err(ApiError::later("the pipeline was closed during the request")),
         }

@@ -34,6 +34,12 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
 /// A chunk may exceed its limit by this much, so that small events are never split.
 const SLACK_BYTES: usize = 4 << 10;
 
+/// A chunk's buffer gets this much more capacity than the previous chunk needed.
+const CAPACITY_MARGIN_BYTES: usize = SLACK_BYTES / 4;
+
+/// Makes `fill` write exactly one event: it writes only whole events, and stops once it has this many bytes.
+const ENOUGH_FOR_ONE_EVENT: usize = 1;
+
 /// What a reader gets next.
 pub(super) enum Step {
     /// A chunk of the serialized events. A large event is split across several chunks.
@@ -56,6 +62,14 @@ pub(super) enum End {
     /// Retention or a deletion has removed the next event.
     Gone(ApiError),
     Failed(ApiError),
+}
+
+impl End {
+    fn deleted() -> Self {
+        let failure =
+            ApiError::new(StatusCode::GONE, "the pipeline was deleted").code(Code::PipelineReplaced);
+        Self::Gone(failure.help("if it is created again, read it from its first event"))
+    }
 }
 
 /// An event of which only the beginning has been sent.
@@ -104,14 +118,14 @@ pub(super) struct Reading {
     outlet: Outlet,
     partial: Option<Partial>,
     /// The capacity for the next chunk, which is probably as large as the last one.
-    capacity: usize,
+    next_chunk_capacity: usize,
     filter_permits: Arc<Semaphore>,
     /// Where reading begins, if the client wants whatever is retained instead of a certain event.
-    movable_start: Option<Sequence>,
+    skippable_start: Option<Sequence>,
     /// Where reading ends, unless it follows new events.
     until: Option<Sequence>,
     /// The number of events that may still be sent.
-    left: u64,
+    events_left: u64,
     /// Why reading ended. This is delivered after the buffered events.
     end: Option<End>,
     stops: watch::Receiver<bool>,
@@ -134,7 +148,9 @@ impl Reading {
         limit: u64,
         outlet: Outlet,
     ) -> Self {
-        let mut ticks = interval_at(Instant::now() + HEARTBEAT / 2, HEARTBEAT / 2);
+        // A heartbeat is sent only after a whole tick without data, so tick twice in each `HEARTBEAT`.
+        let tick_period = HEARTBEAT / 2;
+        let mut ticks = interval_at(Instant::now() + tick_period, tick_period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let stops = app.stops();
         let deletion = hosted.deletion.clone();
@@ -145,11 +161,11 @@ impl Reading {
             writer,
             outlet,
             partial: None,
-            capacity: 0,
+            next_chunk_capacity: 0,
             filter_permits: Arc::clone(&app.filtering),
-            movable_start: None,
+            skippable_start: None,
             until,
-            left: limit,
+            events_left: limit,
             end: None,
             stops: app.stops(),
             instance: hosted.instance,
@@ -162,7 +178,7 @@ impl Reading {
     /// Makes the reader skip to the oldest retained event, instead of failing, if retention removes `start`
     /// before it is read. `start` is the sequence at which reading begins.
     pub(super) fn allow_later_start(&mut self, start: Sequence) {
-        self.movable_start = Some(start);
+        self.skippable_start = Some(start);
     }
 
     /// Returns a receiver whose value becomes true when the server stops.
@@ -181,7 +197,7 @@ impl Reading {
     }
 
     pub(super) fn has_reached_limit(&self) -> bool {
-        self.left == 0
+        self.events_left == 0
     }
 
     /// Whether the client has received only the beginning of an event.
@@ -200,8 +216,8 @@ impl Reading {
             }
             // This waits only if the last step couldn't reserve memory for its buffers.
             self.outlet.wait_for_memory().await;
-            let permit = if self.must_filter() { self.wait_to_filter().await } else { None };
-            if let Some(step) = self.step(max_bytes, permit) {
+            let permit = if self.next_step_may_block() { self.wait_for_permit().await } else { None };
+            if let Some(step) = self.ready_step(max_bytes, permit) {
                 return step;
             }
             if let Some(step) = self.wait_for_events().await {
@@ -212,30 +228,34 @@ impl Reading {
 
     /// Returns the next step if it is ready without waiting.
     pub(super) fn try_next(&mut self, max_bytes: usize) -> Option<Step> {
-        // There is no room while the reader must wait for its socket or for memory. A pending `end` is left
-        // for `next` to deliver.
-        if self.outlet.room() == 0 || self.end.is_some() {
+        let must_wait_for_socket_or_memory = self.outlet.room() == 0;
+        // If reading has ended, leave it to `Self::next` to report that.
+        if must_wait_for_socket_or_memory || self.end.is_some() {
             return None;
         }
-        if !self.must_filter() {
-            return self.step(max_bytes, None);
+        if !self.next_step_may_block() {
+            return self.ready_step(max_bytes, None);
         }
         let Ok(permit) = Arc::clone(&self.filter_permits).try_acquire_owned() else { return None };
-        self.step(max_bytes, Some(permit))
+        self.ready_step(max_bytes, Some(permit))
     }
 
     /// Whether the next step may block its thread, by running filters or by waiting for the key index. Such a
     /// step needs a permit from `filter_permits`.
-    fn must_filter(&self) -> bool {
-        // The buffered rest of an event is sent without the consumer.
-        let has_buffered_rest = self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty());
-        self.consumer.may_block() && !has_buffered_rest
+    fn next_step_may_block(&self) -> bool {
+        // If the unsent rest of an event is in memory, the step only sends that, and doesn't use `consumer`.
+        self.consumer.may_block() && !self.has_buffered_rest()
     }
 
-    /// Waits for a permit to run filters, because each reader that filters blocks a thread. Returns `None`
-    /// only if the semaphore is closed.
-    async fn wait_to_filter(&mut self) -> Option<OwnedSemaphorePermit> {
-        self.wait(Box::pin(Arc::clone(&self.filter_permits).acquire_owned())).await.ok()
+    /// Whether the unsent rest of a partly sent event is in memory.
+    fn has_buffered_rest(&self) -> bool {
+        self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty())
+    }
+
+    /// Waits for a permit to block a thread, as running filters does. The permits limit how many readers
+    /// block threads at once. Returns `None` only if the semaphore is closed.
+    async fn wait_for_permit(&mut self) -> Option<OwnedSemaphorePermit> {
+        self.wait_freeing_buffers(Box::pin(Arc::clone(&self.filter_permits).acquire_owned())).await.ok()
     }
 
     /// Waits until the socket accepts more data, and records how much in the outlet.
@@ -243,22 +263,21 @@ impl Reading {
         // Yield first, so that hyper writes the earlier chunks to the socket. Otherwise the socket's free
         // space wouldn't account for those chunks.
         tokio::task::yield_now().await;
-        let room = self.wait(self.outlet.wait_for_socket()).await;
+        let room = self.wait_freeing_buffers(self.outlet.wait_for_room()).await;
         self.outlet.set_room(room);
     }
 
-    /// Awaits a future, and frees the reader's buffers if that takes long. While the future is pending, the
-    /// reader keeps its buffers for up to `keep_timeout`, or not at all if that is `None`.
-    async fn wait<T>(&mut self, mut future: impl Future<Output = T> + Unpin) -> T {
+    /// Awaits a future, and frees the reader's buffers if that takes longer than it may keep them.
+    async fn wait_freeing_buffers<T>(&mut self, mut future: impl Future<Output = T> + Unpin) -> T {
         if let Some(result) = (&mut future).now_or_never() {
             return result;
         }
-        if let Some(limit) = self.outlet.keep_timeout()
+        if let Some(limit) = self.outlet.time_to_keep_buffers()
             && let Ok(result) = timeout(limit, &mut future).await
         {
             return result;
         }
-        self.release();
+        self.free_buffers();
         future.await
     }
 
@@ -268,12 +287,12 @@ impl Reading {
         match self.wait_for_wake_up().await {
             WakeUp::Consumer(Ok(true)) => None,
             // No more events will arrive.
-            WakeUp::Consumer(Ok(false)) => Some(Step::End(self.explain(None))),
-            WakeUp::Consumer(Err(error)) => Some(Step::End(self.explain(Some(error)))),
+            WakeUp::Consumer(Ok(false)) => Some(Step::End(self.deleted_or_closed())),
+            WakeUp::Consumer(Err(error)) => Some(Step::End(self.end_for_error(error))),
             WakeUp::Stopping => Some(Step::End(End::Stopping)),
             WakeUp::Tick => self.handle_tick(),
             WakeUp::BuffersExpired => {
-                self.release();
+                self.free_buffers();
                 None
             }
         }
@@ -282,17 +301,17 @@ impl Reading {
     /// Waits for whichever `WakeUp` comes first. If the reader may not keep its buffers while it waits, this
     /// frees them first.
     async fn wait_for_wake_up(&mut self) -> WakeUp {
-        let keep_timeout = self.outlet.keep_timeout();
-        if keep_timeout.is_none() {
-            self.release();
+        let keep_time = self.outlet.time_to_keep_buffers();
+        if keep_time.is_none() {
+            self.free_buffers();
         }
-        // Without a `keep_timeout`, the last branch below is disabled, so the default duration is never used.
-        let expired = async { tokio::time::sleep(keep_timeout.unwrap_or_default()).await };
+        // Without a `keep_time`, the last branch below is disabled, so the default duration is never used.
+        let expired = async { tokio::time::sleep(keep_time.unwrap_or_default()).await };
         tokio::select! {
             ready = self.consumer.wait_async() => WakeUp::Consumer(ready),
             _ = self.stops.wait_for(|stops| *stops) => WakeUp::Stopping,
             _ = self.ticks.tick() => WakeUp::Tick,
-            () = expired, if keep_timeout.is_some() => WakeUp::BuffersExpired,
+            () = expired, if keep_time.is_some() => WakeUp::BuffersExpired,
         }
     }
 
@@ -309,39 +328,43 @@ impl Reading {
     }
 
     /// Frees all buffers. If they held the unsent rest of an event, the consumer moves back by one event, so
-    /// that `serialize_rest` can serialize that event again.
-    fn release(&mut self) {
-        let must_repeat = self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty());
+    /// that the event can be serialized again.
+    fn free_buffers(&mut self) {
+        let must_repeat_event = self.has_buffered_rest();
         if let Some(partial) = &mut self.partial {
             partial.rest = Bytes::new();
         }
-        if must_repeat {
-            // The event has counted against the limit already, and will count again when it is repeated.
-            self.left += 1;
+        if must_repeat_event {
+            // Serializing the event again will subtract it from `events_left` a second time, so add it back.
+            self.events_left += 1;
         }
-        self.consumer.release_memory(must_repeat);
-        self.outlet.release();
+        self.consumer.release_memory(must_repeat_event);
+        self.outlet.release_reservation();
     }
 
     /// Returns a chunk of the available events, or the end of reading, or `None` if there is nothing to send
-    /// now. It doesn't wait for new events. The caller passes a `permit` if `must_filter` is true.
-    fn step(&mut self, max_bytes: usize, permit: Option<OwnedSemaphorePermit>) -> Option<Step> {
+    /// now. It doesn't wait for new events. Pass a `permit` if reading may block the thread, as filters do.
+    fn ready_step(&mut self, max_bytes: usize, permit: Option<OwnedSemaphorePermit>) -> Option<Step> {
         let max_bytes = max_bytes.min(self.outlet.room());
-        // Filters may run for a while, so let tokio move this worker's other requests to another thread.
         let bytes = match permit {
+            // This may block, so let tokio move this thread's other tasks to another thread.
+            // `_permit` is held until the chunk is ready.
             Some(_permit) => tokio::task::block_in_place(|| self.take_chunk(max_bytes)),
             None => self.take_chunk(max_bytes),
         };
         if bytes.is_empty() {
             return self.end.take().map(Step::End);
         }
-        self.outlet.spend(bytes.len());
-        // Reserve memory for the buffers that the reader keeps until its next step, or else free them. The
-        // buffer of a partly sent event stays allocated as a whole, so its sent bytes count too.
-        let partial_bytes = self.partial.as_ref().map_or(0, |it| it.sent_bytes + it.rest.len());
-        let may_keep_buffers = self.outlet.keep(self.consumer.held_bytes() + partial_bytes);
-        if !may_keep_buffers {
-            self.release();
+        self.outlet.record_sent(bytes.len());
+        // Reserve memory for the buffers that remain after this chunk, or else free them. A partly sent event
+        // stays allocated as a whole, so its sent bytes count too.
+        let partial_bytes = match &self.partial {
+            Some(partial) => partial.sent_bytes + partial.rest.len(),
+            None => 0,
+        };
+        let kept_bytes = self.consumer.held_bytes() + partial_bytes;
+        if !self.outlet.try_reserve_buffers(kept_bytes) {
+            self.free_buffers();
         }
         self.has_sent_since_tick = true;
         Some(Step::Events { bytes, ends_event: self.partial.is_none() })
@@ -358,14 +381,14 @@ impl Reading {
     /// Serializes the next events, and returns them as a chunk. If the chunk would be much larger than
     /// `max_bytes`, its last event is split.
     fn begin_events(&mut self, max_bytes: usize) -> Bytes {
-        let mut buffer = BytesMut::with_capacity(self.capacity);
+        let mut buffer = BytesMut::with_capacity(self.next_chunk_capacity);
+        // On a WebSocket, each event is a message of its own, so the writer puts no frame around it.
         let is_websocket = self.writer.frame() == Frame::Nothing;
-        // A WebSocket message carries exactly one event. `fill` writes only whole events, and stops once it
-        // has the wanted bytes, so asking for one byte gives one event.
-        let wanted_bytes = if is_websocket { 1 } else { max_bytes };
+        let wanted_bytes = if is_websocket { ENOUGH_FOR_ONE_EVENT } else { max_bytes };
         let last = self.fill(&mut buffer, wanted_bytes);
-        // Expect the next chunk to be as large as this one, plus a small margin.
-        self.capacity = if buffer.is_empty() { 0 } else { buffer.len().min(max_bytes) + SLACK_BYTES / 4 };
+        // Expect the next chunk to be about as large as this one.
+        let expected_bytes = buffer.len().min(max_bytes);
+        self.next_chunk_capacity = if buffer.is_empty() { 0 } else { expected_bytes + CAPACITY_MARGIN_BYTES };
         let is_too_large = buffer.len() > max_bytes + SLACK_BYTES;
         match last {
             Some(last) if is_too_large => self.split_last_event(buffer, last, max_bytes),
@@ -404,19 +427,19 @@ impl Reading {
         bytes
     }
 
-    /// Serializes a partly sent event again, and returns the part that hasn't been sent. Returns `None` if
-    /// that isn't possible, for now or for good.
+    /// Recreates the unsent part of a partly sent event, after `free_buffers` has dropped it. Returns `None`
+    /// if that fails, and also sets `self.end` if the failure is permanent.
     fn serialize_rest(&mut self, partial: &Partial) -> Option<Bytes> {
         let mut buffer = BytesMut::new();
-        // `release` has moved the consumer back to this event. `fill` writes only whole events, so asking for
-        // one byte gives exactly this event.
-        let written = self.fill(&mut buffer, 1);
+        // `free_buffers` has moved the consumer back by one event, so the same event should come next.
+        let written = self.fill(&mut buffer, ENOUGH_FOR_ONE_EVENT);
         if self.consumer.is_busy() {
             // The consumer was interrupted before it had the event, for example in a filter. A later step
             // tries again.
             return None;
         }
-        let is_same_event = written.is_some_and(|it| it.sequence == partial.sequence && it.offset == 0);
+        let is_same_event =
+            written.is_some_and(|event| event.sequence == partial.sequence && event.offset == 0);
         let has_unsent_bytes = buffer.len() > partial.sent_bytes;
         if is_same_event && has_unsent_bytes {
             return Some(buffer.freeze().slice(partial.sent_bytes..));
@@ -458,41 +481,40 @@ impl Reading {
         let event = match self.consumer.poll() {
             Ok(Polled::Event(event)) => event,
             Ok(Polled::Empty) if follows => return Attempt::NoEventYet,
-            // A reader that doesn't follow ends here, even before `until`. That happens if it reads behind a
-            // stage (the query's `after`), and that stage hasn't reached the end of the stream yet.
+            // A client that doesn't follow new events is done, even if it hasn't reached `self.until`. That
+            // happens if it reads only the events that some stage has handled, and that stage lags behind.
             Ok(Polled::Empty) => return Attempt::Ended(End::Complete),
             // `Busy` means that the poll was interrupted, and should be repeated. But once a deletion has
             // begun, a long-running filter is interrupted every time, so reading must end.
-            Ok(Polled::Busy) if self.deletion.has_begun() => return Attempt::Ended(self.explain(None)),
+            Ok(Polled::Busy) if self.deletion.has_begun() => return Attempt::Ended(self.deleted_or_closed()),
             Ok(Polled::Busy) => return Attempt::NoEventYet,
             Err(error) => return self.skip_or_end(error),
         };
-        // Once the client has an event, skipping a later one would leave a gap. So from now on, `skip_or_end`
-        // must end reading if retention removes the next event.
-        self.movable_start = None;
+        // Once the client has an event, skipping a later one would leave a gap.
+        self.skippable_start = None;
         let mut written = Written { sequence: event.sequence, offset: buffer.len(), id: None };
         if self.writer.frame() == Frame::ServerSent {
             let time = Some(event.time());
             written.id = Some(LastEvent { sequence: event.sequence, time, instance: self.instance });
         }
         self.writer.write(&event, buffer);
-        self.left -= 1;
+        self.events_left -= 1;
         Attempt::Wrote(written)
     }
 
-    /// Handles an error of the consumer. If retention has removed the event at which reading was to begin,
-    /// and `allow_later_start` was called, this skips to the oldest event. Any other error ends reading.
+    /// Handles an error of the consumer, which usually ends reading. The exception is that retention has
+    /// removed the event at `skippable_start`. Reading then starts at the oldest retained event instead.
     fn skip_or_end(&mut self, error: ConsumeError) -> Attempt {
         match error {
-            ConsumeError::Gone { wanted, first: oldest } if self.movable_start == Some(wanted) => {
+            ConsumeError::Gone { wanted, first: oldest } if self.skippable_start == Some(wanted) => {
                 // Retention may remove `oldest` too before it is read, so allow another skip.
-                self.movable_start = Some(oldest);
+                self.skippable_start = Some(oldest);
                 match self.consumer.skip_to(oldest) {
                     Ok(()) => Attempt::Skipped,
                     Err(error) => Attempt::Ended(End::Failed(error.into())),
                 }
             }
-            other => Attempt::Ended(self.explain(Some(other))),
+            other => Attempt::Ended(self.end_for_error(other)),
         }
     }
 
@@ -501,26 +523,28 @@ impl Reading {
         self.has_reached_limit() || self.until.is_some_and(|until| self.consumer.next_sequence() >= until)
     }
 
-    /// Returns why reading ends. `error` is `None` if the consumer has no more events, or was interrupted.
-    fn explain(&self, error: Option<ConsumeError>) -> End {
+    /// Returns why reading ends if the consumer has no more events, or was interrupted.
+    fn deleted_or_closed(&self) -> End {
+        if self.deletion.has_begun() { End::deleted() } else { End::Closed }
+    }
+
+    /// Returns why reading ends after an error of the consumer.
+    fn end_for_error(&self, error: ConsumeError) -> End {
         if self.deletion.has_begun() {
-            let failure =
-                ApiError::new(StatusCode::GONE, "the pipeline was deleted").code(Code::PipelineReplaced);
-            return End::Gone(failure.help("if it is created again, read it from its first event"));
+            return End::deleted();
         }
         match error {
-            None => End::Closed,
-            // The stream has closed. A reader that follows reconnects, so its response ends without an error.
-            // Any other reader gets `Failed` below, or it would assume that it had received all events.
-            Some(ConsumeError::Closed { .. }) if self.follows() => End::Closed,
-            Some(error @ ConsumeError::Gone { .. }) => End::Gone(error.into()),
-            Some(error) => End::Failed(error.into()),
+            // The stream has closed. A client that follows new events will reconnect, and needs no error. Any
+            // other client gets `Failed` below: without an error, it would assume that it has all events.
+            ConsumeError::Closed { .. } if self.follows() => End::Closed,
+            error @ ConsumeError::Gone { .. } => End::Gone(error.into()),
+            error => End::Failed(error.into()),
         }
     }
 }
 
-/// Returns an SSE block that only sets the id with which a browser reconnects. The block isn't a message, so
-/// the id of each message is still the event's sequence.
+/// Returns a block of server-sent events that only sets the id with which a browser reconnects. The block has
+/// no data, so it isn't delivered as a message. Each real message keeps its event's sequence as its id.
 pub(super) fn id_block(last: LastEvent) -> String {
     format!("id: {last}\n\n")
 }

@@ -9,7 +9,7 @@ use disruptor_api::{Code, ServicePhase};
 
 use crate::http::Shared;
 use crate::http::access::Caller;
-use crate::http::commits::confirm_end;
+use crate::http::commits::ensure_replica_is_current;
 use crate::http::forward::Leader;
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::last_event::LastEvent;
@@ -18,8 +18,8 @@ use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
 
 impl LastEvent {
-    /// Fails with 410 if the reader's last event isn't an event of this pipeline, as after the pipeline was
-    /// recreated. Fails with 503 if the answer isn't known yet.
+    /// Checks that `self`, the last event that a resuming reader has received, belongs to this pipeline.
+    /// Fails with 410 if it doesn't, as after the pipeline was recreated, and with 503 if that is unclear.
     pub(super) async fn verify(
         self,
         app: &Shared,
@@ -28,10 +28,10 @@ impl LastEvent {
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
-        let outputs_of = replicated_service_of(app, name, hosted);
-        // Don't compare instance ids for the outputs of a replicated service. Each replica has its own
-        // outputs pipeline with a different id, although the events are the same.
-        if outputs_of.is_none() {
+        let source_service = replicated_service_of(app, name, hosted);
+        // A recreated pipeline has a new instance id. But that id is no use if the pipeline holds the outputs
+        // of a replicated service: each replica has the same outputs under a different id.
+        if source_service.is_none() {
             self.check_instance(name, hosted)?;
         }
         if self.sequence < hosted.pipeline.stream().committed() {
@@ -39,19 +39,20 @@ impl LastEvent {
         }
         // The event isn't committed here. But this server might be a standby that is behind the server that
         // the reader used before, so ask the leader. For a service's outputs, ask the service's leader.
-        if let Some(leader) = Leader::find(app, outputs_of.unwrap_or(name), headers).await? {
+        if let Some(leader) = Leader::find(app, source_service.unwrap_or(name), headers).await? {
             return self.check_with_leader(leader, app, name, caller, headers).await;
         }
         // There is no other leader to ask. The pipeline was replaced, unless the event may still arrive here.
-        self.confirm_absent(app, name, hosted, outputs_of).await?;
+        self.confirm_absent(app, name, hosted, source_service).await?;
         Err(replaced(name, self))
     }
 
-    /// Fails with 410 if the instance id shows that the reader got the event from another pipeline. A
-    /// pipeline that was restored from a backup of that one passes, if the backup includes the event.
+    /// Fails with 410 if this event came from a pipeline other than `hosted`. `self.instance` is the id of
+    /// the event's pipeline. A different id is accepted if `hosted` was restored from a backup of that
+    /// pipeline, and the backup includes the event.
     fn check_instance(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
         let Some(instance) = self.instance else { return Ok(()) };
-        if hosted.lacks(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }
+        if hosted.lacks_event_of(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }
     }
 
     /// Fails with 410 if the committed event with this sequence has another time.
@@ -61,30 +62,37 @@ impl LastEvent {
         if has_other_time { Err(replaced(name, self)) } else { Ok(()) }
     }
 
-    /// Succeeds only if the event is certainly missing: this server lacks it, both before and after
-    /// confirming that it still leads. Otherwise fails, usually with an error that tells the reader to retry.
+    /// Succeeds only if this event is certainly missing from the pipeline `name`. Otherwise fails, usually
+    /// with an error that tells the reader to retry. `source_service` is the replicated service whose outputs
+    /// the pipeline holds, if any.
     async fn confirm_absent(
         self,
         app: &Shared,
         name: &str,
         hosted: &Hosted,
-        outputs_of: Option<&str>,
+        source_service: Option<&str>,
     ) -> Result<(), ApiError> {
-        self.check_absent(app, hosted, outputs_of)?;
-        // This server may have lost the lead without knowing it, and its successor may have the event.
-        confirm_end(app, outputs_of.unwrap_or(name)).await?;
+        self.check_absent_here(app, hosted, source_service)?;
+        // A new leader that this server doesn't know of yet may have the event.
+        ensure_replica_is_current(app, source_service.unwrap_or(name)).await?;
         // The event may have arrived during that wait.
         let current = find(app, name)?;
-        self.check_absent(app, &current, outputs_of)
+        self.check_absent_here(app, &current, source_service)
     }
 
     /// Succeeds only if this server has no event with this sequence, not even an uncommitted one, and isn't
-    /// about to produce one. Otherwise the error tells the reader to retry. `outputs_of` is the replicated
-    /// service whose outputs the pipeline holds, if any.
-    fn check_absent(self, app: &Shared, hosted: &Hosted, outputs_of: Option<&str>) -> Result<(), ApiError> {
-        // Ask the service before the stream. In the other order, the service could write the event and catch
-        // up between the two checks, and both would miss it.
-        let may_produce = outputs_of.is_some_and(|service| is_behind(app, service));
+    /// about to produce one. Otherwise the error tells the reader to retry. `source_service` is the
+    /// replicated service whose outputs the pipeline holds, if any.
+    fn check_absent_here(
+        self,
+        app: &Shared,
+        hosted: &Hosted,
+        source_service: Option<&str>,
+    ) -> Result<(), ApiError> {
+        // A service that is behind may still produce the event. Check that first, and the stream second. In
+        // the other order, the service could write the event and catch up in between, and neither check would
+        // notice the event.
+        let may_produce = source_service.is_some_and(|service| is_behind(app, service));
         if may_produce || self.sequence < hosted.pipeline.stream().next_sequence() {
             return Err(ApiError::later(format!("event {} isn't committed here yet", self.sequence)));
         }
@@ -118,7 +126,11 @@ fn replicated_service_of<'a>(app: &Shared, name: &str, hosted: &'a Hosted) -> Op
     let service = hosted.pipeline.spec().service.as_deref()?;
     // A service is two pipelines, and both name it: its log, which has the service's name, and its outputs.
     let is_log = service == name;
-    if !is_log && app.cluster.as_ref()?.has(service) { Some(service) } else { None }
+    if is_log {
+        return None;
+    }
+    let cluster = app.cluster.as_ref()?;
+    if cluster.has_replica(service) { Some(service) } else { None }
 }
 
 /// Returns the 410 for a reader whose `last` event isn't in the pipeline `name`.
@@ -132,5 +144,7 @@ fn replaced(name: &str, last: LastEvent) -> ApiError {
 /// Whether a service on this server may still produce outputs that another replica already has.
 fn is_behind(app: &Shared, service: &str) -> bool {
     let status = app.pipelines.kinds().services.get(service).map(|host| host.status());
-    status.is_none_or(|it| it.phase != ServicePhase::Live || it.processed < it.committed)
+    let Some(status) = status else { return true };
+    let has_caught_up = status.phase == ServicePhase::Live && status.processed >= status.committed;
+    !has_caught_up
 }

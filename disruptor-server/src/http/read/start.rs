@@ -25,16 +25,16 @@ pub(super) struct Beginning {
     /// The sequence of the first event to read.
     pub(super) sequence: Sequence,
     /// Whether the request needs exactly that event. Otherwise it takes whatever retention has left.
-    pub(super) is_named: bool,
+    pub(super) must_be_exact: bool,
     /// The event after which the reader resumes.
-    pub(super) last: Option<LastEvent>,
+    pub(super) resumes_after: Option<LastEvent>,
     /// The sequence of the oldest retained event.
     pub(super) oldest: Sequence,
 }
 
 impl Beginning {
-    /// Finds where a read begins. Fails if the first event is gone, or if the reader's last event belongs to
-    /// another pipeline.
+    /// Finds where a read begins. Fails if the reader needs an event that is gone, or if it resumes after an
+    /// event of another pipeline.
     pub(super) async fn find(
         app: &Shared,
         name: &str,
@@ -43,36 +43,36 @@ impl Beginning {
         caller: Caller,
         headers: &HeaderMap,
     ) -> Result<Self, ApiError> {
-        let start = from_parameters(hosted, query).await?;
-        let last = parse_last_event(query, headers)?;
-        if let Some(last) = last {
+        let start = start_from_parameters(hosted, query).await?;
+        let resumes_after = parse_last_event(query, headers)?;
+        if let Some(last) = resumes_after {
             last.verify(app, name, hosted, caller, headers).await?;
         }
         let oldest = hosted.pipeline.stream().first_sequence()?;
-        let wanted = match (last, start) {
+        let wanted = match (resumes_after, start) {
             // A reader that resumes continues after its last event, whatever the parameters select.
             (Some(last), _) => last.sequence.saturating_add(1),
             (None, Start::At(sequence)) => sequence,
-            // `Start::Live` doesn't occur: `from_parameters` turns `from=live` into `Start::At`.
+            // `Start::Live` doesn't occur: `start_from_parameters` turns `from=live` into `Start::At`.
             (None, Start::First | Start::Live) => oldest,
         };
-        // A reader that names its first event must get exactly that one. Others take what retention has left.
-        let is_named = last.is_some() || has_exact_from(query);
-        if is_named && wanted < oldest {
+        let must_be_exact = resumes_after.is_some() || has_exact_from(query);
+        if must_be_exact && wanted < oldest {
             return Err(gone(app, hosted, wanted, oldest));
         }
-        Ok(Self { sequence: wanted.max(oldest), is_named, last, oldest })
+        // A reader that needs no exact first event takes what retention has left.
+        Ok(Self { sequence: wanted.max(oldest), must_be_exact, resumes_after, oldest })
     }
 
     /// Returns the id of the event just before the first one to read. A reader that receives no event resumes
     /// with this id. `follows` says whether the reader waits for new events.
     pub(super) fn event_before(&self, hosted: &Hosted, follows: bool) -> LastEvent {
         let sequence = self.sequence - 1;
-        // The time distinguishes the event from one with the same sequence in a recreated pipeline. If the
-        // reader resumes, `self.last` is the id of this very event, and might have the time already.
-        let mut time = self.last.and_then(|last| last.time);
+        // A recreated pipeline reuses sequences, so the id should also have the event's time. If the reader
+        // is resuming, `resumes_after` is this same event, and may already have the time.
+        let mut time = self.resumes_after.and_then(|last| last.time);
         if follows && time.is_none() {
-            // This lookup may have to read a whole segment.
+            // This lookup can be slow, because it may have to read a whole segment file.
             time = hosted.time_of(sequence);
         }
         LastEvent { sequence, time, instance: hosted.instance }
@@ -118,7 +118,7 @@ fn parse_since(text: &str) -> Result<SystemTime, ApiError> {
 }
 
 /// Returns the start that `from`, `since` and `key` select.
-async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
+async fn start_from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
     let since = query.since.as_deref().map(parse_since).transpose()?;
     if query.from.as_deref() == Some("live") {
         return Ok(Start::At(hosted.pipeline.stream().committed()));
@@ -137,7 +137,7 @@ async fn from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Star
     }
 }
 
-/// Searches the stream's files for the start. With a `key`, it also updates the stream's index.
+/// Searches the stream's files for the start. With a `key`, it also updates the stream's index of keys.
 fn search_start(
     pipeline: &Pipeline,
     from: Option<FromNumber>,
@@ -146,8 +146,8 @@ fn search_start(
 ) -> Result<Start, ApiError> {
     let stream = pipeline.stream();
     if key.is_some() {
-        // Building the index can take long, so do it now. Otherwise the reader would build it later, while it
-        // holds one of the few permits to run filters.
+        // Updating the index can take long, so do it now. Otherwise it would happen during the read, which
+        // holds one of the few permits that readers need in order to block a thread.
         stream.update_index()?;
     }
     let from_sequence = match from {
@@ -159,14 +159,15 @@ fn search_start(
     Ok(later_start(from_sequence, since_sequence, stream.first_sequence()?))
 }
 
-/// Combines the sequences to which `from` and `since` lead. If both are given, the later one wins, unless
-/// `since` excludes no retained event. `oldest` is the first retained event.
+/// Returns where a read starts. `from` is the requested first sequence, and `since` is the first retained one
+/// at or after the requested time. The later one usually wins. `oldest` is the first retained sequence.
 fn later_start(from: Option<Sequence>, since: Option<Sequence>, oldest: Sequence) -> Start {
     match (from, since) {
         (None, None) => Start::First,
         (Some(only), None) | (None, Some(only)) => Start::At(only),
-        // Every retained event is recent enough for `since`, so removed events may have been too. Don't skip
-        // them silently: keep `from`, so that the reader gets an error if that event is gone.
+        // Even the oldest retained event is recent enough, so events that retention has removed may be too.
+        // Starting at `since` would skip those silently. Start at `from`, so that the reader gets an error if
+        // the event at `from` is gone.
         (Some(from), Some(since)) if since <= oldest => Start::At(from),
         (Some(from), Some(since)) => Start::At(from.max(since)),
     }
@@ -196,10 +197,9 @@ fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiErr
     ApiError::gone(detail, first).help(format!("{elsewhere}skip the earlier outputs with ?from={first}"))
 }
 
-/// Returns why a service's earliest outputs can be missing, as the words after "because". One cause is
-/// retention. The other is that this server started the service from a snapshot, and so lacks the outputs of
-/// earlier calls. Returns `None` if the usual error, which blames retention, applies: for a pipeline that
-/// isn't a service's outputs, and for outputs with limited retention on a server without a cluster.
+/// Explains why a service's earliest outputs are missing, in words that follow "because" in an error message.
+/// Besides retention, there is a second possible cause: a server that started the service from a snapshot
+/// lacks the outputs of earlier calls. Returns `None` if the usual error, which blames retention, applies.
 fn cause_of_missing_outputs(app: &App, pipeline: &Pipeline) -> Option<&'static str> {
     let definition = pipeline.spec();
     // A service consists of two pipelines: its log and its outputs.

@@ -26,6 +26,5 @@ pub(in crate::http) async fn service_contract(
 ) -> Result<Response, ApiError> {
     let service = service_of(&*find(&app, &pipeline)?)?;
     let version = service.backend.status().build_version;
-    // `published` returns the schemas of the types that clients see.
-    Ok(json(StatusCode::OK, &service.backend.published().openapi(&service.name, version)))
+    Ok(json(StatusCode::OK, &service.backend.client_schemas().openapi(&service.name, version)))
 }

@@ -11,9 +11,11 @@ use crate::http::problem::ApiError;
 use crate::http::target::Route;
 use crate::services::{RequestError, ServiceHost};
 
-/// Converts an error to a response. `ApiError::later` is a 503, which clients retry even without an
-/// idempotency key. So a call that may have been applied never gets that status.
-pub(super) fn failure(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiError {
+/// Converts the error of a call or a query to a response.
+///
+/// A call that may have been applied must never get a 503 (`ApiError::later`). Clients retry a 503 even
+/// without an idempotency key, so the call could be applied twice.
+pub(super) fn to_http_error(service: &ServiceHost, route: Route<'_>, error: RequestError) -> ApiError {
     match error {
         RequestError::Service(error) => call_failure(service, route, error),
         RequestError::Invalid(detail) => ApiError::bad_request(detail).code(Code::InvalidInput),
@@ -40,7 +42,7 @@ fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> Ap
         }
         CallError::Recovering => recovering(service),
         CallError::Closed => {
-            ApiError::later(service.outage().unwrap_or_else(|| "the service is restarting".into()))
+            ApiError::later(service.outage_reason().unwrap_or_else(|| "the service is restarting".into()))
         }
         CallError::Busy => ApiError::later("the service has too many calls in flight").code(Code::RingFull),
         error @ CallError::ChannelFull { .. } => ApiError::later(error.to_string()),
@@ -107,9 +109,8 @@ fn unknown_outcome(reason: &str) -> ApiError {
 
 /// Returns the 503 for a request that the service can't answer before it has applied more of its log.
 fn recovering(service: &ServiceHost) -> ApiError {
-    // `outage` says why the service answers no requests at all, such as a replay after a restart. Without
-    // such a reason, the service runs, but is behind.
-    match service.outage() {
+    // In an outage, such as a replay after a restart, the service answers no requests at all.
+    match service.outage_reason() {
         Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
         None => ApiError::later(format!(
             "the service hasn't caught up: it has only applied the log entries before sequence {}",

@@ -27,10 +27,14 @@ pub(super) fn check_timeout(seconds: f64) -> Result<Duration, ApiError> {
 /// budget doesn't cover.
 pub(super) fn check_size(body: &[u8], max_bytes: usize) -> Result<(), ApiError> {
     if body.len() > max_bytes {
-        let detail = format!("the request has {} bytes, and the service accepts {max_bytes}", body.len());
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(SIZE_HELP));
+        return Err(too_large(body.len(), max_bytes));
     }
     Ok(())
+}
+
+pub(super) fn too_large(bytes: usize, max_bytes: usize) -> ApiError {
+    let detail = format!("the request has {bytes} bytes, and the service accepts {max_bytes}");
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail).help(SIZE_HELP)
 }
 
 pub(super) fn no_input() -> ApiError {

@@ -27,12 +27,12 @@ use super::idempotency::idempotency_key;
 use super::lookup::{find, service_of};
 use super::problem::{ApiError, OtherResponses};
 use super::target::{Route, Target};
-use super::{OnLogged, Shared};
+use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::app::App;
 use crate::services::{QueryLimits, Replied, RequestError, Responding, ServiceHost};
-use failure::failure;
+use failure::to_http_error;
 use input::{DEFAULT_TIMEOUT_SECONDS, SIZE_HELP, check_size, check_timeout, decode, no_input};
-use wait::{read_index, run_query, send_patiently, wait_for_reply};
+use wait::{read_index, run_query, send_with_retries, wait_for_reply};
 
 pub(super) use connect::{__path_connect, connect};
 pub(super) use contract::{__path_service_contract, service_contract};
@@ -126,9 +126,7 @@ pub(super) async fn call(
     // `Request` takes a query's options for calls too. A call has only the timeout.
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
     let target = Target { service: &pipeline, route: Route::Call };
-    // Only HTTP's fast path needs to know when a call is logged.
-    let on_logged = || ();
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &on_logged).await
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
 }
 
 /// Query a service
@@ -158,8 +156,7 @@ pub(super) async fn query(
 ) -> Result<Response, ApiError> {
     let query_name = None;
     let target = Target { service: &pipeline, route: Route::Query(query_name) };
-    let on_logged = || ();
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &on_logged).await
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
 }
 
 /// Run a named query of a service
@@ -191,8 +188,7 @@ pub(super) async fn named_query(
     body: Body,
 ) -> Result<Response, ApiError> {
     let target = Target { service: &pipeline, route: Route::Query(Some(&name)) };
-    let on_logged = || ();
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, &on_logged).await
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
 }
 
 /// A call or a query, without its body.
@@ -241,7 +237,7 @@ pub(super) async fn respond(
             run_query(app, &service, query, identity.as_ref(), &body, limits).await
         }
     };
-    let replied = replied.map_err(|error| failure(&service, route, error))?;
+    let replied = replied.map_err(|error| to_http_error(&service, route, error))?;
     let mut response = Response::new(replied.text.into());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
@@ -262,7 +258,7 @@ async fn call_and_wait(
     append: impl Fn() -> Result<Responding, RequestError>,
     on_logged: OnLogged<'_>,
 ) -> Result<Replied, RequestError> {
-    let responding = send_patiently(app, service, arrived, timeout, append).await?;
+    let responding = send_with_retries(app, service, arrived, timeout, append).await?;
     on_logged();
     wait_for_reply(responding, arrived + timeout).await
 }
@@ -285,13 +281,11 @@ async fn limits_of_query(
     Ok(limits)
 }
 
-/// Tries once to append a call to the service's log. This is the shortcut for a request that repeats an HTTP
-/// head which has already passed all checks. Returns `None` if the call wasn't appended: the request must
-/// then take the usual path, which finds and reports the reason. Otherwise the future gives the body of the
-/// response, and has the default timeout.
+/// Tries once to append a call to the service's log, and returns a future for the body of the response. This
+/// is the fast path for a request whose HTTP head equals one that has already passed all checks.
 ///
-/// `id` is the idempotency key. `may_call` checks the rate limit, and counts the call against that limit, so
-/// it runs only after the other checks.
+/// Returns `None` if the call wasn't appended. The request must then take the usual path, which reports why.
+/// `id` is the idempotency key, and `may_call` checks the rate limit.
 pub(super) fn try_call(
     app: &App,
     name: &str,
@@ -303,14 +297,18 @@ pub(super) fn try_call(
 ) -> Option<impl Future<Output = Result<Vec<u8>, ApiError>> + use<>> {
     let hosted = app.pipelines.get(name)?;
     let service = hosted.pipeline.service()?;
-    if body.len() > hosted.pipeline.stream().max_event_bytes() || !may_call() {
+    if body.len() > hosted.pipeline.stream().max_event_bytes() {
+        return None;
+    }
+    // This counts the call against the rate limit, so it must be the last check.
+    if !may_call() {
         return None;
     }
     let service = Arc::clone(service);
     let responding = service.backend.call(body, id, identity, arrived).ok()?;
     Some(async move {
-        let replied =
-            wait_for_reply(responding, arrived + Duration::from_secs_f64(DEFAULT_TIMEOUT_SECONDS)).await;
-        replied.map(|replied| replied.text).map_err(|error| failure(&service, Route::Call, error))
+        let deadline = arrived + Duration::from_secs_f64(DEFAULT_TIMEOUT_SECONDS);
+        let replied = wait_for_reply(responding, deadline).await;
+        replied.map(|replied| replied.text).map_err(|error| to_http_error(&service, Route::Call, error))
     })
 }

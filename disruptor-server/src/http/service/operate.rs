@@ -9,7 +9,7 @@ use axum::response::Response;
 use disruptor_api::{AtSequence, ResumeChannel, ServicePhase, ServiceStatus, Upgrade};
 use disruptor_service::{CallError, Error};
 
-use super::failure::failure;
+use super::failure::to_http_error;
 use super::wait::{RECOVERY_TIMEOUT, wait_for_change};
 use crate::app::App;
 use crate::http::Shared;
@@ -62,7 +62,8 @@ pub(in crate::http) async fn skip_input(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    operate(&app, &pipeline, Action::Skip(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence)).await
+    let sequence = parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence;
+    operate(&app, &pipeline, Action::Skip(sequence)).await
 }
 
 /// Accept that a service has diverged
@@ -85,8 +86,8 @@ pub(in crate::http) async fn accept_divergence(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    operate(&app, &pipeline, Action::AcceptDivergence(parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence))
-        .await
+    let sequence = parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence;
+    operate(&app, &pipeline, Action::AcceptDivergence(sequence)).await
 }
 
 /// Restart a failed service on this server
@@ -148,8 +149,8 @@ pub(in crate::http) async fn upgrade_service(
     Path(pipeline): Path<String>,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    operate(&app, &pipeline, Action::Upgrade(parse::<Upgrade>(&body, r#"{"version": NUMBER}"#)?.version))
-        .await
+    let version = parse::<Upgrade>(&body, r#"{"version": NUMBER}"#)?.version;
+    operate(&app, &pipeline, Action::Upgrade(version)).await
 }
 
 /// Resume a halted channel of a service
@@ -192,15 +193,15 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
     let host = Arc::clone(service);
     let cluster = app.cluster.clone();
     let run = move || match (action, cluster) {
-        // Only a leader can accept a divergence, so the cluster may have to make this server lead first.
+        // This action lets a service continue although its results differ from the recorded ones. Only a
+        // leader can record that decision, so the cluster may have to make this server the leader first.
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
         (action, _) => host.backend.operate(action),
     };
-    // `failure` turns a service's error into a response, and needs the route of a call or a query for that.
-    // An action is neither, so its errors are described like those of a query.
+    // An action is neither a call nor a query. Its errors are described like those of a query.
     blocking(run).await?.map_err(|error| match error {
-        Error::Unavailable(error) => failure(service, Route::Query(None), error.into()),
-        Error::Failed(error) => failure(service, Route::Query(None), CallError::Failed(error).into()),
+        Error::Unavailable(error) => to_http_error(service, Route::Query(None), error.into()),
+        Error::Failed(error) => to_http_error(service, Route::Query(None), CallError::Failed(error).into()),
         error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
     })
 }

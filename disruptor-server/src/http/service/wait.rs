@@ -51,7 +51,7 @@ pub(super) async fn run_query(
     limits: QueryLimits,
 ) -> Result<Replied, RequestError> {
     let query = || service.backend.query(name, body, identity, limits);
-    let responding = send_patiently(app, service, limits.arrived, limits.timeout, query).await?;
+    let responding = send_with_retries(app, service, limits.arrived, limits.timeout, query).await?;
     // `after` is a sequence that the service must have processed before it answers, or negative if there is
     // none.
     let waits_for_sequence = limits.after >= 0;
@@ -76,8 +76,8 @@ async fn wait_for_reply_after(
         replied = &mut responding => return replied,
         _ = stops.wait_for(|stops| *stops) => {}
     }
-    // The server is stopping. A query that still waits for its sequence must not delay the stop, but any
-    // other query gets its reply.
+    // The server is stopping. Don't delay the stop by waiting for the service to process `sequence`. But if
+    // the service has already done so, wait for the reply.
     let first_unprocessed = service.status().processed;
     if first_unprocessed <= sequence {
         return Err(RequestError::Stopping);
@@ -89,7 +89,7 @@ async fn wait_for_reply_after(
 /// Calls `send`. While that fails because the service is busy or recovering, calls it again whenever the
 /// service makes progress or changes its status. Returns the last error if the server stops, or once
 /// `timeout` has passed since `arrived`. A recovery is awaited for at most `RECOVERY_TIMEOUT`.
-pub(super) async fn send_patiently<T>(
+pub(super) async fn send_with_retries<T>(
     app: &App,
     service: &ServiceHost,
     arrived: Instant,
@@ -99,7 +99,7 @@ pub(super) async fn send_patiently<T>(
     // Most requests succeed at once, so the first attempt doesn't listen for changes. If it fails, a change
     // may have been missed, so the loop makes the second attempt without waiting.
     match send() {
-        Err(error) if patience(&error, timeout).is_some() => {}
+        Err(error) if retry_time_limit(&error, timeout).is_some() => {}
         sent => return sent,
     }
     loop {
@@ -109,7 +109,7 @@ pub(super) async fn send_patiently<T>(
             Ok(sent) => return Ok(sent),
             Err(error) => error,
         };
-        let Some(max_wait) = patience(&error, timeout) else { return Err(error) };
+        let Some(max_wait) = retry_time_limit(&error, timeout) else { return Err(error) };
         let has_changed = Box::pin(wait_for_change(app, changed, arrived + max_wait)).await;
         if !has_changed {
             return Err(error);
@@ -119,7 +119,7 @@ pub(super) async fn send_patiently<T>(
 
 /// Returns for how long after its arrival a request is repeated if it gets this error, or `None` if the error
 /// is final.
-fn patience(error: &RequestError, timeout: Duration) -> Option<Duration> {
+fn retry_time_limit(error: &RequestError, timeout: Duration) -> Option<Duration> {
     match error {
         RequestError::Service(CallError::Busy) => Some(timeout),
         RequestError::Service(CallError::Recovering) => Some(timeout.min(RECOVERY_TIMEOUT)),

@@ -24,12 +24,12 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     /// Returns the checksum of the first `SAMPLE_BYTES`, or of all bytes if there are fewer. An index uses it
     /// as the key for fingerprints that may [begin alike](Self::begins_like).
-    pub(super) fn beginning(&self) -> u32 {
+    pub(super) fn first_block_checksum(&self) -> u32 {
         self.head
     }
 
     /// Whether both files have at least `SAMPLE_BYTES`, and those first bytes are equal. If so, one file may
-    /// be a prefix of the other. Fingerprints alone can't prove more than that.
+    /// be a prefix of the other, but their fingerprints aren't enough to be sure.
     pub(super) fn begins_like(&self, other: &Self) -> bool {
         self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
     }
@@ -46,17 +46,21 @@ pub(super) struct Content {
 }
 
 impl Content {
+    /// Detects whether `file` is compressed, and measures its *hole*: the zeros at its start. A truncation
+    /// leaves such zeros if the writer continues at its old offset.
     pub(super) fn new(file: Arc<File>) -> io::Result<Self> {
         let from = |offset| FileReader { file: Arc::clone(&file), offset };
         // `decompress` is called here only to detect the format. Its reader is dropped.
         let is_compressed = decompress(from(0))?.is_compressed;
         let mut hole = 0;
+        // `has_hole` looks only at the first two bytes.
         if has_hole(&mut BufReader::with_capacity(2, from(0)))? {
             // The leading zeros may be a sparse hole of several gigabytes. Skip it with `SEEK_DATA`, which
             // most file systems support. Then read past the remaining zeros, or past all of them if the seek
             // has failed.
-            hole = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0);
-            hole += skip_zeros(&mut BufReader::new(from(hole)))?;
+            let sparse_bytes = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0);
+            let remaining_zeros = skip_zeros(&mut BufReader::new(from(sparse_bytes)))?;
+            hole = sparse_bytes + remaining_zeros;
         }
         Ok(Self { file, is_compressed, hole })
     }
@@ -84,15 +88,22 @@ impl Content {
         Ok(bytes)
     }
 
-    /// Returns the fingerprint of a file whose size on disk is `size`. For a compressed file, `size` is
-    /// ignored, and the fingerprint covers at most `max_bytes` of the decompressed content.
-    pub(super) fn fingerprint(&self, size: u64, max_bytes: u64) -> io::Result<Fingerprint> {
+    /// Returns the content's fingerprint. It covers a plain file up to `disk_bytes`, and a compressed file up
+    /// to `max_decompressed_bytes`.
+    pub(super) fn fingerprint(
+        &self,
+        disk_bytes: u64,
+        max_decompressed_bytes: u64,
+    ) -> io::Result<Fingerprint> {
         if self.is_compressed {
-            return self.compressed_fingerprint(max_bytes);
+            return self.compressed_fingerprint(max_decompressed_bytes);
         }
-        let length = size.saturating_sub(self.hole);
-        let sample = |offset| self.read(offset, length.min(SAMPLE_BYTES)).map(|it| crc32c(&it));
-        Ok(Fingerprint { length, head: sample(0)?, tail: sample(length.saturating_sub(SAMPLE_BYTES))? })
+        let length = disk_bytes.saturating_sub(self.hole);
+        let sample_length = length.min(SAMPLE_BYTES);
+        let tail_offset = length - sample_length;
+        let head = crc32c(&self.read(0, sample_length)?);
+        let tail = crc32c(&self.read(tail_offset, sample_length)?);
+        Ok(Fingerprint { length, head, tail })
     }
 
     /// Returns the fingerprint of the first `max_bytes` of a compressed file's content. Such a file can only
@@ -100,7 +111,8 @@ impl Content {
     fn compressed_fingerprint(&self, max_bytes: u64) -> io::Result<Fingerprint> {
         const CHUNK_BYTES: u64 = 16 * SAMPLE_BYTES;
         let mut reader = self.reader(0)?.take(max_bytes);
-        // The last `SAMPLE_BYTES` that have been read. They are the head at first, and the tail in the end.
+        // A sliding window with the last `SAMPLE_BYTES` that were read. Its first checksum is `head`, and its
+        // last one is `tail`.
         let mut sample = Vec::new();
         let mut length = append_up_to(SAMPLE_BYTES, &mut reader, &mut sample)?;
         let head = crc32c(&sample);

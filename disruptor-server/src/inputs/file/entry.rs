@@ -39,8 +39,11 @@ pub(super) struct FileId {
 impl FileId {
     /// Whether both ids refer to the same file. Birth times are compared only if they are known.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        (self.device, self.inode) == (other.device, other.inode)
-            && self.created.zip(other.created).is_none_or(|(one, other)| one == other)
+        let has_same_inode = self.device == other.device && self.inode == other.inode;
+        match (self.created, other.created) {
+            (Some(created), Some(other_created)) => has_same_inode && created == other_created,
+            _ => has_same_inode,
+        }
     }
 
     fn of(metadata: &Metadata) -> Self {
@@ -69,7 +72,7 @@ impl Version {
 #[derive(Clone, Debug)]
 pub(super) enum Role {
     /// The file matches the input's path.
-    Named,
+    MatchesPath,
     /// The file has a rotated name. If the file is unknown and older than `since`, it predates the input.
     Rotated { since: Time },
     /// The file no longer has a name that the input recognizes, but it is still open.
@@ -119,8 +122,8 @@ impl Entry {
         }
     }
 
-    pub(super) fn is_named(&self) -> bool {
-        matches!(self.role, Role::Named)
+    pub(super) fn matches_path(&self) -> bool {
+        matches!(self.role, Role::MatchesPath)
     }
 
     pub(super) fn is_held(&self) -> bool {
@@ -185,8 +188,8 @@ impl Entry {
     pub(super) fn starts_with(&self, prefix: &Fingerprint) -> io::Result<bool> {
         let content = self.open()?;
         match self.cache.fingerprint.get() {
-            // If the fingerprint of the whole content is cached, it can save decompressing the file. Content
-            // that is shorter than the prefix can't match, and content of the same length must equal it.
+            // Avoid decompressing the file if its cached fingerprint, `whole`, gives the answer: a file that
+            // isn't longer than `prefix` can begin with `prefix` only if the two are equal.
             Some(Ok(whole)) if content.is_compressed && whole.length <= prefix.length => Ok(whole == prefix),
             _ => content.starts_with(prefix),
         }

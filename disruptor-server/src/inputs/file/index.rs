@@ -30,9 +30,10 @@ impl Names {
         names
     }
 
+    /// Lists the known file at `file_index` under `name`.
     pub(super) fn add(&mut self, name: &str, file_index: usize) {
         let files = self.0.entry(name.to_owned()).or_default();
-        // A file whose name equals its origin is added twice in a row.
+        // Avoid a duplicate: `new` adds a file under its current and its original name, which may be equal.
         if files.last() != Some(&file_index) {
             files.push(file_index);
         }
@@ -56,10 +57,12 @@ pub(super) struct Starts {
 }
 
 impl Starts {
+    /// Indexes a scan's entries by their first bytes. An unreadable entry gets an empty key.
     pub(super) fn new(all: &[Entry]) -> Self {
         let mut entries = BTreeMap::<_, Vec<_>>::new();
         for (index, entry) in all.iter().enumerate() {
-            entries.entry(entry.start().unwrap_or_default().to_vec()).or_default().push(index);
+            let first_bytes = entry.start().unwrap_or_default().to_vec();
+            entries.entry(first_bytes).or_default().push(index);
         }
         Self { lengths: entries.keys().map(Vec::len).collect(), entries, heads: RefCell::default() }
     }
@@ -69,13 +72,13 @@ impl Starts {
     /// `start`, or `start` is a prefix of them.
     pub(super) fn alike(&self, start: &[u8]) -> Vec<usize> {
         let mut alike: Vec<usize> = Vec::new();
-        // The entries whose bytes are a shorter prefix of `start`.
+        // `entries` is keyed by first bytes. First, take the keys that are a proper prefix of `start`.
         for &length in self.lengths.range(..start.len()) {
             if let Some(indices) = self.entries.get(&start[..length]) {
                 alike.extend_from_slice(indices);
             }
         }
-        // The entries that begin with `start`. The map is sorted, so they come first from `start` on.
+        // Then take the keys that begin with `start`. In the sorted map, they are adjacent from `start` on.
         let from_start = self.entries.range::<[u8], _>((Bound::Included(start), Bound::Unbounded));
         for (_, indices) in from_start.take_while(|(bytes, _)| bytes.starts_with(start)) {
             alike.extend_from_slice(indices);
@@ -112,14 +115,13 @@ pub(super) struct Missing {
     names: Names,
     /// The files, keyed by the length and the hash of their heads.
     heads: BTreeMap<usize, HashMap<String, Vec<usize>>>,
-    /// The files that may still reappear, by the checksum of their first block. A fingerprint has that
-    /// checksum as its `beginning`.
-    beginnings: HashMap<u32, Vec<usize>>,
+    /// The files that may still reappear, by the checksum of their first block.
+    first_blocks: HashMap<u32, Vec<usize>>,
 }
 
 impl Missing {
-    /// Makes the missing files searchable by name, by the hash of their first bytes, and by their first
-    /// block. `missing` has their indices in `files`.
+    /// Makes the missing files searchable by name, and by two digests of their beginning: the hash in `head`,
+    /// and the fingerprint's checksum of the first block. `missing` has their indices in `files`.
     pub(super) fn new(files: &[Known], missing: impl Iterator<Item = usize>) -> Self {
         let mut all = Self::default();
         for at in missing {
@@ -129,7 +131,7 @@ impl Missing {
             by_hash.entry(sha256.clone()).or_default().push(at);
             // An equal first block is a weak match. It doesn't count for a file that is recorded as gone.
             if !*is_gone && let Some(fingerprint) = fingerprint {
-                all.beginnings.entry(fingerprint.beginning()).or_default().push(at);
+                all.first_blocks.entry(fingerprint.first_block_checksum()).or_default().push(at);
             }
         }
         all
@@ -140,16 +142,16 @@ impl Missing {
     pub(super) fn candidates(&self, entry: &Entry, fingerprint: &Fingerprint) -> io::Result<Vec<usize>> {
         let start = entry.start()?;
         let mut candidates = BTreeSet::<usize>::new();
-        // The files whose recorded first bytes, of whatever length, are at the start of the entry.
+        // A file's head is its first bytes, recorded as a length and a hash. For each recorded length, hash
+        // that many bytes of the entry, and look up the files with the same hash.
         for (&length, by_hash) in self.heads.range(..=start.len()) {
             if let Some(same_head) = by_hash.get(&digest(&start[..length])) {
                 candidates.extend(same_head);
             }
         }
-        // A named entry is one that matches the input's path. Any other, such as a rotated file, might be a
-        // shorter copy of a missing file. `is_rotated_copy_of` recognizes such a copy by its first block.
-        if !entry.is_named()
-            && let Some(same_first_block) = self.beginnings.get(&fingerprint.beginning())
+        // If the entry doesn't match the input's path, it may be a rotated, shorter copy of a missing file.
+        if !entry.matches_path()
+            && let Some(same_first_block) = self.first_blocks.get(&fingerprint.first_block_checksum())
         {
             candidates.extend(same_first_block);
         }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::content::Fingerprint;
 use super::entry::{Entry, FileId, Time, Version, time};
-use super::listing::{Archive, without_suffix};
+use super::listing::{Archive, without_rotation_suffix};
 use crate::auth::digest;
 use crate::inputs::reading::checksum;
 
@@ -76,9 +76,9 @@ pub(super) struct Known {
     pub(super) is_left_out: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) copy_of: Option<u64>,
-    /// Whether reading has stopped at an error.
+    /// Whether reading has stopped at an error in the content.
     #[serde(default, rename = "is_wrong")]
-    pub(super) is_invalid: bool,
+    pub(super) has_invalid_content: bool,
     #[serde(default)]
     pub(super) is_gone: bool,
     /// Whether another file has taken this file's name.
@@ -102,8 +102,9 @@ impl FirstLines {
     /// Returns the length and the checksum of the first `count` lines of `start`, or `None` if fewer lines
     /// end in these bytes.
     fn of(start: &[u8], count: usize) -> Option<Self> {
-        let mut ends = (0..start.len()).filter(|at| start[*at] == b'\n');
-        let bytes = ends.nth(count - 1)? + 1;
+        let mut line_feeds = (0..start.len()).filter(|at| start[*at] == b'\n');
+        let last_line_feed = line_feeds.nth(count - 1)?;
+        let bytes = last_line_feed + 1;
         Some(Self { bytes, checksum: crc32c::crc32c(&start[..bytes]) })
     }
 }
@@ -177,12 +178,12 @@ impl Known {
 
     /// Whether nothing is left to read, because the file is skipped or was read to its end without an error.
     pub(super) fn is_read(&self) -> bool {
-        self.is_left_out || !self.is_invalid && self.consumed() >= self.length()
+        self.is_left_out || !self.has_invalid_content && self.consumed() >= self.length()
     }
 
     /// Whether `entry` starts with all the known bytes of this content.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
-        // An empty head would match every file.
+        // Compare the recorded first bytes, the *head*. An empty head would match every file.
         let has_same_head = self.head_bytes() > 0 && self.has_head(entry.start()?) == Some(true);
         if !has_same_head {
             return Ok(false);
@@ -202,13 +203,13 @@ impl Known {
     /// file as before, which has grown.
     pub(super) fn move_to(&mut self, entry: &Entry, fingerprint: Fingerprint) -> io::Result<()> {
         let start = entry.start()?;
-        // The file may have grown since its length was measured. Keep the head within the bytes that the
-        // fingerprint covers.
+        // Record the first bytes, by which the file is recognized. The file may have grown since its
+        // fingerprint was taken, so record no more bytes than the fingerprint covers.
         let head_bytes = start.len().min(fingerprint.length as usize);
         self.set_head(&start[..head_bytes]);
         if self.was_read_by_first_release(entry) {
-            // That release has read the file to its end. `consumed` is at least `replay`, so this counts all
-            // of the content as read.
+            // This record is from the program's first release, which has read the whole file. Mark all of the
+            // content as read: `replay` is a number of bytes whose events aren't published again.
             self.replay = fingerprint.length;
         }
         self.fingerprint = Some(fingerprint);
@@ -224,23 +225,23 @@ impl Known {
         self.first_two_lines = FirstLines::of(head, 2);
     }
 
-    /// Whether the position comes from this program's first release, and that release read all of `entry`.
+    /// Whether this program's first release stored this record, and had read all of `entry` without an error.
     fn was_read_by_first_release(&self, entry: &Entry) -> bool {
         // That release stored no fingerprint.
         let is_from_first_release = self.fingerprint.is_none();
-        // `self.size` is the size on disk when the file was last read to its end. For an archive, nothing
-        // else shows that all of it was read.
+        // `self.size` is the size on disk when the file was last read to its end. For a compressed file, an
+        // unchanged size is the only sign that all of the file was read.
         let has_same_size = entry.version.size == self.size;
-        is_from_first_release && has_same_size && !self.is_invalid
+        is_from_first_release && has_same_size && !self.has_invalid_content
     }
 
     /// Records that the file is present, with the name and the id of `entry`.
     pub(super) fn found_as(&mut self, entry: &Entry) {
-        // `is_replaced` says that another file has taken this file's name, and finding the file normally
-        // clears that. The exception is a *held* entry: a file that was deleted or renamed, and that the
-        // input still has open. If `entry.name` is just the name that the file has lost, the flag must stay.
-        let is_only_held_open = self.name == entry.name && entry.is_held();
-        if !is_only_held_open {
+        // A *held* entry is a file that was deleted or renamed, and that the input still has open. Such an
+        // entry may still carry the name that the file has lost.
+        let has_lost_name = self.name == entry.name && entry.is_held();
+        if !has_lost_name {
+            // The file owns `entry.name`, so it no longer counts as replaced by another file.
             self.is_replaced = false;
         }
         self.name.clone_from(&entry.name);
@@ -299,21 +300,23 @@ pub(super) struct AllKnown {
 }
 
 impl AllKnown {
-    /// File numbers start at the current time in microseconds, so they are higher than any used by an earlier
-    /// input of the same name. If a number were reused, the stream would drop the new events as duplicates.
+    /// Returns the state of an input that has seen no file yet.
     pub(super) fn new() -> Self {
-        Self { next: time(SystemTime::now()) / 1_000, ..Self::default() }
+        // A file's number is part of its events' ids, and the stream drops an event with a repeated id. So
+        // start the numbers at the current time, above any that an earlier input of the same name has used.
+        let now_micros = time(SystemTime::now()) / 1_000;
+        Self { next: now_micros, ..Self::default() }
     }
 
-    /// Fills in the fields that the first release didn't store. Call this before `published` changes, because
-    /// `events` is derived from its stored value.
+    /// Fills in the fields that this program's first release didn't store. Call it before any file's
+    /// `published` count changes: the migration copies that count to `events`, and needs the stored value.
     pub(super) fn migrate(&mut self) {
         // Only the first release stored no `origin`.
         let from_first_release = self.files.iter_mut().filter(|known| known.origin.is_empty());
         for known in from_first_release {
             known.origin.clone_from(&known.name);
             // A format such as CSV has no offset, so only `size` shows that the file was read to its end.
-            let was_read_without_offset = known.offset == 0 && known.size > 0 && !known.is_invalid;
+            let was_read_without_offset = known.offset == 0 && known.size > 0 && !known.has_invalid_content;
             if was_read_without_offset {
                 // Such a format keeps its progress in `replay`, the bytes that were read, and in `events`,
                 // the number of events in those bytes.
@@ -323,7 +326,12 @@ impl AllKnown {
         }
     }
 
-    pub(super) fn get(&mut self, number: u64) -> Option<&mut Known> {
+    pub(super) fn get(&self, number: u64) -> Option<&Known> {
+        let index = self.files.binary_search_by_key(&number, |known| known.number).ok()?;
+        Some(&self.files[index])
+    }
+
+    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Known> {
         let index = self.files.binary_search_by_key(&number, |known| known.number).ok()?;
         Some(&mut self.files[index])
     }
@@ -335,26 +343,25 @@ impl AllKnown {
 
     /// Lets the unread file with this number take over the CSV schema of its predecessor, because some
     /// programs don't write the header again after their log is rotated. Returns whether a schema was moved.
-    pub(super) fn inherit(&mut self, number: u64) -> bool {
+    pub(super) fn inherit_schema(&mut self, number: u64) -> bool {
         let Some(known) = self.get(number) else { return false };
         let is_unread = known.published == 0 && known.consumed() == 0;
         if !is_unread || known.inherited.is_some() {
             return false;
         }
         // A family is a log and its rotations: the files with the same original name, apart from the suffix.
-        let family = without_suffix(&known.origin).to_owned();
+        let family = without_rotation_suffix(&known.origin).to_owned();
         let Some(schema) = self.take_newest_schema(&family, number) else { return false };
-        let known = self.get(number).expect("it was just found");
-        // `schema` is what this file passes on to its own successor, and reading may replace it. `inherited`
-        // is what the decoder starts with, so that the file is always decoded in the same way.
+        let known = self.get_mut(number).expect("it was just found");
+        // `schema` is what the file later passes on to its own successor. Reading the file may overwrite it.
         known.schema = Some(schema.clone());
+        // `inherited` never changes. The decoder starts with it, so the file is always decoded the same way.
         known.inherited = Some(schema);
         true
     }
 
-    /// Removes and returns the CSV schema of the most recently modified file of `family` that has one. A
-    /// family is a log and its rotations. The file with the number `heir`, which is to get the schema,
-    /// doesn't count.
+    /// Takes the CSV schema from the most recently modified file of `family`, which is a log and its
+    /// rotations. Files without a schema are ignored, and so is the file numbered `heir`, which will get it.
     fn take_newest_schema(&mut self, family: &str, heir: u64) -> Option<Schema> {
         let files = &self.files;
         let families = self.families.get_or_insert_with(|| indices_by_family(files));
@@ -371,14 +378,14 @@ impl AllKnown {
         known.found_as(entry);
         known.version = entry.version;
         self.next += 1;
-        // The cached index lacks the new file. It is rebuilt on its next use.
+        // `families` is a cache that is derived from `files`. Clear it, so that its next use rebuilds it.
         self.families = None;
         self.files.push(known);
         self.files.len() - 1
     }
 
     /// Forgets the oldest of the files that no longer exist, until [`MAX_GONE_FILES`] of them are left.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn forget_oldest_gone_files(&mut self) {
         // Removing files shifts the indices that this cache holds.
         self.families = None;
         let gone = self.files.iter().filter(|known| known.is_gone).count();
@@ -397,7 +404,7 @@ impl AllKnown {
 fn indices_by_family(files: &[Known]) -> HashMap<String, Vec<usize>> {
     let mut families: HashMap<String, Vec<usize>> = HashMap::new();
     for (at, known) in files.iter().enumerate() {
-        families.entry(without_suffix(&known.origin).to_owned()).or_default().push(at);
+        families.entry(without_rotation_suffix(&known.origin).to_owned()).or_default().push(at);
     }
     families
 }

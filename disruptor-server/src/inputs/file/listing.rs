@@ -52,7 +52,7 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// Adds the file at `path` as an entry, or else as an unreadable file. A missing file is left out.
+    /// Adds the file at `path` as an entry, or else as an unreadable file. A missing file is ignored.
     /// `is_allowed` says whether the server may read it.
     fn add_file(&mut self, path: PathBuf, role: Role, is_allowed: bool) {
         let metadata = match fs::metadata(&path) {
@@ -74,11 +74,11 @@ impl Listing {
         }
     }
 
-    /// Keeps one entry for each file, to which links can give several names. It prefers a name that matches
-    /// the input's path.
+    /// Keeps one entry for each file. Links can give a file several names, and a name that matches the
+    /// input's path then wins.
     fn keep_one_name_per_file(&mut self) {
         // The entries whose names match sort first, and `retain` keeps the first entry of each file.
-        self.entries.sort_by_cached_key(|entry| (!entry.is_named(), entry.path.clone()));
+        self.entries.sort_by_cached_key(|entry| (!entry.matches_path(), entry.path.clone()));
         let mut ids = HashSet::new();
         self.entries.retain(|entry| ids.insert(entry.id));
     }
@@ -90,7 +90,7 @@ pub(super) struct RotatedFile {
     pub(super) entry: Entry,
     pub(super) archive: Archive,
     /// Whether the name and location alone prove that the file belongs to the input.
-    pub(super) is_obvious: bool,
+    pub(super) is_obviously_own: bool,
 }
 
 /// The path of an input.
@@ -103,8 +103,12 @@ pub(super) struct Selector {
 }
 
 impl Selector {
+    /// Splits an input's path into its directory and its file name, which may be a glob pattern.
     pub(super) fn new(path: &Path, sources: Sources) -> Self {
-        let directory = path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let directory = match path.parent() {
+            Some(parent) if !parent.as_os_str().is_empty() => parent,
+            _ => Path::new("."),
+        };
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let pattern = if has_pattern(&name) { Pattern::new(&name).ok() } else { None };
         Self { directory: directory.to_owned(), name, pattern, sources }
@@ -125,9 +129,10 @@ impl Selector {
     }
 
     /// Returns the rotation scheme that has produced `name`, if it is a rotated name of one of this input's
-    /// files. A pattern may also match files that other programs rotate into the same archive directory. So
-    /// with a pattern, the name before rotation must be in `origins`, or exist in the input's directory.
+    /// files. `origins` has the names under which the input's known files were first found.
     fn own_naming(&self, name: &str, origins: &HashSet<&str>) -> Option<Naming> {
+        // `original` is the name before rotation. A pattern may also match files that other programs rotate
+        // into the same directory. So with a pattern, the input must know the original, or have it now.
         let is_own = |original: &str| {
             self.pattern.is_none() || origins.contains(original) || self.directory.join(original).exists()
         };
@@ -151,7 +156,7 @@ impl Selector {
 
     /// Returns the names of the files in the input's directory that have the inode of one of `ids`.
     fn names_with_inodes_of(&self, ids: &[FileId]) -> HashSet<OsString> {
-        let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
+        let files = read_dir_ignoring_errors(&self.directory);
         let inodes: HashSet<_> = ids.iter().map(|id| id.inode).collect();
         files.filter(|file| inodes.contains(&file.ino())).map(|file| file.file_name()).collect()
     }
@@ -163,7 +168,7 @@ impl Selector {
         let role = |name: &str| is_wanted(name).then_some(Role::Rotated { since: 0 });
         let mut listing = Listing::default();
         // A directory that can't be listed counts as empty.
-        let _ = self.add(directory, role, &mut listing);
+        let _ = self.add_directory(directory, role, &mut listing);
         listing.entries
     }
 
@@ -178,7 +183,7 @@ impl Selector {
     pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
         let role = |name: &str| self.role_in_own_directory(name, archives, origins);
-        self.add(&self.directory, role, &mut listing)
+        self.add_directory(&self.directory, role, &mut listing)
             .map_err(|error| format!("cannot read {}: {error}", self.directory.display()))?;
         self.add_other_directories(archives, origins, &mut listing);
         listing.keep_one_name_per_file();
@@ -186,6 +191,7 @@ impl Selector {
     }
 
     /// Returns the role of the file `name` in the input's directory, if the file belongs to the input.
+    /// `archives` are the known places of rotated files. `origins` has the original name of each known file.
     fn role_in_own_directory(
         &self,
         name: &str,
@@ -193,15 +199,15 @@ impl Selector {
         origins: &HashSet<&str>,
     ) -> Option<Role> {
         if self.matches(name) {
-            return Some(Role::Named);
+            return Some(Role::MatchesPath);
         }
         // If the path is `app.log`, then `app.log.1` beside it belongs to the input without further proof.
-        let is_rotation_of_single_file = self.pattern.is_none() && without_suffix(name) == self.name;
+        let is_rotation_of_single_file = self.pattern.is_none() && without_rotation_suffix(name) == self.name;
         if is_rotation_of_single_file {
             // With `since: 0`, no file counts as older than the input.
             return Some(Role::Rotated { since: 0 });
         }
-        // With another naming, or if the path has a pattern, a rotated file needs a matching archive.
+        // Any other rotated file belongs to the input only if one of the `archives` covers it.
         self.role_in_archive(&self.directory, name, archives, origins)
     }
 
@@ -212,17 +218,17 @@ impl Selector {
             archives.iter().map(|it| &it.directory).filter(|it| **it != self.directory).collect();
         for directory in other_directories {
             let role = |name: &str| self.role_in_archive(directory, name, archives, origins);
-            if let Err(error) = self.add(directory, role, listing)
-                && error.kind() != io::ErrorKind::NotFound
-            {
+            let Err(error) = self.add_directory(directory, role, listing) else { continue };
+            if error.kind() != io::ErrorKind::NotFound {
                 let reason = error.to_string();
                 listing.unreadable.push(Unreadable { path: directory.clone(), reason, is_file: false });
             }
         }
     }
 
-    /// Returns the role of the file `name` in `directory`, if one of `archives` has that directory and the
-    /// file's naming.
+    /// Returns the role `Rotated` if the file `name` in `directory` belongs to one of `archives`. An archive
+    /// is a directory with rotated files, together with their *naming*: the way rotation changes a name.
+    /// `origins` has the original name of each known file.
     fn role_in_archive(
         &self,
         directory: &Path,
@@ -270,20 +276,20 @@ impl Selector {
 
     /// Describes a rotated file that a search has found in `directory`.
     fn describe_rotated_file(&self, entry: Entry, directory: &Path, origins: &HashSet<&str>) -> RotatedFile {
-        // `unlisted_rotated_files` has just seen `own_naming` succeed for this name. The fallback is needed
-        // only if the file with the original name has disappeared since.
+        // `own_naming` has just succeeded for this name during the search. It can return `None` now only if
+        // the file with the unrotated name has disappeared since.
         let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
         // The file obviously belongs to the input if it is in the input's directory or directly below it, and
         // is named like an existing file of the input plus a suffix, as `app.log.1` is.
-        let is_obvious = self.is_near(directory) && self.is_rotation_of_existing_file(&entry.name);
-        // The archive that the caller can add, so that `list` finds this file. The input then skips the
-        // archive's unknown files that are older than `since`, because they count as predating the input.
+        let is_obviously_own = self.is_near(directory) && self.is_rotation_of_existing_file(&entry.name);
+        // An archive records where rotated files are, and how they are named. If the caller keeps this one,
+        // `list` finds the file from then on. Unknown files there that are older than `since` are skipped.
         let archive = Archive { directory: directory.to_owned(), naming, since: entry.version.modified };
-        RotatedFile { entry, archive, is_obvious }
+        RotatedFile { entry, archive, is_obviously_own }
     }
 
-    /// Returns the rotated files in one directory that `list` doesn't find. An unreadable directory has none.
-    /// `archives` and `origins` are as in `list`.
+    /// Returns the input's rotated files in `directory` that `list` misses when it is given these `archives`.
+    /// `origins` has the original name of each known file. An unreadable directory counts as empty.
     fn unlisted_rotated_files(
         &self,
         directory: &Path,
@@ -309,7 +315,7 @@ impl Selector {
 
     /// Whether `name` is that of an existing file of the input, plus a rotation suffix.
     fn is_rotation_of_existing_file(&self, name: &str) -> bool {
-        let base = without_suffix(name);
+        let base = without_rotation_suffix(name);
         // The suffix must have a number or a date. Compression alone, as in `app.log.gz`, doesn't count.
         let has_rotation_suffix = base != without_compression(name);
         has_rotation_suffix && self.matches(base) && self.directory.join(base).exists()
@@ -320,11 +326,13 @@ impl Selector {
     fn searched_directories(&self) -> Vec<PathBuf> {
         let mut directories = Vec::new();
         for root in [&self.directory].into_iter().chain(self.sources.directories()) {
-            let children = fs::read_dir(root).into_iter().flatten().flatten();
-            let subdirectories =
-                children.filter(|it| it.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_symlink()));
             directories.push(root.clone());
-            directories.extend(subdirectories.map(|it| it.path()));
+            for child in read_dir_ignoring_errors(root) {
+                let may_be_directory = child.file_type().is_ok_and(|kind| kind.is_dir() || kind.is_symlink());
+                if may_be_directory {
+                    directories.push(child.path());
+                }
+            }
         }
         directories
     }
@@ -349,13 +357,12 @@ impl Selector {
     /// Whether `directory` has a file whose name matches the input's path, and isn't a rotated name.
     fn has_current_file(&self, directory: &Path) -> bool {
         let is_current = |name: &str| self.matches(name) && self.naming(name).is_none();
-        let mut files = fs::read_dir(directory).into_iter().flatten().flatten();
-        files.any(|file| is_current(&file.file_name().to_string_lossy()))
+        read_dir_ignoring_errors(directory).any(|file| is_current(&file.file_name().to_string_lossy()))
     }
 
     /// Adds the files of a directory to a listing, as entries or as unreadable files. `role` returns the role
     /// of a file name, or `None` if the file doesn't belong to the input.
-    fn add(
+    fn add_directory(
         &self,
         directory: &Path,
         role: impl Fn(&str) -> Option<Role>,
@@ -386,6 +393,11 @@ impl Selector {
     }
 }
 
+/// Returns the entries of a directory that can be read. An unreadable directory has none.
+fn read_dir_ignoring_errors(directory: &Path) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
 /// Opens an entry's file, and returns the entry with the role `Held`. Returns `None` if opening fails.
 fn open_and_hold(entry: Entry) -> Option<Entry> {
     let file = entry.open().ok()?.file;
@@ -395,7 +407,10 @@ fn open_and_hold(entry: Entry) -> Option<Entry> {
 /// Leaves out the paths that can't be resolved, or that lead to the same directory as an earlier one.
 fn distinct_directories(paths: Vec<PathBuf>) -> impl Iterator<Item = PathBuf> {
     let mut seen = HashSet::new();
-    paths.into_iter().filter(move |path| path.canonicalize().is_ok_and(|real| seen.insert(real)))
+    paths.into_iter().filter(move |path| {
+        let Ok(real_path) = path.canonicalize() else { return false };
+        seen.insert(real_path)
+    })
 }
 
 /// Says why something that isn't a regular file can't be read.
@@ -409,9 +424,14 @@ fn describe_special_file(metadata: &fs::Metadata) -> &'static str {
     }
 }
 
+/// Whether rotation could produce `name` from a name that `is_original` accepts.
+pub(super) fn is_rotated_form(name: &str, is_original: &dyn Fn(&str) -> bool) -> bool {
+    naming(name, is_original).is_some()
+}
+
 /// Returns the rotation scheme that would produce `name` from a name that `is_original` accepts, or `None` if
 /// `name` isn't a rotated form of such a name.
-pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<Naming> {
+fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<Naming> {
     // As in `app.log.1`.
     if is_suffixed_original(name, is_original) {
         return Some(Naming::Suffix);
@@ -428,7 +448,7 @@ pub(super) fn naming(name: &str, is_original: &dyn Fn(&str) -> bool) -> Option<N
 
 /// Whether `name` is a name that `is_original` accepts, followed by a suffix such as `.1` or `.gz`.
 fn is_suffixed_original(name: &str, is_original: &dyn Fn(&str) -> bool) -> bool {
-    let base = without_suffix(name);
+    let base = without_rotation_suffix(name);
     base != name && is_original(base)
 }
 
@@ -465,7 +485,7 @@ pub(super) fn without_compression(name: &str) -> &str {
 
 /// Removes the suffixes that rotation adds: first that of compression, and then a number or a date. Returns
 /// `orders.log` for `orders.log.2.gz` and `orders.log-20261220`.
-pub(super) fn without_suffix(name: &str) -> &str {
+pub(super) fn without_rotation_suffix(name: &str) -> &str {
     let name = without_compression(name);
     let Some(base) = before_trailing_number(name) else { return name };
     // In a name such as `-1`, the number is the name itself.

@@ -32,7 +32,9 @@ use disruptor_api::{Code, FileInput, Problem};
 use follower::Follower;
 use glob::Pattern;
 use listing::has_pattern;
-pub(crate) use positions::{POSITIONS_NOTE_PREFIX, export_positions, import_positions, share_positions};
+pub(crate) use positions::{
+    POSITIONS_NOTE_PREFIX, copy_positions_to_notes, export_positions, import_positions,
+};
 
 use super::feed::Feed;
 use super::{Context, Kind, Sources, reading};

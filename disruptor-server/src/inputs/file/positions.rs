@@ -38,23 +38,23 @@ pub(crate) fn export_positions(
     Ok(all)
 }
 
-/// Stores positions that [`export_positions`] has returned. They always go into the file, because a
-/// replicated pipeline also reads that file as long as it has no note.
+/// Stores an input's positions in its local file. `text` comes from [`export_positions`]. This works for a
+/// replicated pipeline too, which reads the local file until its stream holds the positions.
 pub(crate) fn import_positions(directory: &Path, input: &str, text: &[u8]) -> io::Result<()> {
     Positions::new(directory, input, None).write(text)
 }
 
-/// Copies the positions of a local pipeline into notes, before it becomes replicated. The pipeline's inputs
-/// must have stopped.
-pub(crate) fn share_positions(directory: &Path, definition: &Definition, stream: &Stream) -> io::Result<()> {
+/// Copies each input's positions from its local file into a *note*, a small value that is replicated with
+/// `stream`. This prepares a local pipeline for replication. Its inputs must have stopped already.
+pub(crate) fn copy_positions_to_notes(
+    directory: &Path,
+    definition: &Definition,
+    stream: &Stream,
+) -> io::Result<()> {
     for input in definition.inputs.keys() {
-        // With a stream, `positions.note` is always `Some`.
-        let positions = Positions::new(directory, input, Some(stream));
-        if let Some(text) = positions.read_file()?
-            && let Some(note) = &positions.note
-        {
-            stream.save_note(&note.name, &text).map_err(io::Error::other)?;
-        }
+        let local_positions = Positions::new(directory, input, None);
+        let Some(text) = local_positions.read_file()? else { continue };
+        stream.save_note(&note_name(input), &text).map_err(io::Error::other)?;
     }
     Ok(())
 }
@@ -73,19 +73,25 @@ struct Note {
     name: String,
 }
 
+/// Returns the name under which a stream stores the positions of `input`. It contains a hash of `input`,
+/// because `input` itself may be too long for the name of a note.
+fn note_name(input: &str) -> String {
+    const HASH_DIGITS: usize = 32;
+    format!("{POSITIONS_NOTE_PREFIX}{}", &digest(input.as_bytes())[..HASH_DIGITS])
+}
+
 fn unreadable_note(reason: &dyn std::fmt::Display) -> String {
     format!("cannot read the positions: {reason}; rename the input to read all files again")
 }
 
 impl Positions {
-    /// `directory` is the pipeline's directory, and `input` the input's name. `replicated` is the pipeline's
-    /// stream if the positions belong in one of its notes, and `None` if they belong in a file.
+    /// Chooses where the positions of the input named `input` are stored. A local pipeline passes `None` for
+    /// `replicated`, and uses a file below its `directory`. A replicated pipeline passes its stream, and uses
+    /// a *note*, a small value that is replicated with the stream.
     pub(super) fn new(directory: &Path, input: &str, replicated: Option<&Stream>) -> Self {
-        // Use a hash of the input's name, because the name itself may be too long for a note.
-        let name = || format!("{POSITIONS_NOTE_PREFIX}{}", &digest(input.as_bytes())[..32]);
         Self {
             file: directory.join("inputs").join(format!("{input}.json")),
-            note: replicated.map(|stream| Note { stream: stream.clone(), name: name() }),
+            note: replicated.map(|stream| Note { stream: stream.clone(), name: note_name(input) }),
         }
     }
 
@@ -100,9 +106,9 @@ impl Positions {
     /// Loads the positions from the file, or returns `None` if there is no such file.
     fn load_file(&self) -> Result<Option<AllKnown>, String> {
         let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
-        // Sync the directory, in case the previous process wrote the positions and ended before that sync.
-        // The positions give each input file a number, which goes into the ids of its events. Once such
-        // events are published, a power failure must not lose the numbers.
+        // The previous process may have written the positions, and ended before it synced their directory. So
+        // sync it now. The positions hold the file numbers that go into event ids, and a power failure must
+        // not lose those numbers once such events are published.
         files::sync_parent(&self.file)
             .map_err(|error| format!("cannot sync {}: {error}", self.file.display()))?;
         serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error))
@@ -120,7 +126,8 @@ impl Positions {
         self.note.as_ref().map_or(Ok(None), |note| note.stream.note(&note.name))
     }
 
-    /// Returns the stored text from the note, or else from the file. Returns `None` if neither exists.
+    /// Returns the stored positions from the stream's replicated note, or else from the local file. Returns
+    /// `None` if neither exists.
     fn read_note_or_file(&self) -> io::Result<Option<Vec<u8>>> {
         if let Some(text) = self.read_note().map_err(io::Error::other)? {
             return Ok(Some(text));
@@ -128,7 +135,7 @@ impl Positions {
         if let Some(text) = self.read_file()? {
             return Ok(Some(text));
         }
-        // A new leader may have saved the note and removed the file between those two reads.
+        // Look again: between those two reads, the input may have saved the note and removed the file.
         self.read_note().map_err(io::Error::other)
     }
 
@@ -147,13 +154,15 @@ impl Positions {
         Err(io::Error::new(error.kind(), self.unreadable(&error)))
     }
 
-    /// Stores the positions atomically, so a crash leaves either the old or the new ones. The input's thread
-    /// may outlive its stopped pipeline. It then stores nothing, because a new pipeline with the same name
-    /// may own the positions.
+    /// Stores the positions atomically, so a crash leaves either the old or the new ones. A replicated
+    /// pipeline stores them in a note of its stream, and a local pipeline in a file.
+    ///
+    /// The input's thread may still run after its pipeline has stopped. It must not overwrite the positions
+    /// of a new pipeline with the same name, so both ways of storing guard against such a late write.
     pub(super) fn store(&self, known: &AllKnown, progress: &Progress) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
         match &self.note {
-            // A note needs no check here: once the stream has been opened again, this old handle can't save.
+            // Once a new pipeline has reopened the stream, `save_note` fails on this old handle.
             Some(Note { stream, name }) => stream
                 .save_note(name, &text)
                 .map_err(|error| Stop::Error(format!("cannot store the positions: {error}"))),
@@ -166,23 +175,23 @@ impl Positions {
         }
     }
 
-    /// Waits until the stored positions are replicated, and then removes the file that the note replaces.
-    /// Returns at once in a local pipeline. Fails only if the input is told to stop.
+    /// Waits until the replicas have the *note*, the value in the stream that holds the positions. Returns at
+    /// once in a local pipeline, which has no note. Fails only if the input is told to stop.
     pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
         let Some(Note { stream, .. }) = &self.note else { return Ok(()) };
         while !stream.wait_for_notes(POLL_INTERVAL) {
-            // `sleep` returns true if the input was told to stop.
-            if progress.sleep(POLL_INTERVAL) {
+            let should_stop = progress.sleep(POLL_INTERVAL);
+            if should_stop {
                 return Err(Stop::Asked);
             }
         }
-        // The positions are now replicated in the note, so remove any old file. A failure is harmless,
-        // because the note takes precedence over the file.
+        // Any local file of positions is now obsolete. First remove its *witness*, a marker that the file
+        // should exist, and then the file. A failure is harmless, because the note takes precedence.
         let _ = files::remove_witness(&self.file).and_then(|()| fs::remove_file(&self.file));
         Ok(())
     }
 
-    /// Replaces the file with the positions, atomically and durably.
+    /// Replaces the content of `self.file` with `text` and a checksum, atomically and durably.
     fn write(&self, text: &[u8]) -> io::Result<()> {
         let directory = self.file.parent().expect("the file is in a directory");
         // Don't create the parent directories, because the pipeline may have been deleted.
@@ -196,6 +205,7 @@ impl Positions {
             files::sync_parent(directory)?;
         }
         files::replace(&self.file, &files::seal(text))?;
+        // The witness is an empty file beside `self.file`. It lets a reader notice if `self.file` gets lost.
         files::add_witness(&self.file);
         Ok(())
     }
@@ -224,7 +234,7 @@ mod tests {
         let inputs = Inputs::new(scratch.path(), definitions, is_replicated, Sources::default(), inlet);
         // This thread stands for the input's, which is in the middle of a long scan.
         let progress = Arc::new(Progress::default());
-        inputs.running.set(vec![Arc::clone(&progress)]).expect("it hasn't started");
+        inputs.started.set(vec![Arc::clone(&progress)]).expect("it hasn't started");
         let positions = Positions::new(scratch.path(), "log", None);
         let mut known = AllKnown::new();
         known.sequence = 1;

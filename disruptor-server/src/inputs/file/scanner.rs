@@ -14,7 +14,9 @@ use std::time::{Duration, Instant};
 
 use super::entry::{Cache, Entry, FileId, Time, Version};
 use super::known::{AllKnown, Known};
-use super::listing::{Archive, Listing, RotatedFile, Selector, Unreadable, naming, without_suffix};
+use super::listing::{
+    Archive, Listing, RotatedFile, Selector, Unreadable, is_rotated_form, without_rotation_suffix,
+};
 use super::matching::{Matches, Rules, SETTLE_TIME, match_files};
 
 /// How often to search for archives while no file is missing.
@@ -27,7 +29,7 @@ const MAX_RETRIES: u32 = 3;
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
     seen: HashMap<FileId, Seen>,
-    searched: Option<Instant>,
+    last_searched_at: Option<Instant>,
     retries: u32,
 }
 
@@ -45,19 +47,20 @@ struct Lost<'a> {
     known: &'a Known,
     /// The first directory in which the search has found its content, if any. The search starts with the most
     /// likely directories.
-    directory: Option<PathBuf>,
+    found_in: Option<PathBuf>,
 }
 
 impl Lost<'_> {
-    /// Whether `entry`, which is in `directory`, is this file or a rotated copy of it. `input_start` is when
-    /// the input first started.
+    /// Whether `entry`, a file in `directory`, is this lost file or a copy that log rotation has made of it.
+    /// `input_start` is when the input first started.
     fn is_in(&self, entry: &Entry, directory: &Path, input_start: Time) -> bool {
-        // Once the content was found, no other directory counts.
-        let is_found_elsewhere = self.directory.as_deref().is_some_and(|found| found != directory);
+        // Once the file was found in one directory, ignore copies in other directories.
+        let is_found_elsewhere = self.found_in.as_deref().is_some_and(|found| found != directory);
         if is_found_elsewhere {
             return false;
         }
-        // Equal bytes aren't enough, because another program's file may start with the same bytes.
+        // Another program's file may start with the same bytes. So before comparing bytes, require that
+        // `entry` has the lost file's id, or looks like a copy by its name and its age.
         let may_be_copy = self.may_be_rotated_copy(entry, input_start);
         if !entry.id.is_same(&self.known.id) && !may_be_copy {
             return false;
@@ -67,31 +70,29 @@ impl Lost<'_> {
         self.known.is_continued_by(entry).unwrap_or(false)
     }
 
-    /// Whether `entry` has a rotated form of this file's name, and is new enough to be a copy of it.
+    /// Whether `entry` looks like a rotated copy of this lost file, judging only by its name and its age.
+    /// Only a copy that was made after `input_start`, the input's first start, counts.
     fn may_be_rotated_copy(&self, entry: &Entry, input_start: Time) -> bool {
         let created = entry.id.created.unwrap_or(entry.version.modified);
         let last_write = self.known.version.modified;
         // Rotation makes its copy after the file's last write.
         let is_new_enough = created >= last_write && created > input_start;
-        // `naming` is `Some` if the entry's name is a rotated form of the name under which this file was
-        // first found (`origin`), as `app.log.1` is of `app.log`.
-        let is_own_name = |name: &str| name == without_suffix(&self.known.origin);
-        let has_rotated_name = || naming(&entry.name, &is_own_name).is_some();
-        is_new_enough && has_rotated_name()
+        // `origin` is the name under which this file was first found, such as `app.log`.
+        let is_original_name = |name: &str| name == without_rotation_suffix(&self.known.origin);
+        is_new_enough && is_rotated_form(&entry.name, &is_original_name)
     }
 }
 
-/// Records `directory` as the place of each lost file whose content is in `entry`. Returns how many those
-/// are.
-fn mark_found(lost_files: &mut [Lost<'_>], entry: &Entry, directory: &Path, input_start: Time) -> usize {
-    let mut count = 0;
+/// Marks each lost file whose content is in `entry` as found in `directory`. Returns whether there was any.
+fn mark_found(lost_files: &mut [Lost<'_>], entry: &Entry, directory: &Path, input_start: Time) -> bool {
+    let mut has_found_any = false;
     for lost in lost_files {
         if lost.is_in(entry, directory, input_start) {
-            lost.directory = Some(directory.to_owned());
-            count += 1;
+            lost.found_in = Some(directory.to_owned());
+            has_found_any = true;
         }
     }
-    count
+    has_found_any
 }
 
 /// A consistent view of the files.
@@ -102,13 +103,12 @@ pub(super) struct Scan {
     pub(super) unreadable: Vec<Unreadable>,
     pub(super) matches: Matches,
     /// Messages for the operator.
-    pub(super) notes: Vec<String>,
+    pub(super) warnings: Vec<String>,
 }
 
 impl Scanner {
     /// Finds the input's files, and matches them to those that were known `before`. `held` has the open
-    /// files. Returns `None` if files were renamed or truncated meanwhile, so that the caller must scan
-    /// again.
+    /// files. Returns `None` if files were renamed or truncated meanwhile. The caller must then scan again.
     pub(super) fn scan(
         &mut self,
         before: &AllKnown,
@@ -116,20 +116,24 @@ impl Scanner {
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
         let Some(scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
-        // Each of the next two steps may repeat the scan, starting from `base`. That is `before`, plus the
-        // directories that the first step finds: archives, and the `foreign` ones of other programs.
+        // Each `include_` step repeats the scan if it finds more files. A repeated scan starts from `base`,
+        // which is `before` plus the directories that `include_new_archives` discovers.
         let mut base = before.clone();
         let Some(scan) = self.include_new_archives(scan, &mut base, held, rules)? else { return Ok(None) };
         let Some(mut scan) = self.include_moved_files(scan, &base, held, rules)? else { return Ok(None) };
-        // Make the caller store these directories.
-        scan.matches.has_changed |= base.foreign != before.foreign || base.archives != before.archives;
-        // Copy only `foreign`. `scan.known` has any new archives already, because they made the scan repeat.
+
+        // `archives` are directories with rotated files, and `foreign` are directories of other programs. If
+        // either list has changed, set `has_changed`, which makes the caller store `scan.known`.
+        let has_changed_directories = base.foreign != before.foreign || base.archives != before.archives;
+        scan.matches.has_changed |= has_changed_directories;
+        // `scan.known` has any new archives already, but may lack the new foreign directories.
         scan.known.foreign = base.foreign;
         Ok(Some(scan))
     }
 
-    /// Adds new directories with rotated files to `known`, and repeats the scan if there are any. Returns the
-    /// latest scan, or `None` as `scan_once` does.
+    /// Searches for new *archives*, which are directories with rotated files, and adds them to `known`. If
+    /// there are any, this repeats the scan. Returns the latest scan, or `None` if files changed during the
+    /// repeated scan, so that the caller must start over.
     fn include_new_archives(
         &mut self,
         scan: Scan,
@@ -143,19 +147,20 @@ impl Scanner {
         if new_archives.is_empty() {
             return Ok(Some(scan));
         }
-        let notes = announce(new_archives, rules.selector);
+        let warnings = describe_distant_archives(new_archives, rules.selector);
         let Some(again) = self.scan_once(known.clone(), held, rules)? else {
             // This scan is discarded, and the new archives with it. Make the next scan search for them at
             // once, without waiting for `SEARCH_INTERVAL`.
-            self.searched = None;
+            self.last_searched_at = None;
             return Ok(None);
         };
-        Ok(Some(Scan { notes, ..again }))
+        Ok(Some(Scan { warnings, ..again }))
     }
 
-    /// Looks for missing files that were renamed to a name that the input doesn't recognize. If there are
-    /// any, this opens them and repeats the scan with them as held files, so that they are still read to
-    /// their end. Returns the latest scan, or `None` as `scan_once` does.
+    /// Repeats the scan if a missing file turns out to have a new name that the input doesn't recognize. Such
+    /// a file is opened and treated like the open files in `held`, so it is still read to its end.
+    ///
+    /// Returns the latest scan, or `None` if files changed during the repeated scan.
     fn include_moved_files(
         &mut self,
         scan: Scan,
@@ -170,11 +175,12 @@ impl Scanner {
         let Some(again) = self.scan_once(known.clone(), &[held, &moved].concat(), rules)? else {
             return Ok(None);
         };
-        Ok(Some(Scan { notes: scan.notes, ..again }))
+        Ok(Some(Scan { warnings: scan.warnings, ..again }))
     }
 
-    /// Lists the files, adds the open ones in `held`, and matches them all to `known`. Returns `None` if the
-    /// files have changed meanwhile in a way that requires another scan.
+    /// Lists the input's files, and decides which file in `known` each of them is. The files in `held`, which
+    /// the input has open, are included even if they aren't listed. Returns `None` if the files have changed
+    /// meanwhile in a way that requires another scan.
     fn scan_once(
         &mut self,
         mut known: AllKnown,
@@ -183,17 +189,20 @@ impl Scanner {
     ) -> Result<Option<Scan>, String> {
         let Listing { mut entries, unreadable } = rules.selector.list(&known.archives, &known.origins())?;
         let listed = paths_and_ids(&entries);
-        let is_listed = |entry: &Entry| listed.iter().any(|(_, id)| *id == entry.id);
-        entries.extend(held.iter().filter(|entry| !is_listed(entry)).cloned());
-        // This gives the entries their caches, and removes the files that are still being compressed.
-        self.compare_with_last_scan(&mut entries);
+        for held_entry in held {
+            let is_listed = listed.iter().any(|(_, id)| *id == held_entry.id);
+            if !is_listed {
+                entries.push(held_entry.clone());
+            }
+        }
+        self.reuse_caches_and_drop_unfinished(&mut entries);
 
-        // This fails only if a file was renamed or removed after it was listed.
+        // `match_files` fails only if a file was renamed or removed after it was listed.
         let Ok(matches) = match_files(&mut known, &mut entries, rules) else { return Ok(None) };
-        let mut scan = Scan { known, entries, unreadable, matches, notes: Vec::new() };
-        // The caller stores a changed state. So first make sure that the files haven't changed during the
-        // matching, which could have led to wrong matches.
-        if scan.matches.has_changed && self.is_outdated(&mut scan, &listed, rules.selector)? {
+        let mut scan = Scan { known, entries, unreadable, matches, warnings: Vec::new() };
+        // If the matching has changed `known`, the caller will store it. So check first that the matches are
+        // reliable. They may be wrong if the files were modified during the matching.
+        if scan.matches.has_changed && self.is_outdated(&scan, &listed, rules.selector)? {
             self.retries += 1;
             return Ok(None);
         }
@@ -206,12 +215,12 @@ impl Scanner {
     /// or the listing differs from `listed`, which the scan is based on.
     fn is_outdated(
         &self,
-        scan: &mut Scan,
+        scan: &Scan,
         listed: &[(PathBuf, FileId)],
         selector: &Selector,
     ) -> Result<bool, String> {
         let relisted = selector.list(&scan.known.archives, &scan.known.origins())?.entries;
-        if was_truncated(&mut scan.known, &scan.entries, &scan.matches, &relisted) {
+        if was_truncated(scan, &relisted) {
             return Ok(true);
         }
         // In a busy directory, files come and go during every scan. So after `MAX_RETRIES` discarded scans in
@@ -219,13 +228,13 @@ impl Scanner {
         Ok(self.retries < MAX_RETRIES && paths_and_ids(&relisted) != listed)
     }
 
-    /// Moves the errors of the matching into the scan's list of unreadable files.
+    /// Moves the read errors in `scan.matches` to `scan.unreadable`, the list of files that can't be read.
     fn report_read_errors(&self, scan: &mut Scan, rules: &Rules<'_>) {
         for (index, error) in scan.matches.errors.drain(..) {
             let entry = &scan.entries[index];
-            // A compressed file that looks damaged may only be unfinished. An input that waits for more data
-            // will scan again, so it leaves the report to a later scan.
-            if rules.waits && self.may_be_partly_compressed(entry) {
+            // A compressed file looks damaged while it is still being written. An input that waits for files
+            // will scan again, so leave the error to a later scan.
+            if rules.waits_for_files && self.may_be_partly_compressed(entry) {
                 continue;
             }
             let reason = error.to_string();
@@ -236,22 +245,22 @@ impl Scanner {
     /// Whether this is a compressed file that looks damaged, but has only just appeared or changed. Its
     /// writer may not have finished, so the damage isn't reported yet.
     fn may_be_partly_compressed(&self, entry: &Entry) -> bool {
-        let is_new = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
-        is_new && entry.cache.is_damaged()
+        let is_recent = self.seen.get(&entry.id).is_some_and(|seen| seen.since.elapsed() < SETTLE_TIME);
+        is_recent && entry.cache.is_damaged()
     }
 
-    /// Gives the entries their caches, removes the files that are still being compressed, and remembers the
-    /// versions of all files for the next scan.
-    fn compare_with_last_scan(&mut self, entries: &mut Vec<Entry>) {
+    /// Lets each unchanged file in `entries` reuse what the last scan has read from it, and removes the files
+    /// that are still being compressed. Updates `self.seen`, the last scan's record of each file.
+    fn reuse_caches_and_drop_unfinished(&mut self, entries: &mut Vec<Entry>) {
         let seen_now = self.attach_caches(entries);
-        // Leave out the files that are still being compressed, so that they aren't decompressed again until
-        // they stop growing. This compares with the last scan, so `self.seen` is replaced only afterwards.
+        // This avoids decompressing a file again in every scan while it is still growing.
         entries.retain(|entry| !self.is_being_compressed(entry));
+        // Replace `self.seen` only now, because `is_being_compressed` needs the old value.
         self.seen = seen_now;
     }
 
-    /// Gives each entry a cache for its first bytes and its fingerprint: that of the last scan if the file is
-    /// unchanged, and otherwise an empty one. Returns what the next scan needs to do the same.
+    /// Gives each entry a cache for what is read from its file. An unchanged file keeps its cache from the
+    /// last scan, and any other file gets an empty one. Returns the new value for `self.seen`.
     fn attach_caches(&self, entries: &mut [Entry]) -> HashMap<FileId, Seen> {
         let mut seen_now = HashMap::new();
         for entry in entries {
@@ -271,30 +280,29 @@ impl Scanner {
         earlier.version != entry.version && earlier.cache.is_damaged()
     }
 
-    /// Searches for further directories to which files of the input were rotated, and adds them to
-    /// `known.archives`. It searches at once if a file is *lost*, which means that `scan` hasn't found the
-    /// file for certain. Otherwise it searches only once in each `SEARCH_INTERVAL`.
+    /// Searches for new *archives*, which are directories into which the input's files were rotated, and adds
+    /// them to `known.archives`. It searches at once if a known file is *lost*, which means that `scan`
+    /// hasn't found it for certain. Otherwise it searches only once in each `SEARCH_INTERVAL`.
     fn find_archives(&mut self, known: &mut AllKnown, scan: &Scan, selector: &Selector) {
         let mut lost_files = scan.lost_files(&known.files);
-        if lost_files.is_empty() && self.searched.is_some_and(|it| it.elapsed() < SEARCH_INTERVAL) {
+        let has_searched_recently = || self.last_searched_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL);
+        if lost_files.is_empty() && has_searched_recently() {
             return;
         }
-        self.searched = Some(Instant::now());
+        self.last_searched_at = Some(Instant::now());
 
         let input_start = known.since;
-        let origins = known.files.iter().map(|file| file.origin.as_str()).collect();
-        // These are the rotated files that the scan's listing has missed. The search also adds the
-        // directories of other programs to `known.foreign`, and skips them.
-        let candidates = selector.search(&known.archives, &origins, &mut known.foreign);
-        for RotatedFile { entry, mut archive, is_obvious } in candidates {
-            // A directory becomes an archive if it has the content of a lost file. It also does if it has a
-            // file that was written since the input's start, and whose name and place prove that it belongs
-            // to the input (`is_obvious`).
-            let is_recent = entry.version.modified > input_start;
-            let found_count = mark_found(&mut lost_files, &entry, &archive.directory, input_start);
-            if (is_obvious && is_recent) || found_count > 0 {
-                // The input skips an archive's unknown files that are older than `archive.since`. The search
-                // has set that to when `entry` was modified. Also skip the files that predate the input.
+        let original_names = known.files.iter().map(|file| file.origin.as_str()).collect();
+        // `search` returns the rotated files that the scan's listing has missed. It skips the directories of
+        // other programs, and adds those directories to `known.foreign`.
+        let candidates = selector.search(&known.archives, &original_names, &mut known.foreign);
+        for RotatedFile { entry, mut archive, is_obviously_own } in candidates {
+            // `is_obviously_own` means that the file's name and location prove that it belongs to this input.
+            let is_own_and_recent = is_obviously_own && entry.version.modified > input_start;
+            let contains_lost_file = mark_found(&mut lost_files, &entry, &archive.directory, input_start);
+            if is_own_and_recent || contains_lost_file {
+                // The input skips unknown files in the archive that are older than `archive.since`. Make it
+                // skip at least those from before `input_start`.
                 archive.since = archive.since.max(input_start);
                 add_archive(&mut known.archives, archive);
             }
@@ -316,27 +324,31 @@ fn add_archive(archives: &mut Vec<Archive>, archive: Archive) {
 
 /// Returns a message for the operator about each of these new archives, unless it is the input's own
 /// directory or a direct subdirectory of it.
-fn announce(archives: &[Archive], selector: &Selector) -> Vec<String> {
-    let note = |it: &PathBuf| {
-        format!("rotated files were found in {}, so the input reads them from there", it.display())
-    };
-    archives.iter().map(|it| &it.directory).filter(|it| !selector.is_near(it)).map(note).collect()
+fn describe_distant_archives(archives: &[Archive], selector: &Selector) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for archive in archives {
+        if !selector.is_near(&archive.directory) {
+            let path = archive.directory.display();
+            warnings.push(format!("rotated files were found in {path}, so the input reads them from there"));
+        }
+    }
+    warnings
 }
 
-/// Whether any of `entries` was truncated or overwritten during the matching. `relisted` is a later listing.
-/// This doesn't change `known`, which is `mut` only because `AllKnown::get` needs that.
-fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, relisted: &[Entry]) -> bool {
+/// Whether a file was truncated or overwritten while `scan` was being made. `relisted` is a later listing.
+fn was_truncated(scan: &Scan, relisted: &[Entry]) -> bool {
+    let Scan { known, entries, matches, .. } = scan;
     let versions_now: HashMap<_, _> = relisted.iter().map(|entry| (entry.id, entry.version)).collect();
     let was_written = |entry: &Entry| versions_now.get(&entry.id).is_some_and(|now| *now != entry.version);
 
-    // An entry must still start with its file's current fingerprint, and with any earlier fingerprint by
-    // which the matching has recognized it. Each fingerprint is paired with its index into `entries`.
-    let current_fingerprints = matches.numbers.iter().enumerate().filter_map(|(index, &number)| {
-        let file = known.get(number?)?;
-        Some((index, file.fingerprint?))
+    // A fingerprint identifies a file's content up to some length. The scan has recognized files by their old
+    // fingerprints, and then taken current ones. Check both kinds. `index` is a position in `entries`.
+    let current_fingerprints = matches.numbers.iter().enumerate().filter_map(|(index, &matched_number)| {
+        let number = matched_number?;
+        let fingerprint = known.get(number)?.fingerprint?;
+        Some((index, fingerprint))
     });
-    let earlier_fingerprints = matches.evidence.iter().copied();
-    for (index, fingerprint) in current_fingerprints.chain(earlier_fingerprints) {
+    for (index, fingerprint) in current_fingerprints.chain(matches.old_fingerprints.iter().copied()) {
         let entry = &entries[index];
         if !was_written(entry) {
             continue;
@@ -352,26 +364,25 @@ fn was_truncated(known: &mut AllKnown, entries: &[Entry], matches: &Matches, rel
 
 /// Whether `known` has the file with this number, and that file is neither missing nor gone.
 fn is_present(known: &AllKnown, number: u64) -> bool {
-    let Ok(index) = known.files.binary_search_by_key(&number, |file| file.number) else { return false };
-    let file = &known.files[index];
-    file.missing_since.is_none() && !file.is_gone
+    known.get(number).is_some_and(|file| file.missing_since.is_none() && !file.is_gone)
 }
 
 impl Scan {
-    /// Returns those of `files` that this scan hasn't found for certain, so that they are searched for in
-    /// other directories. Files that are gone or are never read (`is_left_out`) are omitted.
+    /// Returns the `files` that this scan hasn't found for certain, so that the caller can search other
+    /// directories for them. Ignores files that the input has given up on (`is_gone`) or skips
+    /// (`is_left_out`).
     fn lost_files<'a>(&self, files: &'a [Known]) -> Vec<Lost<'a>> {
-        let listed = self.listed_by_number();
+        let found_entries = self.listed_by_number();
         let mut lost_files = Vec::new();
         for known in files.iter().filter(|it| !it.is_gone && !it.is_left_out) {
-            let is_lost = match listed.get(&known.number) {
-                // A match with the same name but another inode isn't certain. It may be a new file that
-                // merely begins with the same bytes, while the known file was rotated away.
+            let is_lost = match found_entries.get(&known.number) {
+                // An entry with the same name but another inode (`id`) may be a new file that merely begins
+                // with the same bytes. The known file may have been rotated away.
                 Some(entry) => entry.name == known.name && !entry.id.is_same(&known.id),
                 None => true,
             };
             if is_lost {
-                lost_files.push(Lost { known, directory: None });
+                lost_files.push(Lost { known, found_in: None });
             }
         }
         lost_files
@@ -398,25 +409,29 @@ impl Scan {
         }
         let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
         let mut moved = selector.find_moved(&ids);
-        // Drop a file that this scan has already, or that has the name of a missing file with nothing left to
-        // read. `entry.name` is the current name, so a file with a new name is kept even if it is fully read.
-        let is_finished = |entry: &Entry| missing.iter().any(|it| it.name == entry.name && it.is_read());
-        let is_in_scan = |entry: &Entry| self.entries.iter().any(|it| it.id == entry.id);
-        moved.retain(|entry| !is_finished(entry) && !is_in_scan(entry));
+        // Omit a file that is fully read and still has its old name, and a file that this scan has already.
+        let is_fully_read_with_old_name =
+            |entry: &Entry| missing.iter().any(|known| known.name == entry.name && known.is_read());
+        let is_in_scan = |entry: &Entry| self.entries.iter().any(|scanned| scanned.id == entry.id);
+        moved.retain(|entry| !is_fully_read_with_old_name(entry) && !is_in_scan(entry));
         moved
     }
 
     /// Returns the files that are missing in this scan and were present in `before`. It omits those that are
-    /// never read (`is_left_out`), and those whose reading has stopped at an error (`is_invalid`).
+    /// never read (`is_left_out`), or have invalid content.
     fn newly_missing(&self, before: &AllKnown) -> Vec<&Known> {
-        let wanted = self.known.files.iter().filter(|file| !file.is_left_out && !file.is_invalid);
+        let wanted = self.known.files.iter().filter(|file| !file.is_left_out && !file.has_invalid_content);
         wanted.filter(|file| file.missing_since.is_some() && is_present(before, file.number)).collect()
     }
 
-    /// Returns the files with their numbers, in the order in which they were written.
+    /// Returns the matched files with their numbers, in the order in which they were written.
     pub(super) fn in_order(&self) -> Vec<(u64, &Entry)> {
-        let files = self.matches.numbers.iter().zip(&self.entries);
-        let mut files: Vec<_> = files.filter_map(|(number, entry)| Some(((*number)?, entry))).collect();
+        let mut files = Vec::new();
+        for (entry, matched_number) in self.entries.iter().zip(&self.matches.numbers) {
+            if let Some(number) = matched_number {
+                files.push((*number, entry));
+            }
+        }
         files.sort_by_key(|&(_, entry)| Rank::of(entry));
         files
     }
@@ -425,11 +440,10 @@ impl Scan {
 /// A file's place in the order in which the files were written. The fields are compared from first to last.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank<'a> {
-    is_named: bool,
+    matches_path: bool,
     modified: Time,
-    /// The name without its rotation suffix: `day-1.csv` is older than `day-2.csv`.
+    /// The name without its rotation suffix.
     original: NumberedName<'a>,
-    /// `app.log.2` is older than `app.log.1`.
     name: Reverse<NumberedName<'a>>,
 }
 
@@ -441,13 +455,16 @@ struct NumberedName<'a> {
 }
 
 impl<'a> Rank<'a> {
+    /// Returns the key that sorts `entry` among the other files, from the first written to the last.
     fn of(entry: &'a Entry) -> Self {
         let numbered = |text: &'a str| NumberedName { length: text.len(), text };
         Self {
-            // A file that matches the input's path comes after the rotated ones.
-            is_named: entry.is_named(),
+            // A file that matches the input's path sorts after the rotated files.
+            matches_path: entry.matches_path(),
             modified: entry.version.modified,
-            original: numbered(without_suffix(&entry.name)),
+            // Among files with equal times, `day-1.csv` is older than `day-2.csv`.
+            original: numbered(without_rotation_suffix(&entry.name)),
+            // Rotation counts the other way: `app.log.2` is older than `app.log.1`.
             name: Reverse(numbered(entry.name.as_str())),
         }
     }
@@ -464,7 +481,7 @@ mod tests {
         let entry = |name: &str| Entry {
             path: PathBuf::from(name),
             name: name.to_owned(),
-            role: Role::Named,
+            role: Role::MatchesPath,
             id: FileId::default(),
             version: Version::default(),
             cache: Arc::default(),
@@ -474,8 +491,8 @@ mod tests {
             entries.rotate_left(shift);
             let numbers = (0..entries.len() as u64).map(Some).collect();
             let matches = Matches { numbers, ..Matches::default() };
-            let scan =
-                Scan { known: AllKnown::new(), entries, unreadable: Vec::new(), matches, notes: Vec::new() };
+            let known = AllKnown::new();
+            let scan = Scan { known, entries, unreadable: Vec::new(), matches, warnings: Vec::new() };
             let names: Vec<_> = scan.in_order().into_iter().map(|(_, entry)| entry.name.as_str()).collect();
             assert_eq!(names, expected);
         }

@@ -30,7 +30,7 @@ pub(super) struct Tail {
     pub(super) file: Option<Arc<File>>,
     /// The number of bytes that were fed to the decoder.
     pub(super) offset: u64,
-    pub(super) changed: Instant,
+    pub(super) changed_at: Instant,
     /// Whether the last byte was a line feed.
     pub(super) ends_with_line: bool,
     unclosed: Option<Unclosed>,
@@ -55,8 +55,8 @@ struct RestartPoint {
 }
 
 impl Tail {
-    /// Creates a tail that continues at the position stored in `known`. For some formats, this decodes the
-    /// file's `content` up to that position again.
+    /// Prepares to read a file from the position stored in `known`. For some formats, this decodes the file's
+    /// `content` up to that position again.
     pub(super) fn new(
         mut reading: Reading,
         options: Options,
@@ -65,10 +65,10 @@ impl Tail {
         content: &Content,
     ) -> Result<Self, Stop> {
         restore_decoder(&mut reading, options, known, entry, content)?;
-        // `events` counts the events before the position. `published` can be greater, for example if a
-        // restart has found later events in the stream. Those events are decoded, but not published again.
-        reading.events = known.events;
-        reading.published = known.published;
+        // `known.events` counts the file's events before the position. `known.published` can be greater, for
+        // example after a restart. The events in between are decoded again, but not published again.
+        reading.processed_events = known.events;
+        reading.published_events = known.published;
         let path = entry.path.clone();
         let offset = known.consumed();
         Ok(Self {
@@ -76,7 +76,7 @@ impl Tail {
             path,
             file: None,
             offset,
-            changed: Instant::now(),
+            changed_at: Instant::now(),
             ends_with_line: false,
             unclosed: None,
         })
@@ -90,14 +90,14 @@ impl Tail {
         Some(Entry::new(self.path.clone(), Role::Held { file, is_deleted: metadata.nlink() == 0 }, &metadata))
     }
 
-    /// Returns the line of an unclosed quote or bracket that blocks later lines, if it has been open for at
-    /// least this long.
+    /// If an unclosed quote or bracket has blocked the decoder for at least `time`, returns the number of the
+    /// line on which the incomplete row or value begins.
     pub(super) fn unclosed_for(&self, time: Duration) -> Option<u64> {
         self.unclosed.filter(|unclosed| unclosed.since.elapsed() >= time).map(|unclosed| unclosed.line)
     }
 
     /// Takes over the path of `entry`, in case the file was renamed, as when a log is rotated.
-    pub(super) fn follow(&mut self, entry: &Entry) {
+    pub(super) fn update_path_if_renamed(&mut self, entry: &Entry) {
         if self.path != entry.path {
             self.path = entry.path.clone();
             self.reading.name = entry.path.display().to_string();
@@ -115,53 +115,57 @@ impl Tail {
         Ok(())
     }
 
-    /// Notes the line on which the decoder's incomplete row or value begins, and when it was first seen. The
-    /// time is kept as long as it is the same line, so that `unclosed_for` can tell how long it has been
-    /// stuck.
+    /// If the decoder is inside an unclosed quote or bracket, notes the line on which that row or value
+    /// begins, and since when the decoder has been waiting there.
     fn note_unclosed_line(&mut self) {
-        self.unclosed = self.reading.decoder.unclosed_line().map(|line| match self.unclosed {
-            Some(earlier) if earlier.line == line => earlier,
-            _ => Unclosed { line, since: Instant::now() },
-        });
+        let Some(line) = self.reading.decoder.unclosed_line() else {
+            self.unclosed = None;
+            return;
+        };
+        let is_already_noted = self.unclosed.is_some_and(|noted| noted.line == line);
+        if !is_already_noted {
+            self.unclosed = Some(Unclosed { line, since: Instant::now() });
+        }
     }
 
     /// Records in `known` how many events were published, their checksum, and the schema of a CSV file.
     fn record_published(&self, known: &mut Known) {
-        let Reading { decoder, events: events_read, published, checksum, .. } = &self.reading;
-        known.published = *published;
+        let Reading { decoder, processed_events, published_events, checksum, .. } = &self.reading;
+        known.published = *published_events;
         if let Some(csv_schema) = decoder.schema() {
             known.schema = Some(csv_schema);
         }
-        // `checksum` covers the events that were read. When a file is read a second time, those are at first
-        // fewer than the published ones, so the checksum fits only once the reading has caught up.
-        if events_read == published {
-            known.published_checksum = Some((*published, *checksum));
+        // `checksum` covers `processed_events` events. While a file is being read a second time, that count
+        // can lag behind `published_events`. Store the checksum only if it covers all published events.
+        if processed_events == published_events {
+            known.published_checksum = Some((*published_events, *checksum));
         }
     }
 
-    /// Records the decoder's position. If a restart couldn't continue there, the earlier position stays.
+    /// Records the decoder's position in `known`, the file's stored state. Does nothing if a restart couldn't
+    /// continue at that position.
     fn record_position(&self, known: &mut Known) {
         let Some(point) = self.restart_point() else { return };
         known.offset = point.offset;
         known.lines = point.lines;
         known.replay = point.replay;
-        known.events = self.reading.events;
+        known.events = self.reading.processed_events;
         known.checksum = Some(self.reading.checksum);
-        // Once all of the file is read, `size` is its size on disk, which for a compressed file differs from
-        // the bytes that were decoded. Until then, `size` is the offset.
+        // For a fully read file, store the size on disk. `known.offset` can differ from that size, because it
+        // counts decompressed bytes.
         known.size = if known.is_read() { known.version.size } else { known.offset };
     }
 
-    /// Returns how a restart gets back to the decoder's position, or `None` if it can't.
+    /// Returns what the input needs after a restart to get back to the decoder's current position. Returns
+    /// `None` if it couldn't get back there.
     fn restart_point(&self) -> Option<RestartPoint> {
         let decoder = &self.reading.decoder;
-        // A checkpoint is the end of the last decoded line. Only UTF-8 with one event per line has
-        // checkpoints.
+        // In UTF-8 with one event per line, a new decoder can resume at the end of the last decoded line, the
+        // `checkpoint`. `self.offset` counts all bytes that the decoder was given.
         if let Some((undecoded_bytes, lines)) = decoder.checkpoint() {
             return Some(RestartPoint { offset: self.offset - undecoded_bytes as u64, lines, replay: 0 });
         }
-        // Without a checkpoint, a restart decodes all bytes so far again. They must not end in the middle of
-        // an event.
+        // Otherwise a new decoder must `replay` all those bytes. That works only if they end between events.
         let is_between_events = decoder.is_settled();
         is_between_events.then_some(RestartPoint { offset: 0, lines: 0, replay: self.offset })
     }
@@ -179,8 +183,8 @@ fn restore_decoder(
     if known.consumed() == 0 {
         return Ok(());
     }
-    // The position is the greater of two fields: `offset`, at which a new decoder can resume, and `replay`,
-    // the number of bytes that a new decoder must decode again.
+    // `known` stores the position in `offset` if a new decoder can resume there, and in `replay` if the bytes
+    // before it must be decoded again. The greater of the two applies, and `consumed` returns it.
     let is_stored_as_offset = known.offset >= known.replay;
     // A CSV file is always decoded from its start.
     let can_skip = is_stored_as_offset && options.format != Format::Csv;
@@ -200,8 +204,8 @@ fn replay(reading: &mut Reading, entry: &Entry, content: &Content, bytes: u64) -
         reading.decoder.push(chunk);
         reading.discard()?;
     }
-    // The stored position is between two events, so a last line without a line feed was complete, and was
-    // handled. `flush` makes the decoder return it too.
+    // The first `bytes` end between two events. So if their last line has no line feed, it is still a
+    // complete event that was handled before. `flush` makes the decoder return that line too.
     reading.decoder.flush();
     reading.discard()
 }
@@ -243,7 +247,7 @@ struct PartialChecksum {
 }
 
 impl PartialChecksum {
-    /// Takes the decoder's complete events, and adds as many as are missing.
+    /// Drains the decoder's complete events, and adds at most `missing_events` of them to the checksum.
     fn add_decoded(&mut self, decoder: &mut Decoder) {
         // `flatten` skips the errors of invalid lines.
         for events in decoder.by_ref().flatten() {

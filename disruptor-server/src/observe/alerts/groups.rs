@@ -21,8 +21,8 @@ pub(super) fn reading(group: &GroupStatus) -> Reading {
     Reading { position: group.finished(), lag, waiting, errors: redeliveries, ..Reading::default() }
 }
 
-/// Returns for how long a group may finish no event before it gets a warning (`busy_for`), and before that
-/// alert becomes critical. Both times include `ack_wait`, because a worker may hold an event for that long.
+/// Returns how long a group may go without finishing an event: `busy_for` until a warning, and
+/// `critical_after` until a critical alert. Both include `ack_wait`, the time that a worker has for an event.
 pub(super) fn limits(group: &GroupStatus) -> AlertLimits {
     let ack_wait = group.ack_wait.0;
     AlertLimits::default().critical_after(ack_wait + CRITICAL_AFTER).busy_for(ack_wait + WARNING_AFTER)
@@ -46,6 +46,7 @@ pub(super) fn judge(
     let events = |count: u64| if count == 1 { "1 event".to_owned() } else { format!("{count} events") };
     let behind = events(*lag);
     let held = events(*pending);
+    let workers_hold_nothing = *pending == 0;
     let found = |kind, text, help: &str| Finding::new(level(violation.is_critical), kind, text, help);
     let finding = match violation.reason {
         AlertReason::Behind => found(
@@ -58,15 +59,15 @@ pub(super) fn judge(
             format!("The group {name} has to deliver many events again"),
             "Check the workers' logs. If the workers are slow, raise `ack_wait`, or pull smaller batches.",
         ),
-        // Any other reason means that the group makes no progress. `pending` counts the events that workers
-        // hold. `blocked` means that the group has `max_pending` unfinished events, and can deliver none.
-        _ if *pending == 0 && group.blocked => found(
+        // Any other reason means that the group makes no progress. A `blocked` group has `max_pending`
+        // unfinished events, and can deliver none.
+        _ if workers_hold_nothing && group.blocked => found(
             AlertKind::NoProgress,
             format!("The group {name} is blocked by events that wait for a retry, and is {behind} behind"),
             "Acknowledge or reject the events that workers have returned, beginning at the group's \
              `position`. Or raise `max_pending`, so that other events can pass.",
         ),
-        _ if *pending == 0 => found(
+        _ if workers_hold_nothing => found(
             AlertKind::NoProgress,
             format!("No worker is pulling from the group {name}, which is {behind} behind"),
             "Start a worker, or delete the group. Retention keeps every event that the group hasn't finished.",

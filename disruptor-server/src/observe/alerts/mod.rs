@@ -53,7 +53,7 @@ pub(super) struct Observed {
     /// The servers of the cluster that are down, and since when.
     pub(super) down: Vec<(String, SystemTime)>,
     /// Why this server can't reach a part of the cluster.
-    pub(super) cluster: Option<String>,
+    pub(super) cluster_problem: Option<String>,
     pub(super) scrubs: BTreeMap<String, Record>,
 }
 
@@ -89,16 +89,16 @@ struct Losses {
 }
 
 impl Losses {
-    /// Returns the losses to start from, when a counter is first read and has the value `total`.
+    /// Returns the initial state for a counter of lost events. `total` is the first value read from it.
     fn baseline(kind: AlertKind, total: u64) -> Self {
-        // The count of expired events, which retention has removed before they were handled, survives
-        // restarts. Take `total` as already known, so that old losses raise no new alert. For any other
-        // counter, all of `total` counts as new.
-        if kind == AlertKind::Expired { Self { total, ..Self::default() } } else { Self::default() }
+        // An event has *expired* if retention removed it before it was handled. That counter survives
+        // restarts. Treat its first value as already seen, so that old losses raise no new alert.
+        let already_seen = if kind == AlertKind::Expired { total } else { 0 };
+        Self { total: already_seen, ..Self::default() }
     }
 
-    /// Returns the losses after the counter has been read as `total`. `recent` keeps growing with each loss,
-    /// and is reset once there has been no loss for [`LOSS_WINDOW`].
+    /// Takes `total`, the latest value of a counter of lost events, and returns the updated state. `recent`
+    /// grows with each loss, and is reset once there has been no loss for [`LOSS_WINDOW`].
     fn update(self, total: u64, now: Instant) -> Self {
         // A counter that decreases has been reset, so its whole value is new.
         let added = total.checked_sub(self.total).unwrap_or(total);
@@ -110,23 +110,25 @@ impl Losses {
 }
 
 impl Alerts {
-    /// Processes a new observation, and returns the alerts, most severe first.
+    /// Processes a new observation, and returns the alerts, most severe first. `instant` and `now` are both
+    /// the current time: `instant` measures durations, and `now` dates the alerts.
     pub(super) fn update(&mut self, observed: &Observed, instant: Instant, now: SystemTime) -> Vec<Alert> {
-        // Both maps are filled anew, which drops the stages, groups and inputs that no longer exist.
-        let mut trackers = std::mem::take(&mut self.trackers);
-        let losses = std::mem::take(&mut self.losses);
+        // Empty `self.trackers` and `self.losses`. The loop fills them again, which leaves out the stages,
+        // groups and inputs that no longer exist.
+        let mut earlier_trackers = std::mem::take(&mut self.trackers);
+        let earlier_losses = std::mem::take(&mut self.losses);
         for sample in &observed.samples {
             let is_standby = observed.standbys.contains(&sample.status.name);
-            self.count_losses(sample, is_standby, &losses, instant);
+            self.count_losses(sample, is_standby, &earlier_losses, instant);
             if !is_standby {
-                self.track(sample, &mut trackers, instant);
+                self.track(sample, &mut earlier_trackers, instant);
             }
         }
         let found = self.find(observed, &AlertOverrides::default(), now);
-        // Remember when each condition began. Those that have cleared are dropped, so a condition that recurs
-        // gets a new start time.
-        let first_seen = |it: &Finding| (it.identity(), self.since(it, now));
-        self.first_seen = found.iter().map(first_seen).collect();
+        // Remember when each finding began. A problem that is no longer found is forgotten, so it gets a new
+        // start time if it returns.
+        let with_start_time = |finding: &Finding| (finding.identity(), self.since(finding, now));
+        self.first_seen = found.iter().map(with_start_time).collect();
         self.to_alerts(found, now)
     }
 
@@ -143,16 +145,16 @@ impl Alerts {
         let status = &sample.status;
         let mut count = |kind: AlertKind, name: &str, total: u64| {
             let key = (kind, Subject::new(&status.name, name));
-            let known = earlier.get(&key).copied().unwrap_or_else(|| Losses::baseline(kind, total));
-            self.losses.insert(key, known.update(total, now));
+            let losses = earlier.get(&key).copied().unwrap_or_else(|| Losses::baseline(kind, total));
+            self.losses.insert(key, losses.update(total, now));
         };
         for input in &status.inputs {
             count(AlertKind::Input, &input.name, input.skipped);
         }
         for stage in &status.stages {
             count(AlertKind::Expired, &stage.name, stage.counts.expired);
-            // A served pipeline stores its dead letters, and `rules::dead` reports them. Agents and declared
-            // pipelines have only this count here.
+            // A pipeline that the server runs itself (`is_served`) stores its dead letters, and another rule
+            // reports them. For any other pipeline, the server has only the counter `stage.failed`.
             if !status.source.is_served() {
                 count(AlertKind::DeadLetters, &stage.name, stage.failed);
             }
@@ -164,9 +166,8 @@ impl Alerts {
         }
     }
 
-    /// Records the current reading of each group and running stage in its tracker. The trackers move from
-    /// `earlier` to `self`, and missing ones are created. Any other stage is left without a tracker, and so
-    /// gets no alerts about its progress.
+    /// Records the current figures of a pipeline's groups and stages in their trackers, which the alerts
+    /// about progress are based on. Each tracker moves from `earlier` to `self.trackers`, or is created.
     fn track(&mut self, sample: &Sample, earlier: &mut HashMap<Subject, Tracker>, now: Instant) {
         let status = &sample.status;
         let mut record = |name: &str, reading: Reading| {
@@ -191,7 +192,7 @@ impl Alerts {
 
     /// Returns the alerts under the limits that one client has asked for. `observed` is the observation that
     /// `update` has just processed. This changes no state, so other clients' alerts aren't affected.
-    pub(super) fn judge(
+    pub(super) fn alerts_for_client(
         &self,
         observed: &Observed,
         overrides: &AlertOverrides,
@@ -203,23 +204,8 @@ impl Alerts {
     /// Applies all rules to an observation. `overrides` replaces some of the default limits.
     fn find(&self, observed: &Observed, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
         let mut found = Vec::new();
-        found.extend(observed.space.and_then(rules::disk));
-        found.extend(observed.limits.iter().filter_map(rules::system_limit));
-        found.extend(rules::servers(&observed.down));
-        // Warn about an unreachable part of the cluster, unless the whole cluster has an outage.
-        // `rules::outage` below reports that as critical.
-        if !observed.outages.0.contains_key(CLUSTER) {
-            found.extend(observed.cluster.as_deref().map(rules::cluster));
-        }
-        found.extend(observed.outages.0.iter().filter_map(|(name, outage)| rules::outage(name, outage)));
-        found.extend(observed.scrubs.iter().flat_map(|(name, record)| rules::files(name, record)));
-        found.extend(observed.warnings.iter().map(|(name, text)| rules::warning(name.as_deref(), text)));
-        // `of(name)` sets the pipeline that a finding is about.
-        found.extend(observed.moved_aside.iter().map(|(name, path)| rules::moved_aside(path).of(name)));
-        found.extend(observed.letters.iter().map(|(name, letters)| rules::dead(letters).of(name)));
-        for (name, reason) in &observed.unreadable_letters {
-            found.push(rules::unreadable_letters(reason).of(name));
-        }
+        find_in_server(observed, &mut found);
+        find_in_storage(observed, &mut found);
         for sample in &observed.samples {
             let own = self.find_in_pipeline(sample, overrides, now);
             found.extend(own.into_iter().map(|finding| finding.of(&sample.status.name)));
@@ -260,13 +246,14 @@ impl Alerts {
             found.extend(rules::expired(&status.name, expired));
             // Only a stage that should be running on this server has a tracker.
             let Some(tracker) = self.tracker(&pipeline.name, &status.name) else { continue };
-            // If this stage is a stuck effect, the rules about its service have already reported it in more
-            // detail.
+            // A service's stage may run one of its effects. If that effect is stuck, `found` already has a
+            // more detailed finding about it.
             if pipeline.service.is_some() && is_found_stuck(found, &status.name) {
                 continue;
             }
-            let dead = self.recent_losses(AlertKind::DeadLetters, &pipeline.name, &status.name);
-            let stage = Stage { source: pipeline.source, status, details, tracker, dead };
+            let recent_dead_letters =
+                self.recent_losses(AlertKind::DeadLetters, &pipeline.name, &status.name);
+            let stage = Stage { source: pipeline.source, status, details, tracker, recent_dead_letters };
             found.extend(stage.judge(&limits, now));
         }
     }
@@ -325,6 +312,38 @@ impl Alerts {
 /// Whether one of the findings says that this stage is stuck.
 fn is_found_stuck(found: &[Finding], stage: &str) -> bool {
     found.iter().any(|it| it.alert.kind == AlertKind::Stuck && it.alert.stage.as_deref() == Some(stage))
+}
+
+/// Adds the findings about the server's resources, the cluster, and the pipelines that take no events.
+fn find_in_server(observed: &Observed, found: &mut Vec<Finding>) {
+    found.extend(observed.space.and_then(rules::disk));
+    found.extend(observed.limits.iter().filter_map(rules::system_limit));
+    found.extend(rules::servers_down(&observed.down));
+    // An outage of the whole cluster is reported below as critical, so omit the warning about a part of it.
+    let has_cluster_outage = observed.outages.0.contains_key(CLUSTER);
+    if !has_cluster_outage && let Some(reason) = &observed.cluster_problem {
+        found.push(rules::cluster_unreachable(reason));
+    }
+    found.extend(observed.outages.0.iter().filter_map(|(name, outage)| rules::outage(name, outage)));
+}
+
+/// Adds the findings about what the pipelines have stored: their files, replicas and dead letters.
+fn find_in_storage(observed: &Observed, found: &mut Vec<Finding>) {
+    for (pipeline, record) in &observed.scrubs {
+        found.extend(rules::scrub_problems(pipeline, record));
+    }
+    for (pipeline, text) in &observed.warnings {
+        found.push(rules::replication_warning(pipeline.as_deref(), text));
+    }
+    for (pipeline, path) in &observed.moved_aside {
+        found.push(rules::moved_aside(path).of(pipeline));
+    }
+    for (pipeline, letters) in &observed.letters {
+        found.push(rules::dead_letters(letters).of(pipeline));
+    }
+    for (pipeline, reason) in &observed.unreadable_letters {
+        found.push(rules::unreadable_letters(reason).of(pipeline));
+    }
 }
 
 /// Replaces each limit for which a client has given its own value.
@@ -412,10 +431,11 @@ mod tests {
         let stuck = |seconds| build!(AlertOverrides { stuck: Some(seconds) });
         rig.update(&stalled, 0);
         assert_eq!(rig.update(&stalled, 4), []);
-        assert_eq!(only(&rig.0.judge(&stalled, &stuck(3.0), at(4))).1, AlertLevel::Critical);
+        assert_eq!(only(&rig.0.alerts_for_client(&stalled, &stuck(3.0), at(4))).1, AlertLevel::Critical);
         assert_eq!(rig.update(&stalled, 5), []);
         assert_eq!(only(&rig.update(&stalled, 100)).1, AlertLevel::Critical);
-        assert_eq!(only(&rig.0.judge(&stalled, &stuck(f64::INFINITY), at(100))).1, AlertLevel::Warning);
+        let alerts = rig.0.alerts_for_client(&stalled, &stuck(f64::INFINITY), at(100));
+        assert_eq!(only(&alerts).1, AlertLevel::Warning);
     }
 
     #[test]

@@ -79,7 +79,7 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
 
 /// Reports the damage, and any difference between replicas, that the scrub has recorded for a pipeline. The
 /// name `CLUSTER` stands for the cluster's list of pipelines.
-pub(super) fn files(name: &str, record: &Record) -> impl Iterator<Item = Finding> {
+pub(super) fn scrub_problems(name: &str, record: &Record) -> impl Iterator<Item = Finding> {
     let damaged = record.damage.clone().map(|text| {
         let help = "A replica repairs itself once another server has an intact copy, so start those that are \
                     down. If they are lost, and the pipeline has stopped, run `disruptor cluster recover`. On a \
@@ -91,7 +91,9 @@ pub(super) fn files(name: &str, record: &Record) -> impl Iterator<Item = Finding
                     move the pipeline's directory away, and start the server again.";
         Finding::new(Critical, AlertKind::ReplicasDiffer, text, help)
     });
-    damaged.into_iter().chain(differs).map(move |it| if name == CLUSTER { it } else { it.of(name) })
+    let findings = damaged.into_iter().chain(differs);
+    // The cluster's list isn't a pipeline, so its findings name none.
+    findings.map(move |finding| if name == CLUSTER { finding } else { finding.of(name) })
 }
 
 /// Reports the most severe problem of a service.
@@ -161,7 +163,7 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
 }
 
 /// Reports that this server can't reach a part of the cluster.
-pub(super) fn cluster(reason: &str) -> Finding {
+pub(super) fn cluster_unreachable(reason: &str) -> Finding {
     let text = format!("A part of the cluster can't be reached: {reason}");
     Finding::new(
         Warning,
@@ -173,7 +175,7 @@ pub(super) fn cluster(reason: &str) -> Finding {
 
 /// Reports a problem of replication that doesn't prevent publishing yet. Without a `pipeline`, the problem
 /// concerns the whole cluster.
-pub(super) fn warning(pipeline: Option<&str>, text: &str) -> Finding {
+pub(super) fn replication_warning(pipeline: Option<&str>, text: &str) -> Finding {
     let kind = if pipeline.is_some() { AlertKind::Replication } else { AlertKind::Cluster };
     let help = "Fix the cause before a second failure occurs.";
     let mut finding = Finding::new(Warning, kind, text.to_owned(), help).with_key(text);
@@ -195,7 +197,7 @@ pub(super) fn moved_aside(path: &Path) -> Finding {
 
 /// Reports the servers that are down, in one alert that starts when the first of them went down. Returns
 /// `None` if `down` is empty.
-pub(super) fn servers(down: &[(String, SystemTime)]) -> Option<Finding> {
+pub(super) fn servers_down(down: &[(String, SystemTime)]) -> Option<Finding> {
     let since = down.iter().map(|(_, since)| *since).min()?;
     let names: Vec<_> = down.iter().map(|(name, _)| name.as_str()).collect();
     let text = format!("These servers of the cluster are down: {}", names.join(", "));
@@ -246,7 +248,7 @@ pub(super) fn expired(stage: &str, events: u64) -> Option<Finding> {
 }
 
 /// Reports a pipeline's dead letters that nobody has settled yet, and quotes the reason of the last one.
-pub(super) fn dead(letters: &OpenLetters) -> Finding {
+pub(super) fn dead_letters(letters: &OpenLetters) -> Finding {
     let OpenLetters { count, since, last: (stage, reason) } = letters;
     let reason: String = reason.chars().take(MAX_REASON_CHARACTERS).collect();
     let text = match count {

@@ -20,55 +20,56 @@ pub(super) struct Stage<'a> {
     pub(super) details: &'a StageSample,
     pub(super) tracker: &'a Tracker,
     /// The number of events that the stage has recently dead-lettered, if the stage is embedded.
-    pub(super) dead: u64,
+    pub(super) recent_dead_letters: u64,
 }
 
 impl Stage<'_> {
-    /// Returns the worst problem of the stage. If the stage exceeds no limit, that may still be an embedded
-    /// stage's pause, stop or dead letters.
+    /// Returns the worst problem of the stage, if any. An exceeded limit takes priority over other problems.
     pub(super) fn judge(&self, limits: &AlertLimits, now: SystemTime) -> Option<Finding> {
-        // `violations` lists the worst first.
-        let worst = self.tracker.violations(limits).first().map(|worst| self.describe(worst, now));
-        worst.or_else(|| self.embedded()).map(|finding| finding.in_stage(&self.status.name))
+        let finding = match self.tracker.violations(limits).first() {
+            Some(worst) => self.violation_finding(worst, now),
+            None => self.pause_stop_or_dead_letters()?,
+        };
+        Some(finding.in_stage(&self.status.name))
     }
 
     /// Writes the alert for a limit that the stage exceeds. `Stuck` means that one call of its handler takes
     /// too long, and `Stalled` that events wait while the stage makes no progress.
-    fn describe(&self, violation: &Violation, now: SystemTime) -> Finding {
+    fn violation_finding(&self, violation: &Violation, now: SystemTime) -> Finding {
         let StageStatus { name, position, waiting, .. } = self.status;
-        // Name the event at which the work is stuck. For an agent, that is its current event. For a server's
-        // stage, it is the position, because the stage may be retrying a whole batch.
+        // Choose the event that the alert names. A stage that the server runs itself (`is_served`) may be
+        // retrying a whole batch, so name its `position`. For any other stage, prefer its `current` event.
         let event = match self.details.reading.current {
             Some(current) if !self.source.is_served() => current,
             _ => *position,
         };
-        let found = |kind, text, help: String| Finding::new(level(violation.is_critical), kind, text, help);
+        let alert = |kind, text, help: String| Finding::new(level(violation.is_critical), kind, text, help);
         let mut finding = match violation.reason {
-            AlertReason::Halted => found(
+            AlertReason::Halted => alert(
                 AlertKind::Halted,
-                format!("{name} has halted: {}", self.halted().unwrap_or_default()),
+                format!("{name} has halted: {}", self.halt_reason().unwrap_or_default()),
                 "No events are skipped while it is halted.".to_owned(),
             ),
             AlertReason::Stuck => {
-                found(AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
+                alert(AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
             }
-            AlertReason::Stalled if self.status.last_error.is_some() => found(
+            AlertReason::Stalled if self.status.last_error.is_some() => alert(
                 AlertKind::NoProgress,
                 format!("{name} can't get past event {event}{}", self.error_suffix()),
                 format!("{} The stage retries, and no event is lost.", self.fix_hint()),
             ),
-            AlertReason::Stalled => found(
+            AlertReason::Stalled => alert(
                 AlertKind::NoProgress,
                 format!("{name} makes no progress at event {event}, although {waiting} events are waiting"),
                 self.stuck_help(),
             ),
-            AlertReason::Behind => return self.backlog(),
+            AlertReason::Behind => return self.backlog_finding(),
             AlertReason::Slow => {
                 let latency = self.details.reading.latency.unwrap_or_default();
-                found(AlertKind::Slow, format!("{name} gets events {latency:.1?} late"), self.slow_help())
+                alert(AlertKind::Slow, format!("{name} gets events {latency:.1?} late"), self.slow_help())
             }
             // The remaining reasons are too many restarts and too many errors.
-            _ => found(
+            _ => alert(
                 AlertKind::Failing,
                 format!("{name} keeps failing{}", self.error_suffix()),
                 format!("{} Events that keep failing may become dead letters.", self.fix_hint()),
@@ -82,9 +83,10 @@ impl Stage<'_> {
         finding
     }
 
-    /// Writes the alert for a stage that is behind. Its `lag` is all committed events that it hasn't handled.
-    /// `waiting` is the part of the lag that its upstream stages have handled already.
-    fn backlog(&self) -> Finding {
+    /// Writes the alert for a stage that is behind.
+    fn backlog_finding(&self) -> Finding {
+        // `lag` counts the committed events that this stage hasn't handled. `waiting` counts only those that
+        // have passed the upstream stages, and so wait for this stage.
         let StageStatus { name, waiting, lag, .. } = self.status;
         // `speed` is the events handled per second, and `growth` the backlog's change per second. There is a
         // trend only if the stage makes progress, and has had a large backlog for half a minute.
@@ -92,7 +94,7 @@ impl Stage<'_> {
             Some(Trend { speed, growth }) if growth <= 0.0 => (
                 format!(
                     "{waiting} events wait for {name}, which will catch up in about {}",
-                    time(*waiting as f64 / speed)
+                    format_duration(*waiting as f64 / speed)
                 ),
                 "The stage is catching up. No action is needed.".to_owned(),
             ),
@@ -100,7 +102,7 @@ impl Stage<'_> {
                 format!("{waiting} events wait for {name}, and the backlog grows by {growth:.0}/s"),
                 self.slow_help(),
             ),
-            // The rest of the lag is events that the upstream stages haven't handled yet.
+            // Some events haven't passed the upstream stages yet.
             None if waiting < lag => {
                 (format!("{name} is {lag} events behind"), "Check its upstream stages first.".to_owned())
             }
@@ -109,16 +111,17 @@ impl Stage<'_> {
         Finding::new(AlertLevel::Warning, AlertKind::Backlog, text, help).with_events(*waiting)
     }
 
-    /// Reports that a stage of an embedded source is paused or stopped, or else that it has recent dead
-    /// letters. Returns `None` for a served pipeline, because other rules report these problems there.
-    fn embedded(&self) -> Option<Finding> {
+    /// Reports that the stage is paused or stopped, or else that it has recent dead letters. This is only for
+    /// stages of a program that embeds the server. If the server runs the stage itself (`is_served`), other
+    /// rules report these problems.
+    fn pause_stop_or_dead_letters(&self) -> Option<Finding> {
         if self.source.is_served() {
             return None;
         }
         let name = &self.status.name;
-        let dead = self.dead;
+        let dead = self.recent_dead_letters;
         let warning = |kind, text, help: &str| Finding::new(AlertLevel::Warning, kind, text, help);
-        Some(match self.details.supervised.as_ref().map(|agent| agent.state) {
+        Some(match self.details.supervisor_status.as_ref().map(|agent| agent.state) {
             Some(AgentState::Paused) => {
                 let help = "Messages queue up until the program resumes the agent.";
                 warning(AlertKind::Stopped, format!("{name} is paused"), help)
@@ -137,8 +140,8 @@ impl Stage<'_> {
     }
 
     /// Returns why the stage has halted, if it has.
-    fn halted(&self) -> Option<&str> {
-        self.details.supervised.as_ref()?.halted.as_deref()
+    fn halt_reason(&self) -> Option<&str> {
+        self.details.supervisor_status.as_ref()?.halted.as_deref()
     }
 
     /// Returns the stage's last error as `: ERROR`, to end an alert's text, or an empty string.
@@ -159,10 +162,12 @@ impl Stage<'_> {
                 "Check whether {target} is slow. A shorter `timeout` aborts slow requests sooner."
             );
         }
+        // The program that embeds the server runs this stage.
+        if !self.source.is_served() {
+            let help = "Check what the stage's thread is blocked on. The thread is named after the stage.";
+            return help.to_owned();
+        }
         match self.status.kind.as_str() {
-            _ if !self.source.is_served() => {
-                "Check what the stage's thread is blocked on. The thread is named after the stage."
-            }
             "journal" => "Check whether the data directory's disk is full, slow or unmounted.",
             "replicate" => {
                 "Check that a majority of the replicas, and NATS if you use it, are running and reachable."
@@ -180,7 +185,8 @@ impl Stage<'_> {
             Some(target) => {
                 format!("{target} is too slow: give the stage a larger batch, or scale the target.")
             }
-            // The stage is a service's `journal` or `replicate`, so the disk or the replicas are slow.
+            // Only a service's built-in stages `journal` and `replicate` have `log_latencies`. They wait for
+            // the disk or the replicas, which is what `stuck_help` advises to check.
             None if self.details.log_latencies.is_some() => self.stuck_help(),
             None => "The stage is too slow for the load: make it faster, or publish less.".to_owned(),
         }
@@ -188,6 +194,6 @@ impl Stage<'_> {
 }
 
 /// Writes a time in whole seconds or minutes.
-fn time(seconds: f64) -> String {
+fn format_duration(seconds: f64) -> String {
     if seconds < 120.0 { format!("{seconds:.0} s") } else { format!("{:.0} min", seconds / 60.0) }
 }

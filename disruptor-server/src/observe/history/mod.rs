@@ -41,7 +41,7 @@ const DAY_POINTS: u64 = 720;
 pub(crate) struct History {
     pipelines: BTreeMap<String, Tracks>,
     /// The step of the last sample, or 0.
-    now: u64,
+    last_step: u64,
     /// Whether there is an earlier sample to compare counters with.
     has_sampled: bool,
 }
@@ -61,9 +61,9 @@ struct Track {
     hour: Series,
     day: Series,
     /// The counters at the last sample.
-    last: Option<Counters>,
+    last_counters: Option<Counters>,
     /// The latency histogram at the last sample.
-    latencies: Option<LatencyHistogram>,
+    last_latencies: Option<LatencyHistogram>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -85,15 +85,16 @@ struct Sampling {
 }
 
 impl Track {
-    /// Adds a point to the hourly series, and brings the daily series up to date. `None` means that the step
-    /// has no data.
+    /// Stores `point`, the metrics of the time interval number `step`. `None` means that there is no data.
+    /// The point goes into `hour`, the fine series of the last hour, and is later merged into the coarser
+    /// `day`.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
-        // Each daily point is merged from `MERGED_POINTS` hourly points. The last hourly point for the daily
-        // step N is at the hourly step `N * MERGED_POINTS`.
+        // `day` has one point for every `MERGED_POINTS` points of `hour`. Step N of `day` is complete once
+        // `hour` has reached step `N * MERGED_POINTS`.
         let last_complete_day_step = step / MERGED_POINTS;
-        let is_merged = last_complete_day_step == self.day.end();
-        if !is_merged {
+        let is_day_up_to_date = self.day.end() == last_complete_day_step;
+        if !is_day_up_to_date {
             self.merge_into_day(last_complete_day_step);
         }
     }
@@ -109,16 +110,20 @@ impl Track {
     /// Adds `point`, after filling in its rate and its failures from how much the counters have grown since
     /// the last sample.
     fn record(&mut self, sampling: Sampling, counters: Counters, point: Point) {
-        // On a track's first sample, there are no earlier counters. The step then gets no data, unless the
-        // counters are known to have started at zero.
-        let last = match self.last.replace(counters) {
+        let last = match self.last_counters.replace(counters) {
             Some(last) => last,
-            None if sampling.needs_baseline => return self.put(sampling.step, None),
+            None if sampling.needs_baseline => {
+                // This is the first sample, and the counters' earlier values are unknown. So the step gets no
+                // data.
+                self.put(sampling.step, None);
+                return;
+            }
+            // This is the first sample, and the counters are known to have started at zero.
             None => Counters::default(),
         };
         let new_events = counters.events.saturating_sub(last.events);
         let rate = rounded(new_events as f64 / sampling.seconds);
-        // If the counter has decreased, the stage was restarted and has counted from 0 again.
+        // If `failures` has decreased, the stage was restarted and has counted from 0 again.
         let failed = counters.failures.checked_sub(last.failures).unwrap_or(counters.failures) as f32;
         self.put(sampling.step, Some(Point { rate, failed, ..point }));
     }
@@ -140,10 +145,14 @@ impl Track {
         latencies: Option<&LatencyHistogram>,
     ) {
         let mut point = Point { backlog: rounded(stage.waiting as f64), ..Point::default() };
-        if let Some(latencies) = latencies.filter(|it| it.count() > 0) {
+        if let Some(all_latencies) = latencies
+            && all_latencies.count() > 0
+        {
             // The point covers only the latencies since the last sample.
-            let at_last_sample = self.latencies.replace(latencies.clone()).unwrap_or_default();
-            let Latency { p50, p99, .. } = latencies.since(&at_last_sample).summary().unwrap_or_default();
+            let at_last_sample = self.last_latencies.take().unwrap_or_default();
+            self.last_latencies = Some(all_latencies.clone());
+            let new_latencies = all_latencies.since(&at_last_sample);
+            let Latency { p50, p99, .. } = new_latencies.summary().unwrap_or_default();
             point.p50 = rounded(p50.as_secs_f64());
             point.p99 = rounded(p99.as_secs_f64());
         }
@@ -153,15 +162,16 @@ impl Track {
 }
 
 impl Tracks {
-    /// Adds a point for publishing, for each group and for each stage, and drops the tracks of those that no
-    /// longer exist.
+    /// Adds a point to each of the pipeline's tracks. There is one track for the published events, one for
+    /// each consumer group, and one for each stage. Drops the tracks of groups and stages that no longer
+    /// exist.
     fn record(&mut self, sampling: Sampling, sample: &Sample) {
         let status = &sample.status;
         let published = Counters { events: status.events, failures: 0 };
         self.published.record(sampling, published, Point::default());
 
-        // A group's track is kept among those of the stages, under the name `group:NAME`.
-        let groups: BTreeMap<_, _> = status.groups.iter().map(|it| (it.stage_name(), it)).collect();
+        // `self.stages` also holds the groups' tracks, under the names `group:NAME`.
+        let groups: BTreeMap<_, _> = status.groups.iter().map(|group| (group.stage_name(), group)).collect();
         let is_stage = |name: &String| status.stages.iter().any(|stage| stage.name == *name);
         self.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
 
@@ -176,16 +186,18 @@ impl Tracks {
 }
 
 impl History {
-    /// Returns the number of the step whose end is nearest to `time`. It rounds, because samples may be
-    /// slightly late, or early if the clock was adjusted.
+    /// Time since 1970 is divided into numbered steps. Returns the step whose end is nearest to `time`. It
+    /// rounds, because samples may be slightly late, or early if the clock was adjusted.
     fn step(time: SystemTime) -> u64 {
         (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP_SECONDS / 2) / STEP_SECONDS
     }
 
     /// Returns the time until the next point is due.
     pub(super) fn until_next_point(now: SystemTime) -> Duration {
-        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Duration::from_secs((now.as_secs() / STEP_SECONDS + 1) * STEP_SECONDS) - now
+        let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let next_step = since_epoch.as_secs() / STEP_SECONDS + 1;
+        let next_point_at = Duration::from_secs(next_step * STEP_SECONDS);
+        next_point_at - since_epoch
     }
 
     /// Adds a point for each pipeline in `samples`, and forgets all other pipelines. `elapsed` is the time
@@ -197,14 +209,15 @@ impl History {
         let seconds = elapsed.as_secs_f64().max(STEP_SECONDS as f64);
         let is_first_call = !self.has_sampled;
         self.has_sampled = true;
-        self.now = step;
+        self.last_step = step;
         let names: BTreeSet<_> = samples.iter().map(|sample| &sample.status.name).collect();
         self.pipelines.retain(|name, _| names.contains(name));
         // A closed pipeline has no counters to read. It keeps its earlier points, and gets no new one.
         for sample in samples.iter().filter(|sample| !sample.is_closed) {
-            // A pipeline may have run for a long time before its first sample: at the first call, or if the
-            // embedding program runs it. That sample is then only a baseline for the next one. But a served
-            // pipeline that is new since the last call counts from zero, so all its events are in this step.
+            // A rate is the growth of a counter since the previous sample. A pipeline that the server has
+            // added since the last call has no previous sample, but its counters began at zero. At the first
+            // call, or if the embedding program runs the pipeline, the counters may include much older
+            // events. The pipeline's first sample is then only a baseline for the next one.
             let may_have_older_events = is_first_call || !sample.status.source.is_served();
             let sampling = Sampling { step, seconds, needs_baseline: may_have_older_events };
             let tracks = self.pipelines.entry(sample.status.name.clone()).or_default();

@@ -21,8 +21,8 @@ struct Frame {
 }
 
 impl Frame {
-    /// Returns the frame for a response that covers `span` in at most `max_steps` steps, and ends at the last
-    /// sample.
+    /// Divides `span` into at most `max_steps` steps for a response, ending at the last sample. Each step
+    /// merges the same number of stored points.
     fn new(history: &History, span: Span, max_steps: Option<u64>) -> Self {
         let stored_in_span = match span {
             Span::Day => DAY_POINTS,
@@ -34,9 +34,9 @@ impl Frame {
         // The oldest points are left out if they don't fill a step.
         let steps = stored_in_span / stored_per_step;
 
-        // `history.now` is the number of the last point in the hourly series. One point of the daily series
-        // spans `MERGED_POINTS` points of the hourly series.
-        let last_stored = if span == Span::Day { history.now / MERGED_POINTS } else { history.now };
+        // `Span::Day` uses a coarser series, in which one point stands for `MERGED_POINTS` ordinary points.
+        let last_stored =
+            if span == Span::Day { history.last_step / MERGED_POINTS } else { history.last_step };
         let first_stored = (last_stored + 1).saturating_sub(steps * stored_per_step);
         Self { span, first_stored, stored_per_step, steps }
     }
@@ -47,11 +47,11 @@ impl Frame {
     }
 
     /// Returns the length of one step of the response, in seconds.
-    fn step(&self) -> u64 {
+    fn step_seconds(&self) -> u64 {
         self.stored_per_step * self.seconds_per_stored()
     }
 
-    /// Returns the time at which the first step begins.
+    /// Returns the time at which the first stored point of the response begins.
     fn start(&self) -> String {
         // Point `n` ends `n * seconds_per_stored` seconds after 1970. So it begins where point `n - 1` ends.
         let previous = self.first_stored.saturating_sub(1);
@@ -62,20 +62,24 @@ impl Frame {
     /// Returns one point of the track for each step of the response, or `None` for a step without data.
     fn points(&self, track: &Track) -> Vec<Option<Point>> {
         let series: &Series = if self.span == Span::Day { &track.day } else { &track.hour };
-        let last_stored = self.first_stored + self.steps * self.stored_per_step - 1;
+        let stored_count = self.steps * self.stored_per_step;
+        let last_stored = self.first_stored + stored_count - 1;
         let mut stored = series.window(self.first_stored..=last_stored);
-        let mut merge_next_step = || Point::merge(stored.by_ref().take(self.stored_per_step as usize));
-        (0..self.steps).map(|_| merge_next_step()).collect()
+        let mut points = Vec::with_capacity(self.steps as usize);
+        for _ in 0..self.steps {
+            let stored_in_step = stored.by_ref().take(self.stored_per_step as usize);
+            points.push(Point::merge(stored_in_step));
+        }
+        points
     }
 
-    /// Like `points`, for all stages of a pipeline together. Each point has their highest backlog and
-    /// latency, and the sum of their failures.
+    /// Returns one point for each step of the response, combined from all stages of a pipeline. It has the
+    /// stages' highest backlog and latency, and the sum of their failures.
     fn points_of_all_stages(&self, tracks: &Tracks) -> Vec<Option<Point>> {
         let mut merged = vec![None::<Point>; self.steps as usize];
         for track in tracks.stages.values() {
             for (so_far, point) in merged.iter_mut().zip(self.points(track)) {
-                // `merge` also averages the rates, which means nothing across stages. The caller ignores
-                // them.
+                // The merged `rate` is meaningless across stages, and the caller ignores it.
                 *so_far = Point::merge([*so_far, point].into_iter());
             }
         }
@@ -84,20 +88,20 @@ impl Frame {
 }
 
 /// Returns one metric for each step, or `None` for a step without data.
-fn list(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f32>> {
+fn values_of(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f32>> {
     points.iter().map(|point| point.as_ref().map(&value)).collect()
 }
 
 /// Returns a latency for each step, or `None` for a step without data or without handled events.
-fn latencies(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f32>> {
+fn latencies_of(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<Option<f32>> {
     // A point stores the latency 0 if no event was handled.
     points.iter().map(|point| point.as_ref().map(&value).filter(|latency| *latency > 0.0)).collect()
 }
 
 impl History {
-    /// Returns the history of a pipeline, with at most `points` points.
-    pub(crate) fn pipeline(&self, name: &str, span: Span, points: Option<u64>) -> PipelineHistory {
-        let frame = Frame::new(self, span, points);
+    /// Returns the history of a pipeline, with at most `max_points` points.
+    pub(crate) fn pipeline(&self, name: &str, span: Span, max_points: Option<u64>) -> PipelineHistory {
+        let frame = Frame::new(self, span, max_points);
         let empty = Tracks::default();
         // A new pipeline has no points until the next sample.
         let tracks = self.pipelines.get(name).unwrap_or(&empty);
@@ -105,36 +109,36 @@ impl History {
             let points = frame.points(track);
             build!(StageHistory {
                 name: name.clone(),
-                handled: list(&points, |point| point.rate),
-                backlog: list(&points, |point| point.backlog),
-                latency_p50: latencies(&points, |point| point.p50),
-                latency_p99: latencies(&points, |point| point.p99),
-                failed: list(&points, |point| point.failed),
+                handled: values_of(&points, |point| point.rate),
+                backlog: values_of(&points, |point| point.backlog),
+                latency_p50: latencies_of(&points, |point| point.p50),
+                latency_p99: latencies_of(&points, |point| point.p99),
+                failed: values_of(&points, |point| point.failed),
             })
         };
         build!(PipelineHistory {
             pipeline: name.to_owned(),
             start: frame.start(),
-            step: frame.step(),
-            published: list(&frame.points(&tracks.published), |point| point.rate),
+            step: frame.step_seconds(),
+            published: values_of(&frame.points(&tracks.published), |point| point.rate),
             stages: tracks.stages.iter().map(stage).collect(),
         })
     }
 
-    /// Returns the history of all pipelines, with at most `points` points per pipeline.
-    pub(crate) fn all(&self, span: Span, points: Option<u64>) -> ServerHistory {
-        let frame = Frame::new(self, span, points);
+    /// Returns the history of all pipelines, with at most `max_points` points per pipeline.
+    pub(crate) fn all(&self, span: Span, max_points: Option<u64>) -> ServerHistory {
+        let frame = Frame::new(self, span, max_points);
         let summary = |(name, tracks): (&String, &Tracks)| {
             let stages = frame.points_of_all_stages(tracks);
             build!(PipelineSummary {
                 name: name.clone(),
-                published: list(&frame.points(&tracks.published), |point| point.rate),
-                backlog: list(&stages, |point| point.backlog),
-                latency_p99: latencies(&stages, |point| point.p99),
-                failed: list(&stages, |point| point.failed),
+                published: values_of(&frame.points(&tracks.published), |point| point.rate),
+                backlog: values_of(&stages, |point| point.backlog),
+                latency_p99: latencies_of(&stages, |point| point.p99),
+                failed: values_of(&stages, |point| point.failed),
             })
         };
         let pipelines = self.pipelines.iter().map(summary).collect();
-        build!(ServerHistory { start: frame.start(), step: frame.step(), pipelines })
+        build!(ServerHistory { start: frame.start(), step: frame.step_seconds(), pipelines })
     }
 }

@@ -36,9 +36,11 @@ impl Point {
             merged.failed += point.failed;
             count += 1.0;
         }
-        // Without any point, this divides 0 by 0, but the result is then discarded.
+        if count == 0.0 {
+            return None;
+        }
         merged.rate = rounded(f64::from(merged.rate / count));
-        (count > 0.0).then_some(merged)
+        Some(merged)
     }
 }
 
@@ -80,12 +82,12 @@ impl Series {
         self.runs.iter()
     }
 
-    /// Adds the point for a step, and keeps only the last `most` points. `None` means that the step has no
+    /// Adds the point for a step, and keeps only the last `max_points`. `None` means that the step has no
     /// data.
     ///
     /// If the series has already reached `step`, as after the clock was set back, the points from `step`
     /// onward are removed first.
-    pub(super) fn put(&mut self, step: u64, point: Option<Point>, most: u64) {
+    pub(super) fn put(&mut self, step: u64, point: Option<Point>, max_points: u64) {
         if step <= self.end {
             let replaced_points = self.end + 1 - step;
             self.cut_end(replaced_points);
@@ -96,7 +98,8 @@ impl Series {
         }
         self.append(Run { point, length: 1 });
         self.end = step;
-        self.cut_start(self.length.saturating_sub(most));
+        let excess_points = self.length.saturating_sub(max_points);
+        self.cut_start(excess_points);
     }
 
     /// Removes the first `count` points.
@@ -152,23 +155,24 @@ impl Series {
     fn points_from(&self, start: u64) -> impl Iterator<Item = Option<Point>> {
         let first_stored = self.end + 1 - self.length;
         let stored = self.runs.iter().flat_map(|run| repeat_n(run.point, run.length as usize));
-        // If `start` is before the first stored step, begin with a `None` for each missing step. If `start`
-        // is after it, skip the stored points before `start`.
-        let padding = repeat_n(None, first_stored.saturating_sub(start) as usize);
-        let stored_from_start = stored.skip(start.saturating_sub(first_stored) as usize);
+        // At most one of these two is above 0, depending on whether `start` is before the series or not.
+        let missing_steps = first_stored.saturating_sub(start);
+        let skipped_points = start.saturating_sub(first_stored);
+        let padding = repeat_n(None, missing_steps as usize);
+        let stored_from_start = stored.skip(skipped_points as usize);
         padding.chain(stored_from_start).chain(std::iter::repeat(None))
     }
 
-    /// Rebuilds a series from what [`runs`](Self::runs) returned. `end` is the number of its last step, and
-    /// `most` the limit for its points. Returns an empty series if damaged runs add up to too many points.
-    pub(super) fn restore(end: u64, runs: impl Iterator<Item = Run>, most: u64) -> Self {
+    /// Rebuilds a series from what [`runs`](Self::runs) returned. `end` is the number of its last step.
+    /// Returns an empty series if damaged runs add up to too many points.
+    pub(super) fn restore(end: u64, runs: impl Iterator<Item = Run>, max_points: u64) -> Self {
         let mut series = Self::default();
         for run in runs {
             // Limit each run, so that damaged lengths can't overflow the total.
-            series.append(Run { length: run.length.min(most), ..run });
+            series.append(Run { length: run.length.min(max_points), ..run });
         }
         // An intact series keeps to the limit, and has at most one point for each step up to `end`.
-        let is_intact = series.length <= most && series.length <= end;
+        let is_intact = series.length <= max_points && series.length <= end;
         if !is_intact {
             return Self::default();
         }

@@ -19,21 +19,21 @@ struct Line {
     pipeline: String,
     /// `None` if the line holds the points for publishing.
     stage: Option<String>,
-    hour: Steps,
-    day: Steps,
+    hour: StoredSeries,
+    day: StoredSeries,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Steps {
+struct StoredSeries {
     /// The number of the series' last step.
     end: u64,
     /// Each run is stored as its length, followed by its point if the run has data.
     runs: Vec<Vec<f32>>,
 }
 
-impl Steps {
+impl StoredSeries {
     /// Converts a series to its stored form. Each run becomes its length, and then its point if it has one.
-    fn new(series: &Series) -> Self {
+    fn from_series(series: &Series) -> Self {
         let to_numbers = |run: &Run| {
             let mut numbers = vec![run.length as f32];
             if let Some(Point { rate, backlog, p50, p99, failed }) = run.point {
@@ -44,9 +44,9 @@ impl Steps {
         Self { end: series.end(), runs: series.runs().map(to_numbers).collect() }
     }
 
-    /// Converts the stored runs back to a series. If they add up to more than `most` points, the line is
-    /// damaged, and the series is empty.
-    fn read(&self, most: u64) -> Series {
+    /// Converts the stored runs back to a series. A *run* is a number of consecutive steps with the same
+    /// point. If the runs cover more than `max_points` steps, they are damaged, and the result is empty.
+    fn to_series(&self, max_points: u64) -> Series {
         let to_run = |numbers: &Vec<f32>| {
             // A run without data has only its length.
             let point = match numbers[..] {
@@ -55,13 +55,13 @@ impl Steps {
             };
             Run { point, length: numbers.first().map_or(0, |length| *length as u64) }
         };
-        Series::restore(self.end, self.runs.iter().map(to_run), most)
+        Series::restore(self.end, self.runs.iter().map(to_run), max_points)
     }
 }
 
 impl History {
-    /// Reads a history that [`encode`](Self::encode) produced. If the file doesn't exist, the history is
-    /// empty.
+    /// Reads a history that [`encode`](Self::encode) produced, and skips damaged lines. If the file doesn't
+    /// exist, the history is empty.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let mut history = Self::default();
         let file = match File::open(path) {
@@ -72,32 +72,32 @@ impl History {
         for line in BufReader::new(file).split(b'\n') {
             let Ok(line) = serde_json::from_slice::<Line>(&line?) else { continue };
             let track = Track {
-                hour: line.hour.read(HOUR_POINTS),
-                day: line.day.read(DAY_POINTS),
+                hour: line.hour.to_series(HOUR_POINTS),
+                day: line.day.to_series(DAY_POINTS),
                 ..Track::default()
             };
-            // `now` is the step of the last sample. The file doesn't store it, so take the latest step of any
-            // line.
-            history.now = history.now.max(track.hour.end());
+            // The file doesn't store `last_step`, so take the highest step at which a line's points end.
+            history.last_step = history.last_step.max(track.hour.end());
             let tracks = history.pipelines.entry(line.pipeline).or_default();
-            match line.stage {
-                Some(stage) => drop(tracks.stages.insert(stage, track)),
-                None => tracks.published = track,
+            if let Some(stage) = line.stage {
+                tracks.stages.insert(stage, track);
+            } else {
+                tracks.published = track;
             }
         }
         Ok(history)
     }
 
-    /// Returns the content of the history file: for each pipeline, a line of JSON for publishing and one for
-    /// each stage.
+    /// Returns the content of the history file. Each pipeline gets one line of JSON for its published events,
+    /// and one line for each of its stages.
     pub(in crate::observe) fn encode(&self) -> Vec<u8> {
         let mut file = Vec::new();
         for (pipeline, tracks) in &self.pipelines {
             let published = std::iter::once((None, &tracks.published));
             let stages = tracks.stages.iter().map(|(name, track)| (Some(name.clone()), track));
             for (stage, track) in published.chain(stages) {
-                let hour = Steps::new(&track.hour);
-                let day = Steps::new(&track.day);
+                let hour = StoredSeries::from_series(&track.hour);
+                let day = StoredSeries::from_series(&track.day);
                 let line = Line { pipeline: pipeline.clone(), stage, hour, day };
                 serde_json::to_writer(&mut file, &line).expect("it has only strings and numbers");
                 file.push(b'\n');
@@ -122,7 +122,7 @@ mod tests {
             let point = Point { rate: f32::from(step % 7) * 0.1, backlog: 3.0, ..Point::default() };
             track.published.put(step.into(), (step % 5 > 0).then_some(point));
         }
-        history.now = 1_099;
+        history.last_step = 1_099;
         let text = String::from_utf8(history.encode()).expect("UTF-8");
         std::fs::write(&path, format!("no JSON\n{text}{}", &text[..text.len() / 2])).expect("written");
         let restored = History::open(&path).expect("read");

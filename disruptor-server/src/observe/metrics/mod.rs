@@ -70,8 +70,8 @@ impl Observer {
         self.scrape(None, is_wanted)
     }
 
-    /// Returns the metrics of the sources whose names pass `is_wanted`. With `http`, the server's own metrics
-    /// and alerts are included.
+    /// Returns the metrics of the sources whose names pass `is_wanted`. If `http` is `Some`, the result also
+    /// has the metrics and alerts of the server as a whole.
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let replicas = self.wanted_replicas(is_wanted);
         let alerts = self.wanted_alerts(is_wanted, http.is_some());
@@ -100,13 +100,14 @@ impl Observer {
         replicas
     }
 
-    /// Returns the wanted alerts among those that the last evaluation has stored. A scrape evaluates none
-    /// itself.
+    /// Returns the wanted alerts from the last evaluation. A scrape never evaluates the alert rules itself.
     fn wanted_alerts(&self, is_wanted: &dyn Fn(&str) -> bool, includes_server: bool) -> Vec<Alert> {
-        let any_pipeline = None;
-        let mut alerts = self.last_alerts(any_pipeline);
-        // An alert without a pipeline is about the server.
-        alerts.retain(|alert| alert.pipeline.as_deref().map_or(includes_server, is_wanted));
+        let mut alerts = self.last_alerts();
+        alerts.retain(|alert| match alert.pipeline.as_deref() {
+            Some(pipeline) => is_wanted(pipeline),
+            // An alert without a pipeline is about the server.
+            None => includes_server,
+        });
         alerts
     }
 }
@@ -129,12 +130,14 @@ impl Scrape {
     fn encode_storage(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         if !self.replicas.is_empty() {
             for Metric { name, help, read } in REPLICAS {
-                family(out, name, help, self.replicas.iter().map(|it| (labels(&it.pipeline, []), read(it))))?;
+                let values =
+                    self.replicas.iter().map(|replica| (labels(&replica.pipeline, []), read(replica)));
+                write_metric(out, name, help, values)?;
             }
         }
         for Metric { name, help, read } in SCRUBS {
             let values = self.scrubs.iter().map(|(pipeline, record)| (labels(pipeline, []), read(record)));
-            family(out, name, help, values)?;
+            write_metric(out, name, help, values)?;
         }
         Ok(())
     }
@@ -148,32 +151,33 @@ impl Scrape {
             let more = [("stage", stage), ("kind", &kind.to_string()), ("level", &level.to_string())];
             *counts.entry(labels(pipeline.as_deref().unwrap_or_default(), more)).or_default() += 1;
         }
-        family(out, "alert", "Active alerts, by kind, pipeline and stage", counts)
+        write_metric(out, "alert", "Active alerts, by kind, pipeline and stage", counts)
     }
 
     fn encode_server(&self, http: &HttpMetrics, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        single(out, "uptime_seconds", "Time since the server started", Some(http.uptime.as_secs_f64()))?;
+        let help = "Time since the server started";
+        write_single(out, "uptime_seconds", help, Some(http.uptime.as_secs_f64()))?;
         let help = "Connections rejected because of the limit";
-        single(out, "refused_connections_total", help, Some(http.refused_connections))?;
+        write_single(out, "refused_connections_total", help, Some(http.refused_connections))?;
         let responses = (1..=5).map(|digit| (vec![("status", format!("{digit}xx"))], http.responses[digit]));
-        family(out, "http_answers_total", "Responses by status", responses)?;
+        write_metric(out, "http_answers_total", "Responses by status", responses)?;
         let memory = &http.memory;
         let used = memory.used.iter().map(|(purpose, bytes)| (vec![("use", purpose.clone())], *bytes));
-        family(out, "memory_used_bytes", "Reserved part of the memory budget, by purpose", used)?;
-        single(out, "memory_limit_bytes", "Size of the memory budget", Some(memory.limit))?;
-        single(out, "memory_resident_bytes", "Resident memory of the process", memory.resident)?;
+        write_metric(out, "memory_used_bytes", "Reserved part of the memory budget, by purpose", used)?;
+        write_single(out, "memory_limit_bytes", "Size of the memory budget", Some(memory.limit))?;
+        write_single(out, "memory_resident_bytes", "Resident memory of the process", memory.resident)?;
         let help = "Requests, readers, inputs and stages that wait for memory";
-        single(out, "memory_waiting", help, Some(memory.waiting))?;
+        write_single(out, "memory_waiting", help, Some(memory.waiting))?;
         let help = "Requests refused for lack of memory";
-        single(out, "memory_refused_total", help, Some(http.refused_for_memory))?;
+        write_single(out, "memory_refused_total", help, Some(http.refused_for_memory))?;
         let space = self.disk.space;
-        single(out, "disk_free_bytes", "Free space for the data directory", space.map(|it| it.free))?;
-        single(out, "disk_size_bytes", "Size of the data directory's disk", space.map(|it| it.size))?;
+        write_single(out, "disk_free_bytes", "Free space for the data directory", space.map(|it| it.free))?;
+        write_single(out, "disk_size_bytes", "Size of the data directory's disk", space.map(|it| it.size))?;
         let count = |level: AlertLevel| {
             let count = self.alerts.iter().filter(|alert| alert.level == level).count();
             (vec![("level", level.to_string())], count as u64)
         };
-        family(out, "alerts", "Active alerts", [AlertLevel::Critical, AlertLevel::Warning].map(count))
+        write_metric(out, "alerts", "Active alerts", [AlertLevel::Critical, AlertLevel::Warning].map(count))
     }
 
     fn pipelines(&self) -> impl Iterator<Item = &PipelineStatus> {
@@ -192,7 +196,7 @@ impl Scrape {
     fn encode_pipeline_info(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let kinds =
             self.pipelines().map(|it| (labels(&it.name, [("source", &it.source.to_string())]), 1_u64));
-        family(out, "pipeline_info", "Always 1; the label `source` says what runs the pipeline", kinds)
+        write_metric(out, "pipeline_info", "Always 1; the label `source` says what runs the pipeline", kinds)
     }
 
     fn encode_pipeline_statuses(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -200,8 +204,10 @@ impl Scrape {
             // Omit the counters of a pipeline that isn't open. Prometheus would interpret their value of 0 as
             // a counter reset.
             let is_counter = name.ends_with("_total");
-            let shown = self.samples.iter().filter(|it| !(is_counter && it.is_closed));
-            family(out, name, help, shown.map(|it| (labels(&it.status.name, []), read(&it.status))))?;
+            let is_omitted = |sample: &Sample| is_counter && sample.is_closed;
+            let shown = self.samples.iter().filter(|sample| !is_omitted(sample));
+            let values = shown.map(|sample| (labels(&sample.status.name, []), read(&sample.status)));
+            write_metric(out, name, help, values)?;
         }
         Ok(())
     }
@@ -211,25 +217,27 @@ impl Scrape {
             let bytes = self.disk.bytes_by_source.get(&it.name)?;
             Some((labels(&it.name, []), *bytes))
         });
-        family(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)
+        write_metric(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)
     }
 
     fn encode_groups(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         for Metric { name, help, read } in GROUPS {
-            let groups = self.pipelines().flat_map(|it| it.groups.iter().map(move |group| (&it.name, group)));
-            let values =
-                groups.map(|(pipeline, group)| (labels(pipeline, [("group", &group.name)]), read(group)));
-            family(out, name, help, values)?;
+            let values = self.pipelines().flat_map(|pipeline| {
+                let labels_of = move |group: &str| labels(&pipeline.name, [("group", group)]);
+                pipeline.groups.iter().map(move |group| (labels_of(&group.name), read(group)))
+            });
+            write_metric(out, name, help, values)?;
         }
         Ok(())
     }
 
     fn encode_inputs(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         for Metric { name, help, read } in INPUTS {
-            let inputs = self.pipelines().flat_map(|it| it.inputs.iter().map(move |input| (&it.name, input)));
-            let values =
-                inputs.map(|(pipeline, input)| (labels(pipeline, [("input", &input.name)]), read(input)));
-            family(out, name, help, values)?;
+            let values = self.pipelines().flat_map(|pipeline| {
+                let labels_of = move |input: &str| labels(&pipeline.name, [("input", input)]);
+                pipeline.inputs.iter().map(move |input| (labels_of(&input.name), read(input)))
+            });
+            write_metric(out, name, help, values)?;
         }
         Ok(())
     }
@@ -238,7 +246,7 @@ impl Scrape {
         // Only a served pipeline can be idle, and that is known only while it is open.
         let served = self.samples.iter().filter(|it| it.status.source.is_served() && !it.is_closed);
         let idle = served.map(|it| (labels(&it.status.name, []), u64::from(it.is_idle)));
-        family(out, "pipeline_idle", "1 while the pipeline has released its threads", idle)
+        write_metric(out, "pipeline_idle", "1 while the pipeline has released its threads", idle)
     }
 
     /// Returns the name and the status of each service.
@@ -254,7 +262,7 @@ impl Scrape {
         for Metric { name, help, read } in services::METRICS {
             let values =
                 self.services().filter_map(|(service, status)| Some((labels(service, []), read(status)?)));
-            family(out, name, help, values)?;
+            write_metric(out, name, help, values)?;
         }
         self.encode_channels(out)?;
         self.encode_phases(out)
@@ -268,10 +276,10 @@ impl Scrape {
         for Metric { name, help, read } in services::CHANNEL_METRICS {
             let channels = self
                 .services()
-                .flat_map(|(sender, status)| status.channels.iter().map(move |it| (sender, it)));
+                .flat_map(|(sender, status)| status.channels.iter().map(move |channel| (sender, channel)));
             let values = channels
                 .map(|(sender, channel)| (labels(sender, [("target", &channel.target)]), read(channel)));
-            family(out, name, help, values)?;
+            write_metric(out, name, help, values)?;
         }
         Ok(())
     }
@@ -283,7 +291,8 @@ impl Scrape {
                 (labels(service, [("phase", &phase.to_string())]), u64::from(is_current))
             })
         });
-        family(out, "service_phase", "1 for the service's current phase, and 0 for the other phases", phases)
+        let help = "1 for the service's current phase, and 0 for the other phases";
+        write_metric(out, "service_phase", help, phases)
     }
 
     fn encode_stages(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -296,10 +305,10 @@ impl Scrape {
         }
         for StageMetric { name, help, read } in STAGES {
             let values = stages.iter().map(|it| (it.labels.clone(), read(it.status, it.details)));
-            family(out, name, help, values)?;
+            write_metric(out, name, help, values)?;
         }
         let busy = stages.iter().map(|it| (it.labels.clone(), it.status.busy_for.unwrap_or_default()));
-        family(out, "stage_busy_seconds", "Time since the stage began its current event", busy)?;
+        write_metric(out, "stage_busy_seconds", "Time since the stage began its current event", busy)?;
         encode_outcomes(&stages, out)?;
         encode_latencies(&stages, out)
     }
@@ -307,20 +316,20 @@ impl Scrape {
 
 /// Writes each stage's number of events by outcome. Stages that don't count outcomes are left out.
 fn encode_outcomes(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let counted = stages.iter().filter(|it| it.has_counts);
+    let counted = stages.iter().filter(|stage| stage.has_counts);
     let outcomes = counted.flat_map(|Stage { labels, status, .. }| {
-        let it = &status.counts;
+        let counts = &status.counts;
         let label = |outcome: &str| [&labels[..], &[("outcome", outcome.to_owned())]].concat();
         [
-            (label("passed"), it.passed),
-            (label("filtered"), it.filtered),
-            (label("rejected"), it.rejected),
-            (label("dead"), it.dead),
-            (label("expired"), it.expired),
-            (label("uncounted"), it.uncounted),
+            (label("passed"), counts.passed),
+            (label("filtered"), counts.filtered),
+            (label("rejected"), counts.rejected),
+            (label("dead"), counts.dead),
+            (label("expired"), counts.expired),
+            (label("uncounted"), counts.uncounted),
         ]
     });
-    family(out, "stage_outcomes_total", "Events before the stage's position, by outcome", outcomes)
+    write_metric(out, "stage_outcomes_total", "Events before the stage's position, by outcome", outcomes)
 }
 
 fn encode_latencies(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -349,8 +358,9 @@ fn labels<const N: usize>(pipeline: &str, more: [(&'static str, &str); N]) -> La
 /// gauge.
 ///
 /// Even a counter's values go through `encode_gauge`. `encode_counter` would append `_total` to each sample's
-/// name, but not to the name in the `TYPE` line. A parser of format 0.0.4 treats such samples as untyped.
-fn family<V: EncodeGaugeValue>(
+/// name, but not to the name in the `TYPE` line. In Prometheus's text format 0.0.4, the samples would then
+/// have no type.
+fn write_metric<V: EncodeGaugeValue>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
@@ -370,13 +380,13 @@ fn family<V: EncodeGaugeValue>(
 }
 
 /// Writes a metric without labels. If it has no value, only its description is written.
-fn single<V: EncodeGaugeValue>(
+fn write_single<V: EncodeGaugeValue>(
     out: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
     value: Option<V>,
 ) -> fmt::Result {
-    family(out, name, help, value.map(|value| (Labels::new(), value)))
+    write_metric(out, name, help, value.map(|value| (Labels::new(), value)))
 }
 
 /// Returns each bucket's upper bound and its own count. The histogram's counts are cumulative, but

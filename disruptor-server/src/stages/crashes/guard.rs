@@ -14,7 +14,7 @@ use std::time::Duration;
 use disruptor_engine::{Sequence, Stopper};
 
 use super::log::{Place, StageId, hash};
-use super::open::{Marker, Open};
+use super::open::{Marker, Recorder};
 use super::signals::Attribution;
 use super::verdict::{Record, Verdict};
 use super::{Activity, PipelineCrashes};
@@ -35,32 +35,33 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// Runs the code of one stage so that a crash can be traced to it.
 #[derive(Debug)]
 pub(crate) struct CrashGuard {
-    /// The crash records and markers that the server's stages share. `None` if crashes aren't recorded.
-    open: Option<Arc<Open>>,
+    /// `None` if crashes aren't recorded.
+    recorder: Option<Arc<Recorder>>,
     id: StageId,
     pipeline: String,
     backlog_end: Sequence,
     /// How many events and activities the stage has begun after a crash, apart from the crash's retry.
-    begun_tasks: Cell<u32>,
+    visited_places: Cell<u32>,
     /// The sequence of the stage's last crash. `None` if that crash was cleared before this guard was made,
     /// or once the stage retries that sequence.
     crashed_at: Cell<Option<Sequence>>,
 }
 
 impl PipelineCrashes {
-    /// Returns the guard for a stage. `committed` is the end of the stage's backlog, for whose events the
-    /// guard writes markers if the previous process has crashed.
-    pub(crate) fn guard(&self, stage: &str, committed: Sequence) -> CrashGuard {
+    /// Returns the guard for a stage. The events before `backlog_end` were already committed when the stage
+    /// started, so one of them may have crashed the previous process.
+    pub(crate) fn guard(&self, stage: &str, backlog_end: Sequence) -> CrashGuard {
         let id = StageId { pipeline: hash(&self.pipeline), stage: hash(stage) };
-        // The sequence of the stage's last crash, unless the stage has got past it since.
-        let crashed_at =
-            self.open.as_ref().and_then(|open| Some(lock(&open.state).pending(id)?.place.sequence));
+        let crashed_at = match &self.recorder {
+            Some(recorder) => lock(&recorder.state).uncleared_record(id).map(|record| record.place.sequence),
+            None => None,
+        };
         CrashGuard {
-            open: self.open.clone(),
+            recorder: self.recorder.clone(),
             id,
             pipeline: self.pipeline.clone(),
-            backlog_end: committed,
-            begun_tasks: Cell::new(0),
+            backlog_end,
+            visited_places: Cell::new(0),
             crashed_at: Cell::new(crashed_at),
         }
     }
@@ -76,20 +77,19 @@ impl CrashGuard {
         stopper: &Stopper,
         run: impl FnOnce() -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let Some(open) = &self.open else { return run() };
+        let Some(recorder) = &self.recorder else { return run() };
         let place = Place { id: self.id, sequence };
-        // `open.crashes` counts the crashes in a row before this process. A clean stop resets that count, but
-        // keeps the verdicts, so check the stage's own last crash too.
-        let follows_crash = open.crashes > 0 || self.crashed_at.get().is_some();
-        // Both guards last until `run` returns. If the process is killed meanwhile, the marker tells the next
-        // process this place. On a fatal signal, the attribution makes the signal handler record it.
-        let _marker = if follows_crash { self.admit(open, place, stopper)? } else { None };
-        let _attribution = Attribution::new(&open.log, place);
+        // A clean stop resets the count of crashes, but keeps the verdicts, so check both.
+        let follows_crash = recorder.consecutive_crashes > 0 || self.crashed_at.get().is_some();
+        // Keeps `place` in a file during `run`, where the next process finds it even after a kill.
+        let _marker = if follows_crash { self.refuse_or_mark(recorder, place, stopper)? } else { None };
+        // Keeps `place` in memory during `run`, for the signal handler to write on a fatal signal.
+        let _attribution = Attribution::new(&recorder.running_file, place);
         run()
     }
 
-    /// Like [`handle`](Self::handle), for the stage's other work.
-    pub(crate) fn perform<T>(
+    /// Calls `run`, which performs `activity`. Fails instead if the verdict on an earlier crash forbids that.
+    pub(crate) fn run_or_refuse<T>(
         &self,
         activity: Activity,
         stopper: &Stopper,
@@ -98,74 +98,79 @@ impl CrashGuard {
         self.handle(activity as Sequence, stopper, run)
     }
 
-    /// Attributes fatal signals to an activity, but writes no marker. Use this for frequent work, and for
-    /// work that waits for the network. With a marker, such work would become a suspect whenever the process
-    /// is killed.
+    /// Calls `run`, and blames `activity` if this thread raises a fatal signal meanwhile. If the process is
+    /// killed, `activity` isn't blamed, because nothing is written to a file in advance. So prefer this to
+    /// [`run_or_refuse`](Self::run_or_refuse) for work that a kill would often interrupt by chance: frequent
+    /// work, and work that waits for the network.
     #[inline]
-    pub(crate) fn attribute<T>(&self, activity: Activity, run: impl FnOnce() -> T) -> T {
+    pub(crate) fn blame_crash_on<T>(&self, activity: Activity, run: impl FnOnce() -> T) -> T {
         let place = Place { id: self.id, sequence: activity as Sequence };
-        let _attribution = self.open.as_ref().map(|open| Attribution::new(&open.log, place));
+        let _attribution = self.recorder.as_ref().map(|it| Attribution::new(&it.running_file, place));
         run()
     }
 
-    /// Prepares the stage to run the event or activity at `place` after a crash, or fails if the verdict on
-    /// that crash forbids it. Returns a marker if one is needed. A marker tells the next process what the
-    /// stage was doing if this one is killed.
-    fn admit<'a>(
+    /// Fails if the verdict on an earlier crash forbids the event or activity at `place`. Otherwise writes a
+    /// marker if one is needed, which tells the next process what the stage was doing if this one is killed.
+    fn refuse_or_mark<'a>(
         &self,
-        open: &'a Open,
+        recorder: &'a Recorder,
         place: Place,
         stopper: &Stopper,
     ) -> Result<Option<Marker<'a>>, Failure> {
-        if let Some(record) = self.due_record(open, place) {
-            if let Some(refusal) = self.refusal(open, &record) {
+        if let Some(record) = self.crash_that_applies(recorder, place) {
+            if let Some(refusal) = self.refusal(recorder, &record) {
                 return Err(refusal);
             }
-            // The places differ only if the stage is starting, and had crashed in another activity, such as
-            // saving a snapshot. The retry of that activity comes later.
+            // A crash in an activity, such as saving a snapshot, also applies while the stage is starting.
+            // Only then can the places differ, and the retry of the activity comes later.
             let is_retry_of_crash = record.place == place;
             if is_retry_of_crash {
                 self.crashed_at.set(None);
-                // `mark_suspect` waits for a limited time to run this stage alone, so that another crash has
-                // only one possible cause. If the process survives, dropping the marker clears the verdict.
-                return Ok(Some(open.mark_suspect(place, stopper)));
+                // If the process survives the retry, dropping this marker clears the verdict.
+                return Ok(Some(recorder.wait_to_run_alone_and_mark(place, stopper)));
             }
         }
-        Ok(self.mark_if_needed(open, place, stopper))
+        Ok(self.mark_if_needed(recorder, place, stopper))
     }
 
-    /// Counts this event or activity, and sets a marker for it if needed. After one crash, the start of the
-    /// stage's backlog gets markers. After several crashes in a row, the whole backlog does.
-    fn mark_if_needed<'a>(&self, open: &'a Open, place: Place, stopper: &Stopper) -> Option<Marker<'a>> {
-        let earlier_tasks = self.begun_tasks.get();
-        self.begun_tasks.set(earlier_tasks.saturating_add(1));
+    /// Writes a marker for the event or activity at `place`, if it might have crashed the previous process.
+    /// The marker tells the next process what the stage was doing if this process dies too.
+    ///
+    /// Such an event is in the stage's backlog: it was already committed when the stage started.
+    fn mark_if_needed<'a>(
+        &self,
+        recorder: &'a Recorder,
+        place: Place,
+        stopper: &Stopper,
+    ) -> Option<Marker<'a>> {
+        let earlier_places = self.visited_places.get();
+        self.visited_places.set(earlier_places.saturating_add(1));
         // An activity has a negative sequence, so it always counts as part of the backlog.
         let is_in_backlog = place.sequence < self.backlog_end;
-        let needs_marker = match open.crashes {
+        let needs_marker = match recorder.consecutive_crashes {
             0 => false,
-            1 => is_in_backlog && earlier_tasks < MAX_MARKED_EVENTS,
-            // Mark the first events even beyond `backlog_end`. On a replica, that end can be too low, because
-            // the backlog may not have been committed yet when the stage started.
-            _ => is_in_backlog || earlier_tasks < MIN_MARKED_EVENTS,
+            // A marker costs a write, so mark only the start of the backlog.
+            1 => is_in_backlog && earlier_places < MAX_MARKED_EVENTS,
+            // Mark the whole backlog, and in any case the first events. On a replica, `backlog_end` can be
+            // too low, because older events may not have been committed yet when the stage started.
+            _ => is_in_backlog || earlier_places < MIN_MARKED_EVENTS,
         };
-        if needs_marker { Some(open.mark(place, stopper)) } else { None }
+        if needs_marker { Some(recorder.mark(place, stopper)) } else { None }
     }
 
     /// Returns the record of the stage's last crash, if its verdict applies at `place`.
-    fn due_record(&self, open: &Open, place: Place) -> Option<Record> {
+    fn crash_that_applies(&self, recorder: &Recorder, place: Place) -> Option<Record> {
         let crashed_at = self.crashed_at.get()?;
         if !verdict_applies(crashed_at, place.sequence) {
             return None;
         }
-        lock(&open.state).pending(self.id).cloned()
+        lock(&recorder.state).uncleared_record(self.id).cloned()
     }
 
     /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
     /// may retry.
-    fn refusal(&self, open: &Open, record: &Record) -> Option<Failure> {
-        // `signals` and `kills` count the crashes at `place`. `stage_signals` counts the stage's fatal
-        // signals at all places.
-        let Record { place, signals, kills, stage_signals, .. } = *record;
+    fn refusal(&self, recorder: &Recorder, record: &Record) -> Option<Failure> {
+        let Record { place, signals: signals_here, kills, stage_signals: signals_anywhere, .. } = *record;
         let task = describe_task(place.sequence);
         let killed = format!(
             "the server's process was killed {kills} times while the stage was {task}, possibly because it \
@@ -174,25 +179,25 @@ impl CrashGuard {
         let remedy = format!("fix the cause, and then run `disruptor pipeline start {}`", self.pipeline);
         match record.verdict {
             Verdict::Cleared | Verdict::Suspect => None,
-            // `opened` is when this server started.
-            Verdict::Paused if open.opened.elapsed() >= PAUSE => None,
+            // The stage keeps retrying after a `Failure::Halt`, so a pause ends by itself.
+            Verdict::Paused if recorder.server_started.elapsed() >= PAUSE => None,
             Verdict::Paused => Some(Failure::Halt(format!("{killed}; the stage will try once more"))),
             // There was no fatal signal at this place, so only kills have halted the stage.
-            Verdict::Halted if signals == 0 => Some(Failure::Halt(format!("{killed}; {remedy}"))),
+            Verdict::Halted if signals_here == 0 => Some(Failure::Halt(format!("{killed}; {remedy}"))),
             Verdict::Halted => Some(Failure::Halt(format!(
-                "the stage has crashed the server's process {stage_signals} times, the last time while \
+                "the stage has crashed the server's process {signals_anywhere} times, the last time while \
                  {task}; {remedy}"
             ))),
             // `Failure::Event` fails only this event, which becomes a dead letter. The stage continues.
             Verdict::DeadLetter => Some(Failure::Event(format!(
-                "the stage crashed the server's process {signals} times while handling this event"
+                "the stage crashed the server's process {signals_here} times while handling this event"
             ))),
         }
     }
 }
 
-/// Whether the verdict on a crash at `crashed_at` applies at `sequence`. It applies where the crash happened.
-/// If that was outside an event, such as while saving a snapshot, it also applies when the stage starts.
+/// Whether the verdict on a crash applies at `sequence`. A verdict always applies where the crash happened.
+/// After a crash outside an event, such as while saving a snapshot, it also applies when the stage starts.
 fn verdict_applies(crashed_at: Sequence, sequence: Sequence) -> bool {
     // An `Activity` is stored as a negative sequence.
     let was_outside_event = crashed_at < 0;

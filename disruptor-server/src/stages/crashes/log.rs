@@ -50,22 +50,22 @@ pub(super) struct Place {
 }
 
 /// Writes the three words one after another, each in little-endian order.
-fn encode(words: [u64; 3]) -> [u8; RECORD_BYTES] {
+fn encode_words(words: [u64; 3]) -> [u8; RECORD_BYTES] {
     std::array::from_fn(|at| words[at / 8].to_le_bytes()[at % 8])
 }
 
-fn decode(record: &[u8; RECORD_BYTES]) -> [u64; 3] {
+fn decode_words(record: &[u8; RECORD_BYTES]) -> [u64; 3] {
     std::array::from_fn(|at| u64::from_le_bytes(record.as_chunks().0[at]))
 }
 
 impl Place {
     pub(super) fn encode(self) -> [u8; RECORD_BYTES] {
-        encode([self.id.pipeline, self.id.stage, self.sequence.cast_unsigned()])
+        encode_words([self.id.pipeline, self.id.stage, self.sequence.cast_unsigned()])
     }
 
     fn decode(record: &[u8; RECORD_BYTES]) -> Option<Self> {
-        let [pipeline, stage, sequence] = decode(record);
-        // No name has the hash 0, which marks an empty record.
+        let [pipeline, stage, sequence] = decode_words(record);
+        // An empty record is all zeros. `pipeline` is the hash of a name, and `hash` never returns 0.
         (pipeline != 0).then_some(Self { id: StageId { pipeline, stage }, sequence: sequence.cast_signed() })
     }
 }
@@ -85,36 +85,47 @@ pub(super) struct Crash {
 
 /// Returns the crash of the previous process, or `None` if there is no readable file, as after a clean stop.
 /// A file that is too short or has another version counts as a crash without details.
-pub(super) fn read(directory: &Path) -> Option<Crash> {
+pub(super) fn read_previous_crash(directory: &Path) -> Option<Crash> {
     let bytes = fs::read(directory.join(NAME)).ok()?;
-    let [header, fatal, markers @ ..] = bytes.as_chunks().0 else { return Some(Crash::default()) };
+    let (records, _partial_record) = bytes.as_chunks::<RECORD_BYTES>();
+    // `fatal` says which stage raised a fatal signal, if any. Each marker says what a stage was busy with.
+    let [header, fatal, markers @ ..] = records else { return Some(Crash::default()) };
     // `VERSION` is a constant, so this pattern matches only a header with that version.
-    let [VERSION, started, earlier_crashes] = decode(header) else { return Some(Crash::default()) };
+    let [VERSION, started, earlier_crashes] = decode_words(header) else { return Some(Crash::default()) };
     let marked = markers.iter().filter_map(Place::decode).collect();
     Some(Crash { started, earlier_crashes, fatal: Place::decode(fatal), marked })
 }
 
 /// Creates the file `.running` for this process, or empties the one that a crash has left. The header gets
 /// the start time in seconds since 1970, and the number of crashes in a row before this start.
-pub(super) fn create(directory: &Path, started: u64, earlier_crashes: u64) -> io::Result<File> {
+pub(super) fn create_running_file(directory: &Path, started: u64, earlier_crashes: u64) -> io::Result<File> {
     // An existing file is overwritten in place, which needs no free space.
     let file = File::options().write(true).create(true).truncate(false).open(directory.join(NAME))?;
     let mut bytes = vec![0; INITIAL_BYTES];
-    bytes[..RECORD_BYTES].copy_from_slice(&encode([VERSION, started, earlier_crashes]));
+    bytes[..RECORD_BYTES].copy_from_slice(&encode_words([VERSION, started, earlier_crashes]));
     file.write_all_at(&bytes, 0)?;
-    // An existing file may have grown beyond this size. Cut off the old markers there.
+    // An existing file may be longer than `INITIAL_BYTES`. Cut off what the old process wrote there.
     file.set_len(INITIAL_BYTES as u64)?;
     Ok(file)
 }
 
-/// Writes `place` as the marker with the index `slot`, or clears that marker if `place` is `None`. If the
-/// write fails, the server just has less information about a crash when it restarts.
-pub(super) fn mark(file: &File, slot: usize, place: Option<Place>) {
-    // The markers follow the record for a fatal signal.
-    let offset = FATAL_OFFSET + (1 + slot) * RECORD_BYTES;
-    let _ = file.write_all_at(&place.map_or([0; RECORD_BYTES], Place::encode), offset as u64);
+pub(super) fn write_marker(file: &File, slot: usize, place: Place) {
+    write_slot(file, slot, &place.encode());
 }
 
-pub(super) fn remove(directory: &Path) {
+pub(super) fn erase_marker(file: &File, slot: usize) {
+    write_slot(file, slot, &[0; RECORD_BYTES]);
+}
+
+/// Overwrites the marker with the index `slot`. An error is ignored: the server then just has less
+/// information about a crash when it restarts.
+fn write_slot(file: &File, slot: usize, record: &[u8; RECORD_BYTES]) {
+    // The markers follow the record for a fatal signal.
+    let first_marker_offset = FATAL_OFFSET + RECORD_BYTES;
+    let offset = first_marker_offset + slot * RECORD_BYTES;
+    let _ = file.write_all_at(record, offset as u64);
+}
+
+pub(super) fn remove_running_file(directory: &Path) {
     let _ = fs::remove_file(directory.join(NAME));
 }

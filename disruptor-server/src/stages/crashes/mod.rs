@@ -27,7 +27,7 @@ use std::time::UNIX_EPOCH;
 
 pub(crate) use self::guard::CrashGuard;
 use self::log::hash;
-use self::open::Open;
+use self::open::Recorder;
 use self::verdict::{Record, Verdict};
 use crate::util::{self, lock};
 
@@ -43,33 +43,32 @@ pub(crate) enum Activity {
 
 /// The crash records of a server. Without a data directory, as in a dry run, it records nothing.
 #[derive(Debug, Default)]
-pub(crate) struct Crashes(Mutex<Option<Arc<Open>>>);
+pub(crate) struct Crashes(Mutex<Option<Arc<Recorder>>>);
 
-/// Marks the server's stop as clean when it is closed or dropped.
+/// Marks the server's stop as clean, at the latest when it is dropped.
 #[derive(Debug)]
-pub(crate) struct CrashWatch(Option<Arc<Open>>);
+pub(crate) struct CrashWatch(Option<Arc<Recorder>>);
 
 impl CrashWatch {
     /// Marks the server's stop as clean, by removing the file `.running`. The caller must still hold the lock
     /// on the data directory, or the file could be another server's.
-    pub(crate) fn close(&self) {
-        if let Some(open) = &self.0 {
-            open.close();
+    pub(crate) fn mark_clean_stop(&self) {
+        if let Some(recorder) = &self.0 {
+            recorder.mark_clean_stop();
         }
     }
 }
 
 impl Drop for CrashWatch {
     fn drop(&mut self) {
-        self.close();
+        self.mark_clean_stop();
     }
 }
 
 /// Brings `records` up to date: drops the expired ones, and adds the previous process's crash, if it had one.
 /// Returns the number of crashes in a row, which is 0 after a clean stop.
 fn judge_previous_process(directory: &Path, records: &mut Vec<Record>, now: u64) -> u64 {
-    // A clean stop removes the file `.running`, so there is a crash to read only if that file is still there.
-    let crash = log::read(directory);
+    let crash = log::read_previous_crash(directory);
     verdict::expire(records, now);
     let Some(crash) = crash else { return 0 };
     verdict::judge(records, &crash, now);
@@ -92,9 +91,9 @@ impl Crashes {
         let stored = records::load(directory);
         let mut records = stored.clone();
         let crashes = judge_previous_process(directory, &mut records, now);
-        // Create this process's `.running`. It replaces the previous process's file, which was read above.
-        let log = match log::create(directory, now, crashes) {
-            Ok(log) => log,
+        // This overwrites the previous process's file, so it must come after the judging.
+        let running_file = match log::create_running_file(directory, now, crashes) {
+            Ok(file) => file,
             Err(error) => {
                 // Only log a warning, because a full disk must not prevent the server from starting.
                 let path = directory.display();
@@ -107,30 +106,30 @@ impl Crashes {
         }
         // From here on, a fatal signal is recorded in `.running`.
         signals::install();
-        // The stages write down which event they are handling only if `crashes` is above 0. A clean stop
-        // resets that count, so raise it to 1 while an event is still suspected of an earlier crash.
-        let crashes = if has_suspects(&records) { crashes.max(1) } else { crashes };
-        let open = Arc::new(Open::new(directory, log, crashes, records));
-        *lock(&self.0) = Some(Arc::clone(&open));
-        CrashWatch(Some(open))
+        // Stages note in `.running` what they are busy with only if the recorder's count is above 0. They
+        // must do so while a suspected stage has yet to retry, even if a clean stop has reset `crashes` to 0.
+        let assumed_crashes = if has_suspects(&records) { crashes.max(1) } else { crashes };
+        let recorder = Arc::new(Recorder::new(directory, running_file, assumed_crashes, records));
+        *lock(&self.0) = Some(Arc::clone(&recorder));
+        CrashWatch(Some(recorder))
     }
 
     /// Returns the records of one pipeline.
     pub(crate) fn of(&self, pipeline: &str) -> PipelineCrashes {
-        PipelineCrashes { open: lock(&self.0).clone(), pipeline: pipeline.to_owned() }
+        PipelineCrashes { recorder: lock(&self.0).clone(), pipeline: pipeline.to_owned() }
     }
 }
 
 /// The crash records of a pipeline.
 #[derive(Debug)]
 pub(crate) struct PipelineCrashes {
-    open: Option<Arc<Open>>,
+    recorder: Option<Arc<Recorder>>,
     pipeline: String,
 }
 
 impl PipelineCrashes {
     /// Lets the stages that crashes have halted or paused run again, by forgetting their records.
-    pub(crate) fn release(&self) {
+    pub(crate) fn lift_halts_and_pauses(&self) {
         self.forget_if(|verdict| matches!(verdict, Verdict::Halted | Verdict::Paused));
     }
 
@@ -139,11 +138,11 @@ impl PipelineCrashes {
         self.forget_if(|_| true);
     }
 
-    /// Removes this pipeline's records whose verdict `is_obsolete` accepts. Records name their pipeline by a
-    /// hash of its name.
+    /// Removes each crash record of this pipeline for which `is_obsolete` returns true. Records identify
+    /// their pipeline by a hash of its name.
     fn forget_if(&self, is_obsolete: impl Fn(Verdict) -> bool) {
-        if let Some(open) = &self.open {
-            open.forget_if(hash(&self.pipeline), |record| is_obsolete(record.verdict));
+        if let Some(recorder) = &self.recorder {
+            recorder.forget_if(hash(&self.pipeline), |record| is_obsolete(record.verdict));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The records and markers that the stages of a running server share.
 //!
 //! A *marker* says what a stage is doing, in case the process is killed. It is written to a *slot*, a
-//! numbered entry of the file `.running` (`Open::log`). A *record* remembers at which event or activity a
-//! stage has crashed.
+//! numbered entry of the file `.running` (`Recorder::running_file`). A *record* remembers at which event or
+//! activity a stage has crashed.
 //!
 //! A *suspect* is a stage that retries that event or activity. It takes a *turn*, during which no other stage
 //! sets a marker, so that another crash can have only one cause.
@@ -24,14 +24,15 @@ use crate::util::lock;
 /// other stages to finish, and the longest that they wait for the suspect.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Keeps the crash records and the markers of a running server.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct Recorder {
     directory: PathBuf,
-    pub(super) log: File,
-    pub(super) opened: Instant,
+    pub(super) running_file: File,
+    pub(super) server_started: Instant,
     /// The number of consecutive crashes before this process started. Suspects that haven't been retried yet
     /// count as one crash.
-    pub(super) crashes: u64,
+    pub(super) consecutive_crashes: u64,
     pub(super) state: Mutex<State>,
     /// Signals that a marker was cleared.
     changed: Condvar,
@@ -40,63 +41,66 @@ pub(super) struct Open {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) records: Vec<Record>,
-    /// Which slots of the log hold a marker.
-    slots: Vec<bool>,
+    /// Which slots of `.running` hold a marker.
+    is_slot_used: Vec<bool>,
     turn: Option<Turn>,
     /// Once the server has stopped, the directory may belong to another server.
     is_closed: bool,
 }
 
-/// The time in which a suspect runs alone.
+/// The time in which a suspect runs alone. Other stages wait in [`Recorder::mark`] meanwhile.
 #[derive(Clone, Copy, Debug)]
 struct Turn {
     suspect: StageId,
-    began: Instant,
+    expires: Instant,
 }
 
 impl State {
     /// Returns the record of a stage's last crash. Returns `None` if there is no record, or if the stage has
     /// since got past the event or activity at which it crashed.
-    pub(super) fn pending(&mut self, id: StageId) -> Option<&mut Record> {
+    pub(super) fn uncleared_record(&mut self, id: StageId) -> Option<&mut Record> {
         self.records.iter_mut().find(|record| record.place.id == id && record.verdict != Verdict::Cleared)
     }
 
     /// Whether a stage that retries its crash has the right to run alone now. That right expires.
     fn is_turn_taken(&self) -> bool {
-        self.turn.is_some_and(|turn| turn.began.elapsed() < ISOLATION_TIMEOUT)
+        self.turn.is_some_and(|turn| Instant::now() < turn.expires)
     }
 
     fn has_markers(&self) -> bool {
-        self.slots.contains(&true)
+        self.is_slot_used.contains(&true)
     }
 
     /// Marks the first free slot as used, and returns it. Adds a slot if none is free.
     fn take_slot(&mut self) -> usize {
-        if let Some(free) = self.slots.iter().position(|is_used| !is_used) {
-            self.slots[free] = true;
+        if let Some(free) = self.is_slot_used.iter().position(|is_used| !is_used) {
+            self.is_slot_used[free] = true;
             return free;
         }
-        self.slots.push(true);
-        self.slots.len() - 1
+        self.is_slot_used.push(true);
+        self.is_slot_used.len() - 1
     }
 
-    /// Notes that a stage has got past the place of its last crash, and lets the other stages run again.
+    /// Records that the stage `id` has retried the event or activity of its last crash without crashing. Also
+    /// ends its turn to run alone, so that the other stages can go on.
     fn clear_suspect(&mut self, id: StageId) {
-        // If the stage was slow, another one may have the turn by now.
-        self.turn.take_if(|turn| turn.suspect == id);
-        if let Some(record) = self.pending(id) {
+        // A turn expires, so if this stage was slow, another stage may have the turn by now.
+        if self.turn.is_some_and(|turn| turn.suspect == id) {
+            self.turn = None;
+        }
+        if let Some(record) = self.uncleared_record(id) {
             record.verdict = Verdict::Cleared;
         }
     }
 }
 
-impl Open {
-    pub(super) fn new(directory: &Path, log: File, crashes: u64, records: Vec<Record>) -> Self {
+impl Recorder {
+    pub(super) fn new(directory: &Path, running_file: File, crashes: u64, records: Vec<Record>) -> Self {
         Self {
             directory: directory.to_owned(),
-            log,
-            opened: Instant::now(),
-            crashes,
+            running_file,
+            server_started: Instant::now(),
+            consecutive_crashes: crashes,
             state: Mutex::new(State { records, ..State::default() }),
             changed: Condvar::new(),
         }
@@ -104,10 +108,10 @@ impl Open {
 
     /// Marks the server's stop as clean, by removing the file `.running`. Only the first call has an effect,
     /// because the file may later be another server's.
-    pub(super) fn close(&self) {
+    pub(super) fn mark_clean_stop(&self) {
         let was_closed = std::mem::replace(&mut lock(&self.state).is_closed, true);
         if !was_closed {
-            log::remove(&self.directory);
+            log::remove_running_file(&self.directory);
         }
     }
 
@@ -122,67 +126,67 @@ impl Open {
     /// Removes a pipeline's obsolete records, from the file too. `pipeline` is the hash of its name.
     pub(super) fn forget_if(&self, pipeline: u64, is_obsolete: impl Fn(&Record) -> bool) {
         let mut state = lock(&self.state);
-        let count = state.records.len();
-        state.records.retain(|it| it.place.id.pipeline != pipeline || !is_obsolete(it));
-        if state.records.len() < count {
+        let count_before = state.records.len();
+        let must_go = |record: &Record| record.place.id.pipeline == pipeline && is_obsolete(record);
+        state.records.retain(|record| !must_go(record));
+        if state.records.len() < count_before {
             self.store(&state);
         }
     }
 
-    /// Writes a marker for `place`. If another stage is retrying its crash, this first waits for that stage,
-    /// for a limited time.
+    /// Writes a marker, which tells the next process that a stage was at `place` if this process dies. If
+    /// another stage has the turn to run alone, this first waits until that turn ends or expires.
     pub(super) fn mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
-        let mut state = self.wait(stopper, State::is_turn_taken);
+        let mut state = self.wait_while(stopper, State::is_turn_taken);
         let slot = self.set_marker(&mut state, place);
-        Marker { open: self, place, slot, is_suspect: false }
+        Marker { recorder: self, place, slot, is_suspect: false }
     }
 
-    /// Writes a marker for a stage that retries the place of its last crash. It first waits, for a limited
-    /// time, until the stage can run alone, so that another crash can have only one cause.
-    pub(super) fn mark_suspect(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
+    /// Prepares a stage to retry `place`, where it last crashed. Waits for a limited time until the stage can
+    /// run alone, so that another crash can have only one cause. Then writes a marker, which tells the next
+    /// process that the stage was at `place`.
+    pub(super) fn wait_to_run_alone_and_mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
         let claimed_at = self.claim_turn(place.id, stopper);
-        // Let the stages that are already running finish.
+        // Any other stage that has a marker is still busy, so let it finish.
         let mut state =
-            self.wait(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
-        // `claim_turn` has dated the turn ahead, so that it couldn't expire during the wait. Start it afresh,
-        // so that the suspect runs alone for up to `ISOLATION_TIMEOUT` from now.
-        state.turn = Some(Turn { suspect: place.id, began: Instant::now() });
+            self.wait_while(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
+        // However long the wait has taken, the suspect runs alone for up to `ISOLATION_TIMEOUT` from now.
+        state.turn = Some(Turn { suspect: place.id, expires: Instant::now() + ISOLATION_TIMEOUT });
         let slot = self.set_marker(&mut state, place);
-        Marker { open: self, place, slot, is_suspect: true }
+        Marker { recorder: self, place, slot, is_suspect: true }
     }
 
-    /// Waits for the turn to run alone, and claims it for `suspect`. Other stages then wait before they set a
-    /// marker. Returns the time of the claim.
+    /// Claims the turn to run alone for `suspect`, a stage that is about to retry its crash. If another stage
+    /// has the turn, this first waits until that turn ends or expires. Returns the time of the claim.
     fn claim_turn(&self, suspect: StageId, stopper: &Stopper) -> Instant {
-        let mut state = self.wait(stopper, State::is_turn_taken);
+        let mut state = self.wait_while(stopper, State::is_turn_taken);
         let now = Instant::now();
-        // The caller may now wait up to `ISOLATION_TIMEOUT` for the running stages. The turn must not expire
-        // meanwhile, so its start is put after that wait.
-        state.turn = Some(Turn { suspect, began: now + ISOLATION_TIMEOUT });
+        // The turn covers two timeouts: the suspect first waits for the busy stages, and then runs alone.
+        state.turn = Some(Turn { suspect, expires: now + 2 * ISOLATION_TIMEOUT });
         now
     }
 
-    /// Writes a marker to a free slot, and returns the slot.
+    /// Writes `place` to a free slot of the file `.running`, and returns the slot's index.
     pub(super) fn set_marker(&self, state: &mut State, place: Place) -> usize {
         let slot = state.take_slot();
-        // This needs no check of `is_closed`. A stopped server's file is already unlinked, so the write can't
-        // affect another server.
-        log::mark(&self.log, slot, Some(place));
+        // If this server has stopped, it has unlinked the file. So this write can't affect a later server.
+        log::write_marker(&self.running_file, slot, place);
         slot
     }
 
+    /// Erases the marker in this slot of the file `.running`, and frees the slot.
     pub(super) fn clear_marker(&self, state: &mut State, slot: usize) {
-        log::mark(&self.log, slot, None);
-        state.slots[slot] = false;
-        // Threads wait only if there is a turn: the suspect for the other markers to be cleared, and the
-        // other stages for the turn to end.
+        log::erase_marker(&self.running_file, slot);
+        state.is_slot_used[slot] = false;
+        // Threads wait only while a stage has the turn to run alone. That stage waits until all other markers
+        // are cleared, and the other stages wait until its turn ends.
         if state.turn.is_some() {
             self.changed.notify_all();
         }
     }
 
-    /// Locks the state as soon as `must_wait` returns false, or the stage is told to stop.
-    fn wait(&self, stopper: &Stopper, must_wait: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
+    /// Waits while `must_wait` returns true, unless the stage is told to stop. Returns the locked state.
+    fn wait_while(&self, stopper: &Stopper, must_wait: impl Fn(&State) -> bool) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
         while must_wait(&state) && !stopper.is_stopped() {
             let waited = self.changed.wait_timeout(state, STOP_CHECK_INTERVAL);
@@ -195,7 +199,7 @@ impl Open {
 /// A guard that clears a marker when it is dropped. This also happens after a panic, because a caught panic
 /// doesn't crash the process.
 pub(super) struct Marker<'a> {
-    open: &'a Open,
+    recorder: &'a Recorder,
     place: Place,
     slot: usize,
     is_suspect: bool,
@@ -203,12 +207,12 @@ pub(super) struct Marker<'a> {
 
 impl Drop for Marker<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.open.state);
-        self.open.clear_marker(&mut state, self.slot);
+        let mut state = lock(&self.recorder.state);
+        self.recorder.clear_marker(&mut state, self.slot);
         if self.is_suspect {
             // The stage has retried the place of its last crash, and the process has survived.
             state.clear_suspect(self.place.id);
-            self.open.store(&state);
+            self.recorder.store(&state);
         }
     }
 }

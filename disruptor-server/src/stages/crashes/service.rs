@@ -16,7 +16,7 @@ use disruptor_engine::Sequence;
 use disruptor_service::Isolation;
 
 use super::log::{Place, StageId, hash};
-use super::open::Open;
+use super::open::Recorder;
 use super::verdict::{Record, Verdict};
 use super::{Activity, PipelineCrashes, signals};
 use crate::util::lock;
@@ -30,67 +30,67 @@ const RECOVERY: u64 = 0;
 
 #[derive(Debug)]
 struct ServiceCrashes {
-    open: Arc<Open>,
+    recorder: Arc<Recorder>,
     name: String,
-    pipeline: u64,
+    pipeline_hash: u64,
     /// No record forbids a handler to run at a higher sequence. Relaxed: the number only saves taking the
     /// records' lock, and it is stored before the service's threads start.
     highest_forbidden: AtomicI64,
     /// Where the recovery's marker is in the file of markers, while a recovery runs.
-    recovery_slot: Mutex<Option<usize>>,
+    recovery_marker_slot: Mutex<Option<usize>>,
 }
 
 impl PipelineCrashes {
-    /// Returns the hooks through which the service whose log is this pipeline records its crashes. Returns
-    /// `None` if crashes aren't recorded, as in a dry run.
+    /// Returns the hooks through which a service records its crashes. This pipeline is the service's log.
+    /// Returns `None` if crashes aren't recorded, as in a dry run.
     pub(crate) fn isolation(&self) -> Option<Arc<dyn Isolation>> {
         Some(Arc::new(ServiceCrashes {
-            open: self.open.clone()?,
+            recorder: self.recorder.clone()?,
             name: self.pipeline.clone(),
-            pipeline: hash(&self.pipeline),
+            pipeline_hash: hash(&self.pipeline),
             highest_forbidden: AtomicI64::new(Sequence::MIN),
-            recovery_slot: Mutex::default(),
+            recovery_marker_slot: Mutex::default(),
         }))
     }
 }
 
 impl ServiceCrashes {
     fn place(&self, handler: u64, sequence: Sequence) -> Place {
-        Place { id: StageId { pipeline: self.pipeline, stage: handler }, sequence }
+        Place { id: StageId { pipeline: self.pipeline_hash, stage: handler }, sequence }
     }
 
-    /// Returns the place that stands for the service's whole recovery, in markers and in records.
-    fn recovery(&self) -> Place {
-        // A recovery has no sequence, so the negative number `Activity::Start` stands in for one.
+    /// Returns the `Place` under which a crash during the service's recovery is recorded. A place normally
+    /// names a handler and a sequence. A recovery has neither, so two constants stand in for them.
+    fn recovery_place(&self) -> Place {
         self.place(RECOVERY, Activity::Start as Sequence)
     }
 
     /// Whether a record is about a handler of this service that has raised too many fatal signals at one
     /// sequence. The handler must not run at that sequence again.
-    fn is_culprit(&self, record: &Record) -> bool {
-        record.place.id.pipeline == self.pipeline && record.signals >= MAX_SIGNALS
+    fn forbids_handler(&self, record: &Record) -> bool {
+        record.place.id.pipeline == self.pipeline_hash && record.signals >= MAX_SIGNALS
     }
 
     /// Fails if the handler has crashed the process too often at this input or snapshot.
     #[cold]
-    fn check(&self, place: Place) -> Result<(), String> {
-        let state = lock(&self.open.state);
-        let Some(record) = state.records.iter().find(|it| it.place == place && self.is_culprit(it)) else {
-            return Ok(());
-        };
+    fn check_crash_records(&self, place: Place) -> Result<(), String> {
+        let state = lock(&self.recorder.state);
+        let forbidding = state.records.iter().find(|it| it.place == place && self.forbids_handler(it));
+        let Some(record) = forbidding else { return Ok(()) };
         // Saving a state has no sequence, so `Activity::Save` stands in for one.
         let is_saving = place.sequence == Activity::Save as Sequence;
-        let action = if is_saving { "snapshot" } else { "restart" };
+        let subcommand = if is_saving { "snapshot" } else { "restart" };
         Err(format!(
             "it crashed the server's process {} times, and won't run again until you run \
-             `disruptor service {action} {}`",
+             `disruptor service {subcommand} {}`",
             record.signals, self.name
         ))
     }
 
     /// Fails if the service's recovery is halted, because the process has ended too often during it.
     fn check_recovery(&self, records: &[Record]) -> Result<(), String> {
-        let halted = records.iter().find(|it| it.place == self.recovery() && it.verdict == Verdict::Halted);
+        let halted =
+            records.iter().find(|it| it.place == self.recovery_place() && it.verdict == Verdict::Halted);
         let Some(Record { kills, .. }) = halted else { return Ok(()) };
         Err(format!(
             "the server's process ended {kills} times while the service was recovering, possibly because it \
@@ -98,30 +98,31 @@ impl ServiceCrashes {
         ))
     }
 
-    /// Returns the highest sequence at which a handler of this service must not run again, or `Sequence::MIN`
-    /// if there is none.
+    /// Returns the highest sequence at which a handler of this service has crashed too often to run again, or
+    /// `Sequence::MIN` if there is none.
     fn highest_forbidden_sequence(&self, records: &[Record]) -> Sequence {
-        let culprits = records.iter().filter(|it| self.is_culprit(it));
-        culprits.map(|it| it.place.sequence).max().unwrap_or(Sequence::MIN)
+        let forbidding = records.iter().filter(|it| self.forbids_handler(it));
+        forbidding.map(|it| it.place.sequence).max().unwrap_or(Sequence::MIN)
     }
 
     /// Deletes this service's crash records for the places that `is_obsolete` selects.
     fn forget_if(&self, is_obsolete: impl Fn(Place) -> bool) {
-        self.open.forget_if(self.pipeline, |record| is_obsolete(record.place));
+        self.recorder.forget_if(self.pipeline_hash, |record| is_obsolete(record.place));
     }
 }
 
 impl Isolation for ServiceCrashes {
-    /// Notes where the handler runs, in case it crashes. Fails if it has crashed there too often already.
+    /// Notes that `handler` is about to run at `sequence`, in case it crashes. Fails if `handler` has crashed
+    /// at that sequence too often already.
     fn enter(&self, handler: u64, sequence: Option<Sequence>) -> Result<(), String> {
         // `sequence` is `None` while a state is saved. The negative number `Activity::Save` stands in for it.
         let place = self.place(handler, sequence.unwrap_or(Activity::Save as Sequence));
-        // `check` takes a lock, so skip it above the highest sequence at which a handler must not run.
+        // The check takes a lock, so skip it for the sequences at which it can't fail.
         if place.sequence <= self.highest_forbidden.load(Ordering::Relaxed) {
-            self.check(place)?;
+            self.check_crash_records(place)?;
         }
-        // Until `leave`, a fatal signal on this thread writes `place` to the file. Nothing is written now.
-        signals::enter(&self.open.log, place);
+        // This writes nothing yet. Until `leave`, a fatal signal on this thread writes `place` to the file.
+        signals::enter(&self.recorder.running_file, place);
         Ok(())
     }
 
@@ -129,26 +130,26 @@ impl Isolation for ServiceCrashes {
         signals::leave();
     }
 
-    /// Writes the recovery's marker. Fails if the process has ended too often during earlier recoveries.
+    /// Writes a marker to the file `.running`. If the process ends during the recovery, the marker tells the
+    /// next process so. Fails if the process has ended too often during earlier recoveries.
     fn begin_recovery(&self) -> Result<(), String> {
-        let mut slot = lock(&self.recovery_slot);
-        let mut state = lock(&self.open.state);
+        let mut marker_slot = lock(&self.recovery_marker_slot);
+        let mut state = lock(&self.recorder.state);
         self.check_recovery(&state.records)?;
-        // `enter` checks the records only for sequences up to this one.
+        // Up to this sequence, `enter` checks whether earlier crashes forbid a handler to run.
         self.highest_forbidden.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
-        // If the process ends during the recovery, the next start learns that from this marker in the file.
-        if slot.is_none() {
-            *slot = Some(self.open.set_marker(&mut state, self.recovery()));
+        if marker_slot.is_none() {
+            *marker_slot = Some(self.recorder.set_marker(&mut state, self.recovery_place()));
         }
         Ok(())
     }
 
     /// Clears the recovery's marker. Does nothing if that has happened already.
     fn end_recovery(&self) {
-        let Some(slot) = lock(&self.recovery_slot).take() else { return };
-        self.open.clear_marker(&mut lock(&self.open.state), slot);
+        let Some(slot) = lock(&self.recovery_marker_slot).take() else { return };
+        self.recorder.clear_marker(&mut lock(&self.recorder.state), slot);
         // The process has survived this recovery, so its crashes during earlier ones no longer count.
-        self.forget_if(|place| place == self.recovery());
+        self.forget_if(|place| place == self.recovery_place());
     }
 
     /// Lets every handler run again, because an operator has restarted the service.

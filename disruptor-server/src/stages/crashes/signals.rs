@@ -49,7 +49,7 @@ impl Drop for Attribution<'_> {
     }
 }
 
-/// Makes a fatal signal on this thread write `place` to the file, until [`leave`] is called. The file must
+/// Makes a fatal signal on this thread write `place` to `file`, until [`leave`] is called. The file must
 /// stay open until then. This is for a caller that can't hold an [`Attribution`] as a guard.
 #[inline]
 pub(super) fn enter(file: &File, place: Place) {

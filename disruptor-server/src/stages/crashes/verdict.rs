@@ -72,7 +72,8 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
         match record.verdict {
             // A halt lasts until an operator restarts the stage.
             Verdict::Halted => true,
-            // The stage has got past the crash, so only its total of signals still matters.
+            // The stage has got past the crash. Only `stage_signals`, its total of fatal signals, still
+            // matters, because too many of them halt the stage.
             Verdict::Cleared => age < RELATED_SECONDS && record.stage_signals > 0,
             // Keep unresolved records longer. The stage may not have retried yet, because it is stopped or
             // the server was down.
@@ -104,15 +105,16 @@ fn judge_kill(records: &mut Vec<Record>, running: &[Place], now: u64) {
 fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now: u64) {
     for &place in running.iter().filter(|place| place.id != fatal.id) {
         let mut bystander = carry_over(records, place, now);
-        // The verdict is at least `Suspect`, so this stage next runs alone. Earlier kills at this place still
-        // count.
+        // A bystander normally becomes a `Suspect`, which retries alone. It is paused or halted instead if
+        // the process was killed too often at this place before.
         bystander.verdict = verdict_on_kills(bystander.kills);
         records.push(bystander);
     }
     let mut culprit = carry_over(records, fatal, now);
     culprit.signals += 1;
     culprit.stage_signals += 1;
-    // An empty list doesn't count as alone, because it only shows that no stage was writing markers.
+    // Stages record what they run only once there has been a crash. So an empty `running` proves nothing,
+    // and the culprit counts as alone only if `running` lists the culprit and no other stage.
     let ran_alone = *running == [fatal];
     culprit.verdict = verdict_on_culprit(&culprit, ran_alone);
     records.push(culprit);
@@ -121,8 +123,8 @@ fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now:
 /// Returns a new record for a crash at `place`, and removes the stage's earlier record from `records`. The
 /// new record doesn't count this crash yet, and the caller must add it to `records`.
 ///
-/// The new record inherits the stage's total of signals. It also inherits `signals` and `kills` if the
-/// stage's last crash was at the same place, and the stage hasn't passed that place since.
+/// `stage_signals` counts fatal signals anywhere in the stage, so it always carries over. `signals` and
+/// `kills` count crashes at one place, so they carry over only while the stage is stuck at that place.
 fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
     let mut record =
         Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
@@ -148,7 +150,7 @@ fn verdict_on_culprit(record: &Record, ran_alone: bool) -> Verdict {
     if record.stage_signals >= MAX_STAGE_SIGNALS {
         return Verdict::Halted;
     }
-    // The signals don't decide yet, but earlier kills at this place still count.
+    // There are too few signals for either limit. But the process may also have been killed at this place.
     verdict_on_kills(record.kills)
 }
 

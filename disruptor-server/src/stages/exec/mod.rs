@@ -32,9 +32,9 @@ struct Exec {
     program: Option<Program>,
     /// Whether to wait the full timeout for the program to start, because it may print a banner after a
     /// delay.
-    starts_slowly: bool,
+    gets_full_timeout_to_start: bool,
     /// Whether SIGTERM has ended the program since its last response.
-    was_terminated: bool,
+    had_sigterm_since_response: bool,
     writer: Writer,
     lines: BytesMut,
     events: Vec<Sequence>,
@@ -96,8 +96,8 @@ impl Exec {
             writer: Writer::new(Frame::Lines, is_bare),
             command: command.into(),
             program: None,
-            starts_slowly: false,
-            was_terminated: false,
+            gets_full_timeout_to_start: false,
+            had_sigterm_since_response: false,
             lines: BytesMut::new(),
             events: Vec::new(),
             deliveries: Deliveries::new(Arc::clone(&environment.neighbours), source),
@@ -107,16 +107,16 @@ impl Exec {
     }
 
     /// Sends the batch to the program, and returns one response for each event. If the program isn't running,
-    /// this starts it first, and discards any banner that it prints.
-    fn ask(&mut self) -> Result<Vec<Vec<u8>>, Trouble> {
+    /// this starts it first, and discards its banner: whatever it prints before it reads its input.
+    fn ask_program(&mut self) -> Result<Vec<Vec<u8>>, Trouble> {
         let program = match &mut self.program {
             Some(program) => program,
             None => {
                 let started = Program::start(&self.stage.program, &self.command)?;
                 let program = self.program.insert(started);
-                let waits_full_timeout = self.starts_slowly;
-                let limit = if waits_full_timeout { self.stage.timeout.0 } else { USUAL_START_TIME };
-                program.skip_banner(limit, waits_full_timeout)?;
+                let limit =
+                    if self.gets_full_timeout_to_start { self.stage.timeout.0 } else { USUAL_START_TIME };
+                program.skip_banner(limit, self.gets_full_timeout_to_start)?;
                 program
             }
         };
@@ -125,73 +125,74 @@ impl Exec {
 
     /// Records the events that the program has refused. Returns the data to publish for each event, which is
     /// `None` if the response is a refusal, empty or `null`.
-    fn record_answers(&mut self, answers: Vec<Vec<u8>>) -> Vec<Option<Replacement>> {
+    fn record_responses(&mut self, responses: Vec<Vec<u8>>) -> Vec<Option<Replacement>> {
         let mut to_publish = Vec::new();
         let sent_lines = self.lines[..].split(|byte| *byte == b'\n');
-        for ((sequence, answer), sent_line) in self.events.iter().zip(answers).zip(sent_lines) {
-            let answer = answer.trim_ascii();
+        for ((sequence, response), sent_line) in self.events.iter().zip(responses).zip(sent_lines) {
+            let response = response.trim_ascii();
             // A key such as `error` may be ordinary data if the stage publishes the responses, or if the
             // program echoes the event, as `tee` does.
-            let may_be_data = self.stage.to.is_some() || answer == sent_line.trim_ascii();
-            if let Some(refusal) = refusal(answer, may_be_data) {
+            let may_be_data = self.stage.to.is_some() || response == sent_line.trim_ascii();
+            if let Some(refusal) = refusal(response, may_be_data) {
                 self.refused.push((*sequence, refusal));
                 to_publish.push(None);
-            } else if answer.is_empty() || answer == b"null" {
+            } else if response.is_empty() || response == b"null" {
                 to_publish.push(None);
             } else {
-                to_publish.push(Some(Replacement { data: answer.to_vec(), is_json: is_value(answer) }));
+                to_publish.push(Some(Replacement { data: response.to_vec(), is_json: is_value(response) }));
             }
         }
         to_publish
     }
 
     /// Stops the program, because any further output would be mistaken for responses to the next events.
-    /// Returns `Failure::Attempt`, which leads to a dead letter after several attempts, if the events may
-    /// have caused the trouble. Otherwise returns `Failure::Wait`, which is retried without limit.
-    fn end_program(&mut self, trouble: Trouble) -> Failure {
+    /// Returns `Failure::Attempt` if an event may have caused the `trouble`, which leads to a dead letter
+    /// after several attempts. Otherwise returns `Failure::Wait`, which retries without limit.
+    fn stop_program_after(&mut self, trouble: Trouble) -> Failure {
         // Dropping the `Program` stops it.
         self.program = None;
         match trouble {
-            // The current events aren't the cause, for example because the program hasn't read them.
-            Trouble::Broken(reason) => Failure::Wait(reason),
+            Trouble::EventsBlameless(reason) => Failure::Wait(reason),
             // The first SIGTERM since the last response probably comes from a service manager, such as
             // systemd, and not from an event.
-            Trouble::Terminated(reason) if !self.was_terminated => {
-                self.was_terminated = true;
+            Trouble::Terminated(reason) if !self.had_sigterm_since_response => {
+                self.had_sigterm_since_response = true;
                 Failure::Wait(reason)
             }
             // A repeated SIGTERM, like any other failure, may be caused by an event.
-            Trouble::Failed(reason) | Trouble::Terminated(reason) => Failure::Attempt(reason),
-            // The program's extra lines may be a late banner, so wait longer at its next start.
-            Trouble::Early(reason) => {
-                self.starts_slowly = true;
+            Trouble::EventsSuspect(reason) | Trouble::Terminated(reason) => Failure::Attempt(reason),
+            // The program may have written extra lines only because it was still starting.
+            Trouble::MaybeBanner(reason) => {
+                self.gets_full_timeout_to_start = true;
                 Failure::Wait(reason)
             }
         }
     }
 }
 
-/// Returns the event's outcome if the program's response refuses the event. The response `false`, or an
-/// object with a reason under `reject`, rejects the event. A reason under `error` makes it a dead letter.
-/// `may_be_data` means that these keys may be ordinary data.
-fn refusal(answer: &[u8], may_be_data: bool) -> Option<Outcome> {
-    if answer == b"false" {
+/// Returns the event's outcome if the program's response refuses the event. `false` or `{"reject": REASON}`
+/// rejects the event, and `{"error": REASON}` makes it a dead letter.
+///
+/// `may_be_data` means that the response may be ordinary data that happens to have one of these keys. An
+/// object then counts as a refusal only if it has no other key, and `REASON` is a string.
+fn refusal(response: &[u8], may_be_data: bool) -> Option<Outcome> {
+    if response == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
     }
     // A response that mentions neither key needn't be parsed.
-    let mentions = |key: &[u8]| memchr::memmem::find(answer, key).is_some();
+    let mentions = |key: &[u8]| memchr::memmem::find(response, key).is_some();
     if !mentions(b"\"reject\"") && !mentions(b"\"error\"") {
         return None;
     }
-    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(answer).ok()?;
+    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(response).ok()?;
     if let Some(reason) = reason_under("error", &fields, may_be_data) {
         return Some(Outcome::Dead(reason));
     }
     reason_under("reject", &fields, may_be_data).map(Outcome::Rejected)
 }
 
-/// Returns the reason for a refusal, if the response's field `key` holds one. `may_be_data` means that this
-/// field may be ordinary data instead.
+/// Returns the reason for a refusal, if the response's field `key` holds one. `may_be_data` means that the
+/// response may be ordinary data that happens to have this field.
 fn reason_under(key: &str, fields: &BTreeMap<String, &RawValue>, may_be_data: bool) -> Option<String> {
     let json = fields.get(key)?.get();
     let string = serde_json::from_str::<String>(json).ok();
@@ -247,18 +248,17 @@ impl Handler for Exec {
         // Check that the target pipeline exists before the program gets the events. Otherwise the program
         // would receive the same events at each retry until the target exists.
         self.deliveries.find_targets()?;
-        let answers = self.ask().map_err(|trouble| self.end_program(trouble))?;
-        // `end_program` blames the events for a SIGTERM only if it isn't the first since the last response.
-        self.was_terminated = false;
-        let to_publish = self.record_answers(answers);
+        let responses = self.ask_program().map_err(|trouble| self.stop_program_after(trouble))?;
+        self.had_sigterm_since_response = false;
+        let to_publish = self.record_responses(responses);
         if let Some(to) = &self.stage.to {
-            self.deliveries.replace(to, to_publish);
+            self.deliveries.replace_data(to, to_publish);
             self.deliveries.send()?;
         }
         Ok(())
     }
 
-    fn refused(&mut self) -> Vec<(Sequence, Outcome)> {
+    fn take_refused(&mut self) -> Vec<(Sequence, Outcome)> {
         std::mem::take(&mut self.refused)
     }
 
@@ -266,7 +266,7 @@ impl Handler for Exec {
     /// too, but there may be no next batch.
     fn sync(&mut self) -> Result<(), Failure> {
         let Some(program) = &mut self.program else { return Ok(()) };
-        program.check_quiet().map_err(|trouble| self.end_program(trouble))
+        program.check_quiet().map_err(|trouble| self.stop_program_after(trouble))
     }
 
     fn must_store(&self) -> bool {
@@ -274,6 +274,6 @@ impl Handler for Exec {
     }
 
     fn stored(&mut self) {
-        self.deliveries.stored();
+        self.deliveries.note_position_stored();
     }
 }

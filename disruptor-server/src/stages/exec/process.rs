@@ -5,14 +5,15 @@
 //!
 //! Responses are matched to input lines only by their order, so one stray line would shift all later
 //! responses. Responses are therefore accepted only once the program is waiting for input again. It must not
-//! have written more lines than it received. If [`Reader`] can't detect that the program is waiting, an extra
-//! line is still noticed, but possibly after the responses were used.
+//! have written more lines than it received. If nothing shows that the program is waiting, an extra line is
+//! still noticed, but possibly after the responses were used.
 //!
-//! A `Reader` is the program's thread that reads its standard input, as seen through `/proc`. While that
-//! thread is blocked in a read, the program has written all its output. A program with an event loop never
-//! blocks there, so it has no `Reader`. A *banner* is what a program writes before it first reads its input.
+//! An [`InputThread`] is the program's thread that reads its standard input, as seen through `/proc`. While
+//! that thread is blocked in a read, the program has written all its output. A program with an event loop
+//! never blocks there, so it has none. A *banner* is what a program writes before it first reads its input.
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
 use std::thread;
@@ -24,11 +25,11 @@ use rustix::fs::{OFlags, fcntl_setfl, fstat};
 use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::reader::Reader;
+use super::reader::InputThread;
 use crate::util::log;
 
 /// The maximum total size of the responses to a batch.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The number of bytes of the program's stderr that are kept.
 const MAX_STDERR_BYTES: usize = 4 << 10;
@@ -36,14 +37,13 @@ const MAX_STDERR_BYTES: usize = 4 << 10;
 /// How long a program may take to exit after its input is closed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a non-JSON line is treated as a possible log line, if [`Reader`] can't detect whether the program
-/// is waiting for input.
+/// How long a non-JSON line is treated as a possible log line, if no [`InputThread`] is known.
 const SUSPICION_TIME: Duration = Duration::from_secs(1);
 
-/// How long to search for a [`Reader`] after the first responses, if the program was slow to start.
+/// How long to search for an [`InputThread`] after the first responses, if the program was slow to start.
 const SEARCH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How many times a wait for a known `Reader` yields before it sleeps. The wait usually lasts only
+/// How many times a wait for a known `InputThread` yields before it sleeps. The wait usually lasts only
 /// microseconds.
 const YIELDING_ROUNDS: u32 = 100;
 
@@ -54,13 +54,13 @@ const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPD
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
     /// The program couldn't start or hasn't read the events, so the events didn't cause the failure.
-    Broken(String),
+    EventsBlameless(String),
     /// The program has received the events, and then SIGTERM has ended it.
     Terminated(String),
     /// The program has received the events, so they may have caused the failure.
-    Failed(String),
+    EventsSuspect(String),
     /// The program has written too many lines. The extra lines may be a banner printed after a slow start.
-    Early(String),
+    MaybeBanner(String),
 }
 
 /// A running program. Dropping this value stops the program.
@@ -72,16 +72,17 @@ pub(super) struct Program {
     input: Option<ChildStdin>,
     output: ChildStdout,
     errors: ChildStderr,
-    /// The program's standard output that hasn't been consumed. `read` appends to it.
+    /// The program's standard output that hasn't been consumed. `read_output` appends to it.
     received: Vec<u8>,
     /// The last bytes of the program's stderr.
     stderr_tail: Vec<u8>,
     /// The total number of bytes written to the program.
     written_bytes: u64,
-    /// The part of `written_bytes` that precedes the current batch.
+    /// The part of `written_bytes` that precedes the current batch. It shows whether a program that fails has
+    /// read any of the batch.
     bytes_before_batch: u64,
     /// The thread that reads the input, if one was seen.
-    reader: Option<Reader>,
+    input_thread: Option<InputThread>,
     /// Whether the program may still have been starting when it received the current lines.
     may_be_starting: bool,
     /// Whether a line that isn't JSON has proved to be a response.
@@ -110,12 +111,13 @@ enum Intake {
 impl Program {
     /// Starts a program. `command` is the program and its arguments.
     pub(super) fn start(name: &str, command: &[String]) -> Result<Self, Trouble> {
-        let broken =
-            |error: io::Error| Trouble::Broken(format!("cannot start the program `{name}`: {error}"));
-        let [program, arguments @ ..] = command else {
-            return Err(Trouble::Broken(format!("the program `{name}` has no command")));
+        let broken = |error: io::Error| {
+            Trouble::EventsBlameless(format!("cannot start the program `{name}`: {error}"))
         };
-        let variables = VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+        let [program, arguments @ ..] = command else {
+            return Err(Trouble::EventsBlameless(format!("the program `{name}` has no command")));
+        };
+        let variables = VARIABLES.iter().filter_map(|key| Some((key, std::env::var_os(key)?)));
         let mut child = Command::new(program)
             .args(arguments)
             .env_clear()
@@ -131,12 +133,8 @@ impl Program {
         let input = child.stdin.take().expect("it is piped");
         let output = child.stdout.take().expect("it is piped");
         let errors = child.stderr.take().expect("it is piped");
-        for set in [
-            fcntl_setfl(&input, OFlags::NONBLOCK),
-            fcntl_setfl(&output, OFlags::NONBLOCK),
-            fcntl_setfl(&errors, OFlags::NONBLOCK),
-        ] {
-            set.map_err(|error| broken(error.into()))?;
+        for pipe in [input.as_fd(), output.as_fd(), errors.as_fd()] {
+            fcntl_setfl(pipe, OFlags::NONBLOCK).map_err(|error| broken(error.into()))?;
         }
         Ok(Self {
             name: name.to_owned(),
@@ -148,20 +146,21 @@ impl Program {
             stderr_tail: Vec::new(),
             written_bytes: 0,
             bytes_before_batch: 0,
-            reader: None,
+            input_thread: None,
             may_be_starting: true,
             responds_with_text: false,
         })
     }
 
     /// Waits up to `limit` for the program to start reading its input. Whatever it writes before that is its
-    /// banner, and is discarded. `is_final` means that `limit` is all the time that the program gets to
-    /// start, so later output is never excused as a late banner.
-    pub(super) fn skip_banner(&mut self, limit: Duration, is_final: bool) -> Result<(), Trouble> {
+    /// banner, and is discarded.
+    ///
+    /// If the program hasn't started by then, later extra output may be excused as a late banner. With
+    /// `is_full_timeout`, there is no such excuse: `limit` is all the time that the program gets to start.
+    pub(super) fn skip_banner(&mut self, limit: Duration, is_full_timeout: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
-            // `settle` also returns as soon as there is output, so repeat it until it returns without any.
-            self.settle(deadline)?;
+            self.wait_for_idle_or_output(deadline)?;
             if self.received.is_empty() {
                 break;
             }
@@ -171,8 +170,8 @@ impl Program {
             }
         }
         // A program that is still starting may write its banner during the first batch.
-        let was_seen_reading = self.reader.is_some();
-        self.may_be_starting = !was_seen_reading && !is_final;
+        let was_seen_reading = self.input_thread.is_some();
+        self.may_be_starting = !was_seen_reading && !is_full_timeout;
         Ok(())
     }
 
@@ -185,14 +184,18 @@ impl Program {
 
     /// Fails if the program has written anything since its last responses.
     pub(super) fn check_quiet(&mut self) -> Result<(), Trouble> {
-        self.read()?;
+        self.read_output()?;
         let may_be_from_earlier_batch = true;
-        if self.received.is_empty() { Ok(()) } else { Err(self.surplus(may_be_from_earlier_batch)) }
+        if self.received.is_empty() {
+            Ok(())
+        } else {
+            Err(self.stray_line_trouble(may_be_from_earlier_batch))
+        }
     }
 
-    /// Returns the trouble for a program that has written more lines than it received. The current events are
-    /// blamed, unless the extra line may belong to an earlier batch, or may be a late banner.
-    fn surplus(&self, may_be_from_earlier_batch: bool) -> Trouble {
+    /// Returns the error for a program that has written more lines than it received. It blames the current
+    /// events, unless the extra line may come from an earlier batch, or be a start-up message (a banner).
+    fn stray_line_trouble(&self, may_be_from_earlier_batch: bool) -> Trouble {
         let name = &self.name;
         let output = quote(&self.received);
         let reason = format!(
@@ -204,122 +207,128 @@ impl Program {
             // Log the error, because it would otherwise be lost: no dead letter records it, and the stage's
             // next error overwrites it in the status.
             log(format_args!("{reason}"));
-            Trouble::Broken(reason)
+            Trouble::EventsBlameless(reason)
         } else if self.may_be_starting {
-            Trouble::Early(reason)
+            Trouble::MaybeBanner(reason)
         } else {
-            Trouble::Failed(reason)
+            Trouble::EventsSuspect(reason)
         }
     }
 
     /// Returns the number of bytes that the program hasn't read yet.
-    fn unread(&self) -> u64 {
+    fn unread_input_bytes(&self) -> u64 {
         self.input.as_ref().and_then(|input| ioctl_fionread(input).ok()).unwrap_or(0)
     }
 
     /// Waits until the program blocks on its input, writes output or exits, but not beyond the deadline. Any
-    /// output is appended to `self.received`. This also updates `self.reader`.
-    fn settle(&mut self, deadline: Instant) -> Result<(), Trouble> {
+    /// output is appended to `self.received`.
+    fn wait_for_idle_or_output(&mut self, deadline: Instant) -> Result<(), Trouble> {
         for round in 0_u32.. {
-            // Check this before the read. Otherwise the program could write and go idle between the two, and
-            // its output would be missed.
+            // Check for idleness before reading. Otherwise the program could write and go idle between the
+            // two calls, and its output would be missed.
             let was_idle = self.is_idle();
-            let arrival = self.read()?;
+            let arrival = self.read_output()?;
             if was_idle || arrival != Arrival::Nothing {
                 break;
             }
-            // With a known reading thread, the wait usually lasts only microseconds, so don't sleep at first.
-            if self.reader.is_some() && round < YIELDING_ROUNDS {
+            // `input_thread` is the program's thread that reads its input. If that thread is known, the wait
+            // usually lasts only microseconds, so don't sleep at first.
+            if self.input_thread.is_some() && round < YIELDING_ROUNDS {
                 thread::yield_now();
                 continue;
             }
-            // No reading thread is known, or the known one hasn't blocked soon. Search all threads.
-            let is_blocked = self.update_reader();
-            if is_blocked && self.unread() == 0 {
+            // The thread is unknown, or hasn't blocked quickly. Search all of the program's threads.
+            let is_blocked = self.update_input_thread();
+            if is_blocked && self.unread_input_bytes() == 0 {
                 // The program may have written something just before it blocked.
-                self.read()?;
+                self.read_output()?;
                 break;
             }
             // No pipe signals that the program has blocked, so sleep briefly and look again.
             let had_time_left = self.back_off(round, deadline)?;
             if !had_time_left {
                 // Forget the thread that was watched, because it may be the wrong one.
-                self.reader = None;
+                self.input_thread = None;
                 break;
             }
         }
         Ok(())
     }
 
-    /// Whether the known [`Reader`] shows that the program has handled all of its input.
+    /// Whether the program has handled all of its input: the pipe is empty, and the thread that reads it is
+    /// blocked waiting for more. Returns false if that thread isn't known.
     fn is_idle(&self) -> bool {
         // Check the pipe first. Otherwise the thread could take the last input between the two checks, and
         // would seem idle while it handles that input.
-        self.unread() == 0 && self.reader.as_ref().is_some_and(Reader::is_reading)
+        self.unread_input_bytes() == 0 && self.input_thread.as_ref().is_some_and(InputThread::is_reading)
     }
 
-    /// Makes a thread that is blocked on the input right now the [`Reader`]. Returns false if there is none.
-    fn update_reader(&mut self) -> bool {
-        let Some(blocked_thread) = self.find_reader() else { return false };
-        self.reader = Some(blocked_thread);
+    /// Remembers a thread that is blocked on the input right now. Returns false if there is none.
+    fn update_input_thread(&mut self) -> bool {
+        let Some(blocked_thread) = self.find_input_thread() else { return false };
+        self.input_thread = Some(blocked_thread);
         true
     }
 
-    /// Waits a few milliseconds for output. Returns false, without waiting, if the deadline has passed.
+    /// Waits 1 to 20 ms for output. Later rounds of the caller's loop wait longer. Returns false, without
+    /// waiting, if the deadline has passed.
     fn back_off(&self, round: u32, deadline: Instant) -> Result<bool, Trouble> {
-        // The delay grows with `round`, from 1 ms to 20 ms. With a known `Reader`, `settle` first calls this
-        // in round `YIELDING_ROUNDS`. The `%` makes the delay start at 1 ms in that case too.
-        let millis = u64::from(round % YIELDING_ROUNDS).clamp(1, 20);
-        let delay = Duration::from_millis(millis);
+        // The caller may spend its first `YIELDING_ROUNDS` rounds yielding, without calling this function.
+        // The `%` restarts the count after those rounds, so that the first delay is still short.
+        let sleeping_round = round % YIELDING_ROUNDS;
+        let delay = Duration::from_millis(u64::from(sleeping_round).clamp(1, 20));
+        let wake_up = deadline.min(Instant::now() + delay);
         let has_more_to_send = false;
-        let has_waited = self.wait(has_more_to_send, deadline.min(Instant::now() + delay))?;
-        // `wait` returns false if its own deadline had passed before it began. That may have been only the
-        // short delay, so check the real deadline too.
+        let has_waited = self.poll_pipes(has_more_to_send, wake_up)?;
+        // There was no wait if `wake_up` had already passed, but `deadline` may still be ahead.
         Ok(has_waited || Instant::now() < deadline)
     }
 
     /// Searches for a thread that is blocked on the program's input right now.
-    fn find_reader(&self) -> Option<Reader> {
+    fn find_input_thread(&self) -> Option<InputThread> {
         let pipe = fstat(self.input.as_ref()?).ok()?;
-        Reader::find(self.child.id(), pipe.st_ino)
+        InputThread::find(self.child.id(), pipe.st_ino)
     }
 
-    /// Writes `count` lines to the program, and returns one response per line. `timeout` applies to each
-    /// response separately. Fails if it notices a stray line before, among or after the responses.
+    /// Writes `lines`, a batch of `count` lines, to the program, and returns one response per line. `timeout`
+    /// applies to each response separately.
+    ///
+    /// Fails if it notices a *stray line*, which is output that responds to no line. Responses are matched to
+    /// lines by their order, so a stray line would shift all later responses.
     pub(super) fn ask(
         &mut self,
         lines: &[u8],
         count: usize,
         timeout: Duration,
     ) -> Result<Vec<Vec<u8>>, Trouble> {
-        // Output before the batch is a stray line, unless it may be a late banner.
+        // Output before the batch is a stray line, unless the program may still be starting.
         if !self.may_be_starting {
             self.check_quiet()?;
         }
         let had_earlier_batch = self.written_bytes > 0;
-        // If no `Reader` shows when the program is done, an earlier batch's stray line may arrive only now.
-        let may_be_from_earlier_batch = had_earlier_batch && self.reader.is_none();
-        // If the program fails, `has_read_any` uses this to tell whether the batch can be the cause.
+        // The program is known to have finished a batch only if its `input_thread` was seen waiting for more
+        // input. Without that thread, a stray line of the earlier batch may still be on its way.
+        let may_be_from_earlier_batch = had_earlier_batch && self.input_thread.is_none();
         self.bytes_before_batch = self.written_bytes;
         let sent_bytes = self.exchange(lines, count, timeout)?;
-        // Measure this at once, before the program reads on. If it has given all responses without reading
-        // all lines, one of the responses may be a stray line.
-        let intake = self.intake(lines, sent_bytes);
-        let Some(answers) = self.split_answers(count) else {
-            return Err(self.surplus(may_be_from_earlier_batch));
+        // Measure at once how much of the batch the program has read, before it reads on. If it has given all
+        // responses without reading all lines, one of the responses may be a stray line.
+        let intake = self.measure_intake(lines, sent_bytes);
+        let Some(responses) = self.split_responses(count) else {
+            return Err(self.stray_line_trouble(may_be_from_earlier_batch));
         };
-        let has_stray_line = self.watch_for_stray_line(&answers, intake, timeout)?;
+        let has_stray_line = self.watch_for_stray_line(&responses, intake, timeout)?;
         if has_stray_line {
-            return Err(self.surplus(may_be_from_earlier_batch));
+            return Err(self.stray_line_trouble(may_be_from_earlier_batch));
         }
         self.received.clear();
         self.may_be_starting = false;
-        Ok(answers)
+        Ok(responses)
     }
 
     /// Returns how much of the batch `lines` the program has read. The batch's first `sent_bytes` bytes were
     /// written to the pipe.
-    fn intake(&self, lines: &[u8], sent_bytes: usize) -> Intake {
+    fn measure_intake(&self, lines: &[u8], sent_bytes: usize) -> Intake {
         if sent_bytes < lines.len() {
             Intake::Unsent
         } else if self.has_begun_last_line(lines) {
@@ -330,34 +339,37 @@ impl Program {
     }
 
     /// Returns the lines of the output, or `None` if anything follows the first `count` lines.
-    fn split_answers(&self, count: usize) -> Option<Vec<Vec<u8>>> {
-        let mut answers: Vec<_> = self.received.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
-        let after_last_newline = answers.pop().unwrap_or_default();
-        let has_surplus = answers.len() > count || !after_last_newline.is_empty();
-        if has_surplus { None } else { Some(answers) }
+    fn split_responses(&self, count: usize) -> Option<Vec<Vec<u8>>> {
+        let mut responses: Vec<_> = self.received.split(|byte| *byte == b'\n').map(<[u8]>::to_vec).collect();
+        let after_last_newline = responses.pop().unwrap_or_default();
+        let has_surplus = responses.len() > count || !after_last_newline.is_empty();
+        if has_surplus { None } else { Some(responses) }
     }
 
-    /// Lets the program finish after a batch's responses. Returns true if that reveals a stray line: the
-    /// program writes more, or leaves a part of the batch unread.
+    /// Waits for the program to finish a batch for which all `responses` have arrived. Returns true if the
+    /// program turns out to have written a stray line, which is output that responds to no input line.
+    /// `intake` is how much of the batch it had read when the last response arrived.
     fn watch_for_stray_line(
         &mut self,
-        answers: &[Vec<u8>],
+        responses: &[Vec<u8>],
         intake: Intake,
         timeout: Duration,
     ) -> Result<bool, Trouble> {
-        let answered_bytes = self.received.len();
-        self.settle_after(answers, intake, timeout)?;
-        let has_written_more = self.received.len() > answered_bytes;
-        // If every line has a response before the program has read all lines, one response is a stray line.
+        let response_bytes = self.received.len();
+        self.wait_for_extra_output(responses, intake, timeout)?;
+        let has_written_more = self.received.len() > response_bytes;
+        // The program can't have answered a line that it hasn't read. So if a part of the batch is still
+        // unread, one of the `responses` is a stray line.
         Ok(has_written_more || self.is_still_unread(intake))
     }
 
-    /// Whether a part of the batch was unread at its last response, and is unread even now.
+    /// Whether the program has still not read the whole batch. `intake` is how much it had read when the
+    /// batch's last response arrived.
     fn is_still_unread(&self, intake: Intake) -> bool {
         match intake {
-            // Nothing is written after the last response, so the unsent part stays unread.
+            // The server stops sending at the last response, so the unsent part stays unread.
             Intake::Unsent => true,
-            Intake::Unread => self.unread() > 0,
+            Intake::Unread => self.unread_input_bytes() > 0,
             Intake::Read => false,
         }
     }
@@ -365,38 +377,43 @@ impl Program {
     /// Whether the program has started to read the last of `lines`, which have all been written. The input
     /// then counts as read, because a streaming JSON parser may respond without reading the final newline.
     fn has_begun_last_line(&self, lines: &[u8]) -> bool {
-        // `lines` ends with a newline, so search for the newline before that one.
-        let last_line_start = memchr::memrchr(b'\n', &lines[..lines.len() - 1]).map_or(0, |end| end + 1);
+        let without_final_newline = &lines[..lines.len() - 1];
+        let last_line_start = match memchr::memrchr(b'\n', without_final_newline) {
+            Some(previous_newline) => previous_newline + 1,
+            None => 0,
+        };
         let last_line_bytes = lines.len() - last_line_start;
-        self.unread() < last_line_bytes as u64
+        self.unread_input_bytes() < last_line_bytes as u64
     }
 
     /// Writes and reads in turns, until at least `count` lines have arrived in `self.received`. Each new line
     /// restarts the `timeout`. Returns how many bytes of `lines` were written.
     fn exchange(&mut self, lines: &[u8], count: usize, timeout: Duration) -> Result<usize, Trouble> {
         let mut sent_bytes = 0;
-        let mut answered_lines = 0;
+        let mut received_lines = 0;
         let mut searched_bytes = 0;
         let mut deadline = Instant::now() + timeout;
-        while answered_lines < count {
+        while received_lines < count {
             sent_bytes += self.write(&lines[sent_bytes..])?;
             let has_more_to_send = sent_bytes < lines.len();
-            let arrival = self.read()?;
+            let arrival = self.read_output()?;
             let new_lines = memchr::memchr_iter(b'\n', &self.received[searched_bytes..]).count();
             searched_bytes = self.received.len();
             if new_lines > 0 {
-                answered_lines += new_lines;
+                received_lines += new_lines;
                 deadline = Instant::now() + timeout;
             } else if arrival == Arrival::End {
-                return Err(self.ended());
+                return Err(self.exit_trouble());
             } else if arrival == Arrival::Nothing {
-                let had_time_left = self.wait(has_more_to_send, deadline)?;
+                let had_time_left = self.poll_pipes(has_more_to_send, deadline)?;
                 if !had_time_left {
-                    return Err(self.timed_out(timeout));
+                    return Err(self.timeout_trouble(timeout));
                 }
             }
-            if self.received.len() > MAX_ANSWER_BYTES {
-                return Err(self.failed(&format!("its response exceeds {} MiB", MAX_ANSWER_BYTES >> 20)));
+            if self.received.len() > MAX_RESPONSE_BYTES {
+                return Err(
+                    self.suspect_events(&format!("its response exceeds {} MiB", MAX_RESPONSE_BYTES >> 20))
+                );
             }
         }
         Ok(sent_bytes)
@@ -404,51 +421,51 @@ impl Program {
 
     /// Returns the trouble for a program that hasn't responded in time. The current events are blamed only if
     /// the program has read any of them.
-    fn timed_out(&self, timeout: Duration) -> Trouble {
+    fn timeout_trouble(&self, timeout: Duration) -> Trouble {
         let reason = format!("it hasn't responded for {}", humantime::format_duration(timeout));
-        if self.has_read_any() {
-            self.failed(&format!("{reason}; does it flush its output after each line?"))
+        if self.has_read_from_batch() {
+            self.suspect_events(&format!("{reason}; does it flush its output after each line?"))
         } else {
             let text = format!("the program `{}` doesn't read its input: {reason}", self.name);
-            Trouble::Broken(text + "; raise `timeout` if it takes that long to start")
+            Trouble::EventsBlameless(text + "; raise `timeout` if it takes that long to start")
         }
     }
 
-    /// Gives the program time to write a stray line after these responses, if the wait is worth its cost.
-    fn settle_after(
+    /// Waits for extra output after a batch's `responses`, if the wait is worth its cost. Extra output would
+    /// show that one of the `responses` is really something else, such as a log line. `intake` is how much of
+    /// the batch the program had read when the last response arrived.
+    fn wait_for_extra_output(
         &mut self,
-        answers: &[Vec<u8>],
+        responses: &[Vec<u8>],
         intake: Intake,
         timeout: Duration,
     ) -> Result<(), Trouble> {
-        if intake != Intake::Read {
-            // The program has yet to read the rest of its input.
-            return self.settle_within(timeout);
-        }
-        if self.reader.is_some() {
-            // The program's reading thread is known, so the wait ends as soon as that thread blocks again.
-            return self.settle_within(timeout);
+        let had_input_left = intake != Intake::Read;
+        // If the program's thread that reads the input is known, the wait ends as soon as that thread blocks.
+        let is_wait_cheap = self.input_thread.is_some();
+        if had_input_left || is_wait_cheap {
+            return self.watch_output_for(timeout);
         }
         // Nothing shows when the program is done, so a wait may take its full time. Wait only briefly, and
         // only in the two cases below.
-        let is_first_text = !self.responds_with_text && answers.iter().any(|answer| is_text(answer));
+        let is_first_text = !self.responds_with_text && responses.iter().any(|response| is_text(response));
         if is_first_text {
-            // The first response that isn't JSON might be a log line, with the real response still to come.
-            // If nothing follows, the program responds with text, so later text needs no wait. The flag can
-            // be set before the wait, because a stray line ends the program anyway.
+            // Setting this before the wait does no harm: if more output follows, the program is stopped.
             self.responds_with_text = true;
-            return self.settle_within(SUSPICION_TIME.min(timeout));
+            // The first line that isn't JSON might be a log line, with the real response still to come. If
+            // nothing follows, the program does respond with text, so later text needs no wait.
+            return self.watch_output_for(SUSPICION_TIME.min(timeout));
         }
         if self.may_be_starting {
-            // The program was slow to start, so its reading thread may be found only now.
-            return self.settle_within(SEARCH_TIMEOUT);
+            // The program was slow to start, so its input thread may be found only now.
+            return self.watch_output_for(SEARCH_TIMEOUT);
         }
         Ok(())
     }
 
-    /// Calls `settle` with a deadline `limit` from now. Does nothing if `limit` is zero.
-    fn settle_within(&mut self, limit: Duration) -> Result<(), Trouble> {
-        if limit.is_zero() { Ok(()) } else { self.settle(Instant::now() + limit) }
+    /// Waits up to `limit` until the program is idle or writes output. Does nothing if `limit` is zero.
+    fn watch_output_for(&mut self, limit: Duration) -> Result<(), Trouble> {
+        if limit.is_zero() { Ok(()) } else { self.wait_for_idle_or_output(Instant::now() + limit) }
     }
 
     /// Writes as much as the pipe accepts without blocking, and returns the number of bytes.
@@ -466,36 +483,39 @@ impl Program {
             // The program has closed its input, but its responses may still be in the output pipe. Don't fail
             // here: `exchange` fails if the output ends too early.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(0),
-            Err(error) => Err(self.failed(&error.to_string())),
+            Err(error) => Err(self.suspect_events(&error.to_string())),
         }
     }
 
     /// Reads once from each of the program's pipes, without blocking. Appends its stdout to `self.received`,
     /// and keeps the end of its stderr for error messages. The result describes only stdout.
-    fn read(&mut self) -> Result<Arrival, Trouble> {
-        let mut part = [0; 64 << 10];
-        if let Ok(read @ 1..) = self.errors.read(&mut part) {
+    fn read_output(&mut self) -> Result<Arrival, Trouble> {
+        let mut buffer = [0; 64 << 10];
+        if let Ok(read_bytes) = self.errors.read(&mut buffer)
+            && read_bytes > 0
+        {
             // Also copy stderr to the server's log. If that fails, there is nowhere to report the error.
-            let _ = io::stderr().write_all(&part[..read]);
-            self.stderr_tail.extend_from_slice(&part[..read]);
-            self.stderr_tail.drain(..self.stderr_tail.len().saturating_sub(MAX_STDERR_BYTES));
+            let _ = io::stderr().write_all(&buffer[..read_bytes]);
+            self.stderr_tail.extend_from_slice(&buffer[..read_bytes]);
+            let excess_bytes = self.stderr_tail.len().saturating_sub(MAX_STDERR_BYTES);
+            self.stderr_tail.drain(..excess_bytes);
         }
-        match self.output.read(&mut part) {
+        match self.output.read(&mut buffer) {
             Ok(0) => Ok(Arrival::End),
-            Ok(read) => {
-                self.received.extend_from_slice(&part[..read]);
+            Ok(read_bytes) => {
+                self.received.extend_from_slice(&buffer[..read_bytes]);
                 Ok(Arrival::Some)
             }
             Err(error) if [ErrorKind::WouldBlock, ErrorKind::Interrupted].contains(&error.kind()) => {
                 Ok(Arrival::Nothing)
             }
-            Err(error) => Err(self.failed(&error.to_string())),
+            Err(error) => Err(self.suspect_events(&error.to_string())),
         }
     }
 
     /// Waits until the program writes, but not beyond the deadline. With `has_more_to_send`, room in the
     /// program's input ends the wait too. Returns false only if the deadline had passed before the call.
-    fn wait(&self, has_more_to_send: bool, deadline: Instant) -> Result<bool, Trouble> {
+    fn poll_pipes(&self, has_more_to_send: bool, deadline: Instant) -> Result<bool, Trouble> {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             return Ok(false);
@@ -509,7 +529,7 @@ impl Program {
         match poll(&mut pipes, Some(&limit)) {
             // If a pipe has an error, the next read detects it.
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
-            Err(error) => return Err(self.failed(&error.to_string())),
+            Err(error) => return Err(self.suspect_events(&error.to_string())),
         }
         let has_closed = |pipe: &PollFd<'_>| pipe.revents().contains(PollFlags::HUP);
         let (stdout, stderr) = (&pipes[0], &pipes[1]);
@@ -521,28 +541,32 @@ impl Program {
         Ok(true)
     }
 
-    fn failed(&self, reason: &str) -> Trouble {
-        Trouble::Failed(format!("the program `{}` was stopped: {reason}{}", self.name, self.stderr_suffix()))
+    fn suspect_events(&self, reason: &str) -> Trouble {
+        Trouble::EventsSuspect(format!(
+            "the program `{}` was stopped: {reason}{}",
+            self.name,
+            self.stderr_suffix()
+        ))
     }
 
     /// Returns the trouble for a program that has closed its output, after a short wait for its exit status.
     /// The current events can be the cause only if the program has read any of them.
-    fn ended(&mut self) -> Trouble {
+    fn exit_trouble(&mut self) -> Trouble {
         let status = self.wait_for_exit();
         let was_terminated = status.is_some_and(|status| status.signal() == Some(Signal::TERM.as_raw()));
-        let status = status.map_or_else(|| "it has closed its output".to_owned(), explain);
-        let text = format!("the program `{}` has exited: {status}{}", self.name, self.stderr_suffix());
-        match (self.has_read_any(), was_terminated) {
-            (false, _) => Trouble::Broken(text),
+        let details = status.map_or_else(|| "it has closed its output".to_owned(), describe_exit);
+        let text = format!("the program `{}` has exited: {details}{}", self.name, self.stderr_suffix());
+        match (self.has_read_from_batch(), was_terminated) {
+            (false, _) => Trouble::EventsBlameless(text),
             (true, true) => Trouble::Terminated(text),
-            (true, false) => Trouble::Failed(text),
+            (true, false) => Trouble::EventsSuspect(text),
         }
     }
 
     /// Whether the program has read any of the current lines. If it hasn't, the lines can't have caused the
     /// failure.
-    fn has_read_any(&self) -> bool {
-        let read_in_all_batches = self.written_bytes.saturating_sub(self.unread());
+    fn has_read_from_batch(&self) -> bool {
+        let read_in_all_batches = self.written_bytes.saturating_sub(self.unread_input_bytes());
         read_in_all_batches > self.bytes_before_batch
     }
 
@@ -559,7 +583,7 @@ impl Program {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         while Instant::now() < deadline {
             // Keep draining the output, because the program can't exit while it is blocked on a full pipe.
-            let _ = self.read();
+            let _ = self.read_output();
             self.received.clear();
             match self.child.try_wait() {
                 Ok(None) => thread::sleep(Duration::from_millis(1)),
@@ -572,9 +596,9 @@ impl Program {
 }
 
 /// Whether a response is neither blank nor JSON.
-fn is_text(answer: &[u8]) -> bool {
-    let answer = answer.trim_ascii();
-    !answer.is_empty() && !is_value(answer)
+fn is_text(response: &[u8]) -> bool {
+    let response = response.trim_ascii();
+    !response.is_empty() && !is_value(response)
 }
 
 /// Returns the beginning of a program's output, for a message.
@@ -583,7 +607,7 @@ fn quote(output: &[u8]) -> String {
     format!("{:?}", text.trim_end())
 }
 
-fn explain(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(signal)) => format!("signal {signal}"),
@@ -594,6 +618,7 @@ fn explain(status: ExitStatus) -> String {
 /// Stops the program, after closing its input.
 impl Drop for Program {
     fn drop(&mut self) {
+        // Close the program's input, which tells it to exit.
         self.input = None;
         self.wait_for_exit();
         // Kill the whole process group, because the program's child processes may still be running.
@@ -615,8 +640,8 @@ mod tests {
     }
 
     fn ask(program: &mut Program, lines: &str) -> Result<Vec<String>, Trouble> {
-        let answers = program.ask(lines.as_bytes(), lines.lines().count(), LONG)?;
-        Ok(answers.into_iter().map(|it| String::from_utf8(it).expect("UTF-8")).collect())
+        let responses = program.ask(lines.as_bytes(), lines.lines().count(), LONG)?;
+        Ok(responses.into_iter().map(|it| String::from_utf8(it).expect("UTF-8")).collect())
     }
 
     #[test]
@@ -624,8 +649,8 @@ mod tests {
         let mut program = shell("exec cat");
         assert_eq!(ask(&mut program, "a\nb\n").expect("answered"), ["a", "b"]);
         let long = format!("{}\n", "x".repeat(500_000));
-        let answers = ask(&mut program, &long.repeat(4)).expect("answered");
-        assert_eq!(answers, [long.trim_end(); 4]);
+        let responses = ask(&mut program, &long.repeat(4)).expect("answered");
+        assert_eq!(responses, [long.trim_end(); 4]);
     }
 
     #[test]
@@ -633,9 +658,9 @@ mod tests {
         let end = |script| ask(&mut shell(script), "a\n").expect_err("it ends");
         let broken = end("echo no such module >&2; exit 3");
         let text = "the program `test` has exited: exit code 3: no such module";
-        assert_eq!(broken, Trouble::Broken(text.to_owned()));
+        assert_eq!(broken, Trouble::EventsBlameless(text.to_owned()));
         let failed = end("read line; kill -9 $$");
-        assert_eq!(failed, Trouble::Failed("the program `test` has exited: signal 9".to_owned()));
+        assert_eq!(failed, Trouble::EventsSuspect("the program `test` has exited: signal 9".to_owned()));
         let terminated = end("read line; kill $$");
         assert_eq!(terminated, Trouble::Terminated("the program `test` has exited: signal 15".to_owned()));
     }
@@ -643,14 +668,20 @@ mod tests {
     #[test]
     fn program_that_answers_too_much_or_nothing_is_refused() {
         let more = ask(&mut shell("read line; printf 'a\\nb\\n'; read line"), "a\n");
-        assert!(matches!(&more, Err(Trouble::Failed(text)) if text.contains("more lines")), "{more:?}");
+        assert!(
+            matches!(&more, Err(Trouble::EventsSuspect(text)) if text.contains("more lines")),
+            "{more:?}"
+        );
         let mut deaf = Program::start("test", &["sleep", "600"].map(str::to_owned)).expect("started");
         let nothing = deaf.ask(b"a\n", 1, Duration::from_millis(10));
-        assert!(matches!(&nothing, Err(Trouble::Broken(text)) if text.contains("`timeout`")), "{nothing:?}");
+        assert!(
+            matches!(&nothing, Err(Trouble::EventsBlameless(text)) if text.contains("`timeout`")),
+            "{nothing:?}"
+        );
         let mut silent = shell("read line; read line");
         silent.write(b"a\n").expect("written");
-        silent.settle(Instant::now() + LONG).expect("it reads the line");
-        assert!(silent.has_read_any());
+        silent.wait_for_idle_or_output(Instant::now() + LONG).expect("it reads the line");
+        assert!(silent.has_read_from_batch());
     }
 
     #[test]
@@ -661,7 +692,10 @@ mod tests {
         let mut program = shell(script);
         assert_eq!(ask(&mut program, "a\n").expect("answered"), ["a"]);
         let stray = ask(&mut program, "b\n");
-        assert!(matches!(&stray, Err(Trouble::Failed(text)) if text.contains(r#""7\nb""#)), "{stray:?}");
+        assert!(
+            matches!(&stray, Err(Trouble::EventsSuspect(text)) if text.contains(r#""7\nb""#)),
+            "{stray:?}"
+        );
     }
 
     #[test]
@@ -669,9 +703,12 @@ mod tests {
         let mut program = shell("read line; echo a; read line; echo late; read line");
         ask(&mut program, "a\n").expect("answered");
         program.write(b"go\n").expect("written");
-        program.wait(false, Instant::now() + LONG).expect("it writes");
+        program.poll_pipes(false, Instant::now() + LONG).expect("it writes");
         let late = ask(&mut program, "b\n");
-        assert!(matches!(&late, Err(Trouble::Broken(text)) if text.contains("wrong events")), "{late:?}");
+        assert!(
+            matches!(&late, Err(Trouble::EventsBlameless(text)) if text.contains("wrong events")),
+            "{late:?}"
+        );
     }
 
     #[test]

@@ -9,21 +9,21 @@ use std::path::Path;
 
 /// How the `syscall` file begins during a `read` or `readv` of descriptor 0. x86-64 has its own syscall
 /// numbers, while aarch64 and later architectures share a common set.
-const READS: [&[u8]; 2] =
+const STDIN_READ_PREFIXES: [&[u8]; 2] =
     if cfg!(target_arch = "x86_64") { [b"0 0x0 ", b"19 0x0 "] } else { [b"63 0x0 ", b"65 0x0 "] };
 
-/// A thread that was seen reading the pipe.
+/// A thread that was seen reading the pipe, represented by its open `syscall` file.
 #[derive(Debug)]
-pub(super) struct Reader(File);
+pub(super) struct InputThread(File);
 
-impl Reader {
+impl InputThread {
     /// Searches for a thread that is blocked reading the pipe right now. `process` is the id of the stage's
     /// program, and `pipe` is the inode of the pipe that is its standard input.
     pub(super) fn find(process: u32, pipe: u64) -> Option<Self> {
         // This is what the link `/proc/PID/fd/0` points to if the standard input is that pipe.
         let pipe = format!("pipe:[{pipe}]");
-        if let Some(reader) = Self::find_in(process, &pipe) {
-            return Some(reader);
+        if let Some(thread) = Self::find_in(process, &pipe) {
+            return Some(thread);
         }
         // The program may be a wrapper script whose child reads the pipe. So search the processes that were
         // started after it, which are taken to be those with a higher id.
@@ -39,8 +39,8 @@ impl Reader {
             return None;
         }
         let threads = fs::read_dir(directory.join("task")).ok()?.flatten();
-        let calls = threads.filter_map(|thread| File::open(thread.path().join("syscall")).ok());
-        calls.map(Self).find(Self::is_reading)
+        let syscall_files = threads.filter_map(|thread| File::open(thread.path().join("syscall")).ok());
+        syscall_files.map(Self).find(Self::is_reading)
     }
 
     /// Whether the thread is blocked in a read of its standard input right now.
@@ -48,6 +48,9 @@ impl Reader {
         // The thread's `syscall` file begins with the number of its system call and the first argument.
         let Self(syscall_file) = self;
         let mut head = [0; 8];
-        syscall_file.read_at(&mut head, 0).is_ok() && READS.iter().any(|read| head.starts_with(read))
+        if syscall_file.read_at(&mut head, 0).is_err() {
+            return false;
+        }
+        STDIN_READ_PREFIXES.iter().any(|prefix| head.starts_with(prefix))
     }
 }

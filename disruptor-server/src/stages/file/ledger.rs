@@ -38,11 +38,15 @@ impl Stamp {
         Self { sequence: event.sequence, time: humantime::format_rfc3339_nanos(event.time()).to_string() }
     }
 
-    /// Reads the stamp at the start of a line. Returns `None` if the line isn't an event.
+    /// Reads an event's sequence and time from the start of its line. Returns `None` for any other line.
     pub(super) fn of_line(line: &[u8]) -> Option<Self> {
-        let head = String::from_utf8_lossy(&line[..line.len().min(MAX_STAMP_BYTES as usize)]);
-        let (sequence, rest) = head.strip_prefix("{\"sequence\":")?.split_once(",\"time\":\"")?;
-        Some(Self { sequence: sequence.parse().ok()?, time: rest.split_once('"')?.0.to_owned() })
+        // An event's line begins with `{"sequence":SEQUENCE,"time":"TIME"`.
+        let head_bytes = line.len().min(MAX_STAMP_BYTES as usize);
+        let head = String::from_utf8_lossy(&line[..head_bytes]);
+        let rest = head.strip_prefix("{\"sequence\":")?;
+        let (sequence, rest) = rest.split_once(",\"time\":\"")?;
+        let (time, _) = rest.split_once('"')?;
+        Some(Self { sequence: sequence.parse().ok()?, time: time.to_owned() })
     }
 
     /// Whether `head`, the first bytes of a file, could be the start of this event's line.
@@ -84,8 +88,9 @@ impl Entry {
     /// in another directory.
     fn decode(line: &[u8]) -> Option<Self> {
         let Line { entry, checksum } = serde_json::from_slice(line).ok()?;
-        let is_intact = checksum.is_none_or(|stored| stored == entry.checksum());
-        (is_intact && !entry.suffix.contains('/')).then_some(entry)
+        // The lines of earlier releases have no checksum.
+        let is_damaged = checksum.is_some_and(|stored| stored != entry.checksum());
+        if is_damaged || entry.suffix.contains('/') { None } else { Some(entry) }
     }
 }
 
@@ -94,21 +99,28 @@ impl Entry {
 pub(super) struct Location {
     pub(super) directory: PathBuf,
     pub(super) ledger: PathBuf,
-    /// The pipeline's directory.
-    pub(super) home: PathBuf,
+    pub(super) pipeline_directory: PathBuf,
     /// `PIPELINE.STAGE`. It is added to the file names if the directory is shared.
     pub(super) owner: String,
-    /// Whether this is the default directory, which no other stage uses.
-    pub(super) is_private: bool,
+    /// Whether `directory` is the default one, which no other stage uses.
+    pub(super) is_directory_private: bool,
     /// Whether the stage has handled events. If it has, but there is no ledger, an older server version wrote
     /// the files.
-    pub(super) has_run: bool,
+    pub(super) has_handled_events: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Ledger {
     location: Location,
     entries: Vec<Entry>,
+}
+
+/// Whether the pipeline's stream has the event with a given [`Stamp`].
+pub(super) enum InStream {
+    Yes,
+    No,
+    /// Retention has removed the event's sequence, so the stream can't tell.
+    Unknown,
 }
 
 /// The files that may belong to a stage, oldest first.
@@ -120,25 +132,25 @@ enum Candidates {
 }
 
 impl Ledger {
-    /// Reads the ledger, or creates a new one. It drops the entries of files that are gone or belong to
-    /// another stream, and saves the result. `is_in_stream` returns whether the pipeline contains an event,
-    /// or `None` if retention has removed the event's sequence.
+    /// Reads the ledger, which lists the stage's files, or creates a new one. Drops the entries of files that
+    /// are gone, or whose events aren't this pipeline's, and saves the result. `look_up` tells whether the
+    /// pipeline's stream has a given event.
     pub(super) fn open(
         location: Location,
-        is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+        look_up: impl FnMut(&Stamp) -> io::Result<InStream>,
     ) -> io::Result<Self> {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.create_directory()?;
-        ledger.entries = ledger.own_entries(is_in_stream)?;
+        ledger.entries = ledger.own_entries(look_up)?;
         ledger.forget_missing()?;
         ledger.save()?;
-        // The ledger is in the pipeline's directory, `home`, unless the pipeline is replicated and the stage
-        // has a configured `directory`. Then the ledger is beside the stage's files, where the next leader
-        // may need it.
-        let is_in_pipeline_directory = ledger.location.ledger.starts_with(&ledger.location.home);
+        let ledger_path = &ledger.location.ledger;
+        // If the pipeline is replicated, the ledger may be in the stage's configured `directory` instead.
+        let is_in_pipeline_directory = ledger_path.starts_with(&ledger.location.pipeline_directory);
         if is_in_pipeline_directory {
-            // The witness is an empty file, by which `candidates` tells a lost ledger from one never written.
-            files::add_witness(&ledger.location.ledger);
+            // Create a witness: an empty file that shows that the ledger has been written. If the ledger is
+            // missing later, the stage then knows that it was lost.
+            files::add_witness(ledger_path);
         }
         Ok(ledger)
     }
@@ -147,50 +159,55 @@ impl Ledger {
         &self.location.directory
     }
 
-    /// Returns the stage's files that belong to this stream, oldest first. That excludes files from an
-    /// earlier pipeline of the same name, and files whose events were lost in a failover.
-    fn own_entries(
-        &self,
-        is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
-    ) -> io::Result<Vec<Entry>> {
+    /// Returns the entries of the files that hold this pipeline's events, oldest first. That excludes files
+    /// from an earlier pipeline of the same name, and files whose events were lost in a failover. `look_up`
+    /// tells whether the pipeline's stream has a file's first event.
+    fn own_entries(&self, look_up: impl FnMut(&Stamp) -> io::Result<InStream>) -> io::Result<Vec<Entry>> {
         match self.candidates()? {
-            Candidates::Listed(entries) => Self::own_among_listed(entries, is_in_stream),
-            Candidates::Found(entries) => self.own_among_found(entries, is_in_stream),
+            Candidates::Listed(entries) => Self::own_among_listed(entries, look_up),
+            Candidates::Found(entries) => self.own_among_found(entries, look_up),
         }
     }
 
-    /// Drops entries from the end of an intact ledger until the newest one belongs to this stream. The older
-    /// ones then do too, because all files of one ledger were written from the same series of events.
+    /// Takes the `entries` of an intact ledger, and keeps those whose files hold this pipeline's events.
+    /// `look_up` tells whether the pipeline's stream has a file's first event.
+    ///
+    /// All files of one ledger were written from the same series of events. So if one file holds this
+    /// pipeline's events, all older files do too, and only entries at the end have to be dropped.
     fn own_among_listed(
         mut entries: Vec<Entry>,
-        mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+        mut look_up: impl FnMut(&Stamp) -> io::Result<InStream>,
     ) -> io::Result<Vec<Entry>> {
         while let Some(newest) = entries.last() {
-            // If retention has removed the event, trust the ledger.
-            let is_own = is_in_stream(&newest.first)?.unwrap_or(true);
-            if is_own {
-                break;
-            }
-            entries.pop();
+            match look_up(&newest.first)? {
+                // `Unknown` means that retention has removed the event. The ledger is then trusted.
+                InStream::Yes | InStream::Unknown => break,
+                InStream::No => entries.pop(),
+            };
         }
         Ok(entries)
     }
 
-    /// Returns those files of a search that belong to this stream, oldest first.
+    /// Keeps the `entries` whose files hold this pipeline's events, oldest first. The entries come from a
+    /// search of the directory, so each one is checked. `look_up` tells whether the pipeline's stream has a
+    /// file's first event.
     fn own_among_found(
         &self,
         entries: Vec<Entry>,
-        mut is_in_stream: impl FnMut(&Stamp) -> io::Result<Option<bool>>,
+        mut look_up: impl FnMut(&Stamp) -> io::Result<InStream>,
     ) -> io::Result<Vec<Entry>> {
         let mut own = Vec::new();
-        // Go from the newest file to the oldest. Retention removes the oldest events first, so the stream can
-        // most likely confirm a newer file, and that is evidence for the older ones.
+        // Begin with the newest file, whose first event is the least likely to be removed by retention.
         let newest_first = entries.into_iter().rev();
         for entry in newest_first {
             let owns_newer_file = !own.is_empty();
-            let is_probably_own = owns_newer_file || self.location.is_private;
-            // If retention has removed the file's first event, the stream can't tell, so go by the guess.
-            let is_own = is_in_stream(&entry.first)?.unwrap_or(is_probably_own);
+            let is_own = match look_up(&entry.first)? {
+                InStream::Yes => true,
+                InStream::No => false,
+                // Retention has removed the event. Accept the file if a newer file was accepted, or if no
+                // other stage uses the directory.
+                InStream::Unknown => owns_newer_file || self.location.is_directory_private,
+            };
             if is_own {
                 own.push(entry);
             }
@@ -199,27 +216,27 @@ impl Ledger {
         Ok(own)
     }
 
-    /// Returns the entries of the ledger. If the ledger is damaged or missing, this searches the directory.
+    /// Returns the files that may be this stage's. They are normally listed in the ledger. If the ledger is
+    /// damaged or missing, this searches the directory for them.
     fn candidates(&self) -> io::Result<Candidates> {
         let read_error = match fs::read(&self.location.ledger) {
             Ok(text) => return self.candidates_from_ledger(&text),
             Err(error) => error,
         };
-        // A ledger counts as lost if it is missing, but its witness, an empty file beside it, shows that it
-        // was once written.
+        // A missing ledger counts as lost if an empty marker file beside it shows that it was once written.
         let was_lost = files::check_not_lost(&self.location.ledger).is_err();
         if was_lost {
             Ok(Candidates::Found(self.rebuild(Vec::new())?))
         } else if read_error.kind() == ErrorKind::NotFound {
-            // Nothing shows that the ledger was ever written.
+            // There is no marker. The stage may be new, or may have run under a release that kept no ledger.
             Ok(Candidates::Found(self.files_of_earlier_release()?))
         } else {
             Err(read_error)
         }
     }
 
-    /// Returns the entries in the ledger's `text`. If a line is damaged, or a crash has left the last line
-    /// incomplete, this also searches the directory.
+    /// Parses the ledger's `text`, which has one line per file. If a line is damaged, or was cut short by a
+    /// crash, this also searches the directory for the stage's files, and returns `Found`.
     fn candidates_from_ledger(&self, text: &[u8]) -> io::Result<Candidates> {
         let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
         let intact: Vec<_> = lines.clone().filter_map(Entry::decode).collect();
@@ -232,15 +249,15 @@ impl Ledger {
     /// Returns the files that an earlier release, which kept no ledger, may have written for this stage.
     /// Returns no files if they may belong to another stage.
     fn files_of_earlier_release(&self) -> io::Result<Vec<Entry>> {
-        // A replicated pipeline's stage with a configured `directory` keeps its ledger beside its files, as
-        // `.PIPELINE.STAGE.ledger`.
+        // Another stage that writes to this directory may keep its ledger here, as `.PIPELINE.STAGE.ledger`.
         let is_ledger = |name: &String| name.starts_with('.') && name.ends_with(".ledger");
-        let has_other_ledger = self.names()?.iter().any(is_ledger);
-        // In a directory that stages can share, the files count as this stage's only if it has handled
-        // events, and no other stage has its ledger there.
-        let are_own = self.location.is_private || (self.location.has_run && !has_other_ledger);
+        let has_other_ledger = self.file_names()?.iter().any(is_ledger);
+        // In a directory that stages can share, the files count as this stage's only if this stage has
+        // handled events before, and there is no other stage's ledger.
+        let are_own =
+            self.location.is_directory_private || (self.location.has_handled_events && !has_other_ledger);
         let no_suffix = "";
-        if are_own { self.find_files(no_suffix) } else { Ok(Vec::new()) }
+        if are_own { self.files_with_suffix(no_suffix) } else { Ok(Vec::new()) }
     }
 
     /// Completes the intact `entries` of a damaged or lost ledger with the stage's files in the directory.
@@ -255,20 +272,24 @@ impl Ledger {
         Ok(entries)
     }
 
-    /// Returns the files that name this stage, with the suffix `.PIPELINE.STAGE`. If there are none, returns
-    /// those with `fallback_suffix`.
+    /// Returns the files whose names have this stage's own suffix, `.PIPELINE.STAGE`. If there are none,
+    /// returns the files with `fallback_suffix`.
     fn find_stage_files(&self, fallback_suffix: &str) -> io::Result<Vec<Entry>> {
-        let named = self.find_files(&format!(".{}", self.location.owner))?;
-        if named.is_empty() { self.find_files(fallback_suffix) } else { Ok(named) }
+        let named = self.files_with_suffix(&format!(".{}", self.location.owner))?;
+        if named.is_empty() { self.files_with_suffix(fallback_suffix) } else { Ok(named) }
     }
 
-    /// Returns the files whose names have this suffix, oldest first.
-    fn find_files(&self, suffix: &str) -> io::Result<Vec<Entry>> {
-        let end = format!("{suffix}{EXTENSION}");
+    /// Returns the files that are named `SEQUENCE` + `suffix` + `.ndjson` and begin with an event, oldest
+    /// first.
+    fn files_with_suffix(&self, suffix: &str) -> io::Result<Vec<Entry>> {
+        let name_ending = format!("{suffix}{EXTENSION}");
         let mut entries = Vec::new();
-        for name in self.names()?.iter().filter(|name| after_sequence(name) == Some(&end)) {
-            let first = head(&self.directory().join(name))?.and_then(|head| Stamp::of_line(&head));
-            if let Some(first) = first {
+        for name in self.file_names()? {
+            if after_sequence(&name) != Some(name_ending.as_str()) {
+                continue;
+            }
+            let Some(first_bytes) = read_head(&self.directory().join(&name))? else { continue };
+            if let Some(first) = Stamp::of_line(&first_bytes) {
                 entries.push(Entry { first, suffix: suffix.to_owned() });
             }
         }
@@ -276,7 +297,7 @@ impl Ledger {
         Ok(entries)
     }
 
-    fn names(&self) -> io::Result<Vec<String>> {
+    fn file_names(&self) -> io::Result<Vec<String>> {
         fs::read_dir(self.directory())?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect()
@@ -287,18 +308,18 @@ impl Ledger {
     }
 
     /// Whether the entry's file exists, and is empty or begins with the entry's event.
-    fn is_there(&self, entry: &Entry) -> io::Result<bool> {
-        Ok(head(&self.path(entry))?.is_some_and(|head| entry.first.fits(&head)))
+    fn has_matching_file(&self, entry: &Entry) -> io::Result<bool> {
+        Ok(read_head(&self.path(entry))?.is_some_and(|head| entry.first.fits(&head)))
     }
 
     /// Returns the newest file, if it is still there.
     pub(super) fn newest(&self) -> io::Result<Option<PathBuf>> {
         let Some(entry) = self.entries.last() else { return Ok(None) };
-        if self.is_there(entry)? { Ok(Some(self.path(entry))) } else { Ok(None) }
+        if self.has_matching_file(entry)? { Ok(Some(self.path(entry))) } else { Ok(None) }
     }
 
     /// Returns the files that may contain `sequence` or later events, oldest first.
-    pub(super) fn since(&self, sequence: Sequence) -> Vec<PathBuf> {
+    pub(super) fn files_with_events_from(&self, sequence: Sequence) -> Vec<PathBuf> {
         // Begin with the last file that starts at or before `sequence`, or else with the oldest file.
         let first = self.entries.iter().rposition(|entry| entry.first.sequence <= sequence).unwrap_or(0);
         self.entries[first..].iter().map(|entry| self.path(entry)).collect()
@@ -307,18 +328,20 @@ impl Ledger {
     fn create_directory(&self) -> io::Result<()> {
         // Fail if the pipeline's directory is gone. The stage of a deleted pipeline may still be stopping,
         // and must not recreate that directory.
-        fs::metadata(&self.location.home)?;
-        files::create_directories(self.location.ledger.parent().expect("a file is in a directory"))?;
-        files::create_directories(self.directory())
+        let pipeline_directory = &self.location.pipeline_directory;
+        fs::metadata(pipeline_directory)?;
+        let ledger_directory = self.location.ledger.parent().expect("a file is in a directory");
+        files::create_directories_except(ledger_directory, pipeline_directory)?;
+        files::create_directories_except(self.directory(), pipeline_directory)
     }
 
-    /// Creates the file that will begin with this event, and adds it to the ledger. It never replaces a file
-    /// with data.
+    /// Creates the file that will begin with the event `first`, and adds it to the ledger. It never replaces
+    /// a file that contains data.
     pub(super) fn create(&mut self, first: Stamp) -> io::Result<(File, PathBuf)> {
         self.create_directory()?;
-        // The lock makes stages that share the directory choose their file names one at a time. Some network
-        // file systems have no locks, but `create_new` still fails if the name is taken.
         let directory = File::open(self.directory())?;
+        // Lock the directory, so that stages that share it choose their file names one at a time. An error is
+        // ignored: some network file systems have no locks, and `create_new` still fails if a name is taken.
         let _ = directory.lock();
         let entry = self.choose_entry(first)?;
         let path = self.path(&entry);
@@ -351,7 +374,7 @@ impl Ledger {
     /// Returns the first suffix that no file in the directory uses. It tries the empty one, then
     /// `.PIPELINE.STAGE`, then `.PIPELINE.STAGE.2` and so on.
     fn free_suffix(&self) -> io::Result<String> {
-        let names = self.names()?;
+        let names = self.file_names()?;
         let owner = &self.location.owner;
         let unnumbered = [String::new(), format!(".{owner}")];
         let numbered = (2..).map(|number: u32| format!(".{owner}.{number}"));
@@ -388,24 +411,24 @@ impl Ledger {
     /// Removes all but the newest `keep` files.
     pub(super) fn remove_old(&mut self, keep: usize) -> io::Result<()> {
         self.forget_missing()?;
-        let old = self.entries.len().saturating_sub(keep);
-        if old == 0 {
+        let excess = self.entries.len().saturating_sub(keep);
+        if excess == 0 {
             return Ok(());
         }
-        for entry in &self.entries[..old] {
+        for entry in &self.entries[..excess] {
             fs::remove_file(self.path(entry))?;
         }
-        self.entries.drain(..old);
+        self.entries.drain(..excess);
         self.save()
     }
 
     /// Drops the entries of files that were removed or replaced. The newest entry is always kept, because the
-    /// next file takes over its suffix.
+    /// next file's name reuses that entry's `suffix`.
     fn forget_missing(&mut self) -> io::Result<()> {
         let mut entries = Vec::new();
         for (index, entry) in self.entries.iter().enumerate() {
             let is_newest = index + 1 == self.entries.len();
-            if is_newest || self.is_there(entry)? {
+            if is_newest || self.has_matching_file(entry)? {
                 entries.push(entry.clone());
             }
         }
@@ -422,11 +445,11 @@ impl Ledger {
     }
 }
 
-/// Whether one of these file names has this suffix after its sequence.
+/// Whether one of the file `names` begins with `SEQUENCE` + `suffix` + `.ndjson`.
 fn is_suffix_used(suffix: &str, names: &[String]) -> bool {
-    let end = format!("{suffix}{EXTENSION}");
-    // Compressed and rotated files count too, and their names go on after the extension.
-    names.iter().filter_map(|name| after_sequence(name)).any(|rest| rest.starts_with(&end))
+    let name_ending = format!("{suffix}{EXTENSION}");
+    // `starts_with` also matches compressed and rotated files, whose names go on, as in `.ndjson.gz`.
+    names.iter().filter_map(|name| after_sequence(name)).any(|rest| rest.starts_with(&name_ending))
 }
 
 /// Returns the rest of a name that begins with a sequence.
@@ -437,20 +460,19 @@ fn after_sequence(name: &str) -> Option<&str> {
 
 /// Opens a file for reading. Returns `None` if it is gone, isn't a plain file, or may not be read.
 pub(super) fn open_plain(path: &Path) -> io::Result<Option<File>> {
-    let opened = match fs::symlink_metadata(path) {
-        Ok(found) if found.is_file() => File::open(path).map(Some),
-        Ok(_) => Ok(None),
-        Err(error) => Err(error),
+    let open = || -> io::Result<Option<File>> {
+        let is_plain = fs::symlink_metadata(path)?.is_file();
+        if is_plain { Ok(Some(File::open(path)?)) } else { Ok(None) }
     };
-    match opened {
-        Err(error) if [ErrorKind::NotFound, ErrorKind::PermissionDenied].contains(&error.kind()) => Ok(None),
-        opened => opened,
+    match open() {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(None),
+        result => result,
     }
 }
 
-/// Returns the first bytes of a file, which hold the stamp of its first event. Returns `None` if
-/// [`open_plain`] finds no plain file that it may read.
-fn head(path: &Path) -> io::Result<Option<Vec<u8>>> {
+/// Returns the first bytes of a file: enough to hold the sequence and time of its first event. Returns `None`
+/// if the file is gone, isn't a plain file, or may not be read.
+fn read_head(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let Some(file) = open_plain(path)? else { return Ok(None) };
     let mut head = Vec::new();
     file.take(MAX_STAMP_BYTES).read_to_end(&mut head)?;

@@ -23,11 +23,14 @@ use super::{Check, Context, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 use crate::util::lock;
 use disruptor_api::{FileStage, Secret};
-use ledger::{Ledger, Location, Stamp};
+use ledger::{InStream, Ledger, Location, Stamp};
 use recovery::{End, Search, evict, find_end};
 
 /// The maximum number of events in one write.
 const MAX_BATCH_EVENTS: usize = 1_024;
+
+/// The smallest allowed value of the option `rotate`.
+const MIN_ROTATE_BYTES: u64 = 1 << 10;
 
 impl<'a> Kind<'a> for &'a FileStage {
     fn name(&self) -> &'static str {
@@ -44,7 +47,7 @@ impl<'a> Kind<'a> for &'a FileStage {
             let text = format!("this server may not write to `{}`", directory.escape_debug());
             check.forbid("/directory", text, help);
         }
-        if self.rotate.0 < 1 << 10 {
+        if self.rotate.0 < MIN_ROTATE_BYTES {
             check.error("/rotate", format!("a file of {} is too small", self.rotate), "choose 1 KiB or more");
         }
     }
@@ -52,12 +55,12 @@ impl<'a> Kind<'a> for &'a FileStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let location = locate(self, context);
         let stage = FileStage::clone(self);
-        // `Files::open` uses this consumer to check that the events in the existing files are this stream's.
-        let events = Mutex::new(context.stream.consumer(Start::Live));
+        // `Files::open` uses this consumer to check that the existing files hold this pipeline's events.
+        let consumer = Mutex::new(context.stream.consumer(Start::Live));
         Recipe::new(move || {
-            Files::open(location.clone(), &stage, &mut lock(&events)).map_err(|error| {
-                // Opening syncs the lines that an earlier handler has written. If it fails, those lines may
-                // be lost, so rewind to write them again.
+            Files::open(location.clone(), &stage, &mut lock(&consumer)).map_err(|error| {
+                // `Files::open` syncs the lines that the stage has written earlier, so after an error those
+                // lines may be lost. `Rewind` makes the stage get their events again.
                 Failure::Rewind(format!("cannot open the files in {}: {error}", location.directory.display()))
             })
         })
@@ -79,30 +82,34 @@ impl<'a> Kind<'a> for &'a FileStage {
 /// Decides where a stage keeps its files and its ledger.
 fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
     let name = context.name;
-    let own = context.directory.join("files");
+    let files_root = context.directory.join("files");
     let owner = format!("{}.{name}", context.definition.name);
-    let directory = stage.directory.as_ref().map_or_else(|| own.join(name), PathBuf::from);
+    let directory = match &stage.directory {
+        Some(configured) => PathBuf::from(configured),
+        None => files_root.join(name),
+    };
     let ledger = if stage.directory.is_some() && context.definition.is_replicated() {
         // Keep the ledger next to the files. The next leader may share this directory, and then needs the
         // ledger to append to the same files.
         directory.join(format!(".{owner}.ledger"))
     } else {
-        own.join(format!("{name}.ledger"))
+        files_root.join(format!("{name}.ledger"))
     };
-    // `has_run` matters only if the ledger is missing. If the stage has handled events nevertheless, an older
-    // version of the server wrote its files.
-    let has_run = context.stream.consumers().iter().any(|it| it.name == name && it.position > 0);
-    let is_private = stage.directory.is_none();
-    Location { directory, ledger, home: context.directory.to_owned(), owner, is_private, has_run }
+    // The stage's consumer is named after the stage.
+    let has_handled_events =
+        context.stream.consumers().iter().any(|consumer| consumer.name == name && consumer.position > 0);
+    let is_directory_private = stage.directory.is_none();
+    let pipeline_directory = context.directory.to_owned();
+    Location { directory, ledger, pipeline_directory, owner, is_directory_private, has_handled_events }
 }
 
-/// Whether the stream's event at the stamp's sequence also has the stamp's time, and so is the same event.
-/// Returns `None` if retention has removed that sequence.
-fn is_in_stream(events: &mut Consumer, stamp: &Stamp) -> io::Result<Option<bool>> {
-    events.seek(Start::At(stamp.sequence)).map_err(io::Error::other)?;
-    match events.try_next() {
-        Ok(event) => Ok(Some(event.is_some_and(|event| Stamp::of_event(&event) == *stamp))),
-        Err(ConsumeError::Gone { .. }) => Ok(None),
+/// Looks in the stream for the event with the stamp's sequence and time.
+fn find_in_stream(consumer: &mut Consumer, stamp: &Stamp) -> io::Result<InStream> {
+    consumer.seek(Start::At(stamp.sequence)).map_err(io::Error::other)?;
+    match consumer.try_next() {
+        Ok(Some(event)) if Stamp::of_event(&event) == *stamp => Ok(InStream::Yes),
+        Ok(_) => Ok(InStream::No),
+        Err(ConsumeError::Gone { .. }) => Ok(InStream::Unknown),
         Err(error) => Err(io::Error::other(error)),
     }
 }
@@ -142,9 +149,9 @@ struct Current {
     /// The total length of the file's complete lines.
     length: u64,
     /// The length that is durable.
-    synced: u64,
+    synced_length: u64,
     /// The last event in the file.
-    last: Sequence,
+    last_event: Sequence,
 }
 
 impl Current {
@@ -163,20 +170,20 @@ impl Current {
         // The stage won't write the remaining lines again, so they must be durable.
         file.sync_data()?;
         let Some(last_event) = last else { return Ok(None) };
-        Ok(Some(Self { file, path, length, synced: length, last: last_event.sequence }))
+        Ok(Some(Self { file, path, length, synced_length: length, last_event: last_event.sequence }))
     }
 
     /// Appends complete lines, without a sync. Fails unless the file really has them afterwards.
     fn append(&mut self, lines: &[u8]) -> io::Result<()> {
         if let Err(error) = self.file.write_all(lines) {
             // Some of the bytes may have reached the file, as on a full disk.
-            self.cut(self.length);
+            self.shrink_to(self.length);
             return Err(error);
         }
         self.length += lines.len() as u64;
         // Check that the file wasn't deleted or truncated during the write. A rename is harmless, because the
         // renamed file still contains the lines.
-        let has_lines = self.file.metadata().is_ok_and(|it| it.nlink() > 0 && it.len() == self.length);
+        let has_lines = self.file.metadata().is_ok_and(|stat| stat.nlink() > 0 && stat.len() == self.length);
         if !has_lines {
             let name = self.path.file_name().unwrap_or_default().display();
             return Err(io::Error::other(format!("{name} was removed or changed during a write")));
@@ -186,13 +193,14 @@ impl Current {
 
     /// Whether the file still has its original name, and its length matches what the stage wrote.
     fn is_untouched(&self) -> io::Result<bool> {
-        let own = self.file.metadata()?;
-        let named = fs::symlink_metadata(&self.path);
-        Ok(named.is_ok_and(|it| (it.dev(), it.ino(), it.len()) == (own.dev(), own.ino(), self.length)))
+        let opened = self.file.metadata()?;
+        let Ok(at_path) = fs::symlink_metadata(&self.path) else { return Ok(false) };
+        let is_same_file = at_path.dev() == opened.dev() && at_path.ino() == opened.ino();
+        Ok(is_same_file && at_path.len() == self.length)
     }
 
     /// Truncates the file to this length. It never extends a file that was truncated externally.
-    fn cut(&self, length: u64) {
+    fn shrink_to(&self, length: u64) {
         if self.file.metadata().is_ok_and(|it| it.len() > length) {
             // If this fails, the next batch finds that the file's length is wrong, and starts a new file.
             let _ = self.file.set_len(length);
@@ -201,21 +209,22 @@ impl Current {
 }
 
 impl Files {
-    /// Opens the ledger, and reopens the newest file to append to it, if that is possible.
-    fn open(location: Location, stage: &FileStage, events: &mut Consumer) -> io::Result<Self> {
-        // The ledger drops files whose events aren't in the stream: those of an earlier pipeline with the
-        // same name, and those whose events were lost in a failover.
-        let ledger = Ledger::open(location, |stamp| is_in_stream(events, stamp))?;
-        // Seek away from the old events, so that the consumer closes their segment and retention can remove
-        // it.
-        events.seek(Start::Live).map_err(io::Error::other)?;
+    /// Opens the ledger, which lists the stage's files. If possible, reopens the newest file for appending.
+    fn open(location: Location, stage: &FileStage, consumer: &mut Consumer) -> io::Result<Self> {
+        // The ledger forgets a file if the pipeline's stream doesn't have its events. That happens if an
+        // earlier pipeline with the same name wrote the file, or if the events were lost in a failover.
+        let ledger = Ledger::open(location, |stamp| find_in_stream(consumer, stamp))?;
+        // `find_in_stream` has moved the consumer to old events. Move it away, so that it closes the journal
+        // segment with those events, and retention can remove that segment.
+        consumer.seek(Start::Live).map_err(io::Error::other)?;
         let current = match ledger.newest()? {
             Some(path) => Current::resume(path)?,
             None => None,
         };
-        let last = current.as_ref().map(|current| current.last);
+        let last = current.as_ref().map(|current| current.last_event);
         tracing::debug!(directory = %ledger.directory().display(), last, "a file stage has opened its files");
-        // Each line needs its event's sequence and time, by which the stage recognises it later.
+        // A bare line has only the event's data. The stage needs the sequence and time too, to recognise the
+        // line later.
         let is_bare = false;
         Ok(Self {
             // If the last event is unknown, any event may be in the older files.
@@ -234,15 +243,15 @@ impl Files {
     }
 
     /// Returns a failure that is retried without limit, because the event isn't at fault.
-    fn failed(&self, error: &io::Error) -> Failure {
+    fn write_failure(&self, error: &io::Error) -> Failure {
         Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
     }
 
     /// Searches the stage's files for the line of the event `sequence`, which may have been written before a
     /// crash or a failure. The buffer has that line from the offset `start` to its end.
-    fn has_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
+    fn search_files_for_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
         let mut search = self.take_search(sequence);
-        let has_line = search.has(sequence, &self.buffer[start..])?;
+        let has_line = search.advance_and_compare(sequence, &self.buffer[start..])?;
         self.prepare_next_search(search, sequence);
         Ok(has_line)
     }
@@ -250,15 +259,15 @@ impl Files {
     /// Returns a search that can find the event `sequence`: the previous one if possible, or else a new one.
     fn take_search(&mut self, sequence: Sequence) -> Search {
         match self.search.take() {
-            Some(search) if search.position < sequence => search,
-            // A search only moves forward, so it can't be reused when a retried batch goes back to an earlier
-            // event. Search the files that may have `sequence` or later events.
-            _ => Search::new(self.ledger.since(sequence)),
+            // A search only moves forward, so it can be reused only for a later event. A retried batch may go
+            // back to an earlier event.
+            Some(search) if search.last_sought < sequence => search,
+            _ => Search::new(self.ledger.files_with_events_from(sequence)),
         }
     }
 
-    /// Keeps `search`, which has just looked for `sequence`, for the next event. Drops it if the files can't
-    /// have any later event.
+    /// Takes back a `search` that has just looked for the event `sequence`. If the files may have later
+    /// events too, the search is kept for the next event. Otherwise it is dropped.
     fn prepare_next_search(&mut self, search: Search, sequence: Sequence) {
         if search.has_ended() {
             // The search has read all files, so events after `sequence` can't be in them.
@@ -271,11 +280,10 @@ impl Files {
     /// Whether the buffer, which begins with the event `first`, can be appended to the current file. It can't
     /// if the file is full, already has that event or a later one, or was changed by another process.
     fn can_append(&self, first: Sequence) -> bool {
-        self.current.as_ref().is_some_and(|current| {
-            current.length < self.rotate_bytes
-                && current.last < first
-                && current.is_untouched().unwrap_or(false)
-        })
+        let Some(current) = &self.current else { return false };
+        let has_room = current.length < self.rotate_bytes;
+        let keeps_order = current.last_event < first;
+        has_room && keeps_order && matches!(current.is_untouched(), Ok(true))
     }
 
     /// Appends the buffer to the current file, without a sync. If there is no current file, this creates one
@@ -283,17 +291,20 @@ impl Files {
     fn append_buffer(&mut self, first: Stamp) -> io::Result<()> {
         let current = match &mut self.current {
             Some(current) => {
-                assert!(current.last < first.sequence, "a search relies on ascending events in each file");
+                assert!(
+                    current.last_event < first.sequence,
+                    "a search relies on ascending events in each file"
+                );
                 current
             }
             None => {
                 let (file, path) = self.ledger.create(first)?;
                 self.must_remove_old_files = true;
-                self.current.insert(Current { file, path, length: 0, synced: 0, last: NO_EVENT })
+                self.current.insert(Current { file, path, length: 0, synced_length: 0, last_event: NO_EVENT })
             }
         };
         current.append(&self.buffer)?;
-        current.last = self.last_buffered;
+        current.last_event = self.last_buffered;
         // If these events are delivered again after a failure, `take` must search the files for them.
         self.maybe_written_up_to = self.maybe_written_up_to.max(self.last_buffered);
         Ok(())
@@ -302,7 +313,7 @@ impl Files {
     /// Removes the oldest files, if the stage's option `keep` limits their number.
     fn remove_old_files(&mut self) -> Result<(), Failure> {
         let Some(keep) = self.keep else { return Ok(()) };
-        // The newest file always stays, because it is being written.
+        // Keep at least one file, because the newest file is being written.
         self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
             let directory = self.ledger.directory().display();
             Failure::Wait(format!("cannot remove old files from {directory}: {error}"))
@@ -316,11 +327,14 @@ impl Handler for Files {
     }
 
     fn is_full(&self) -> bool {
-        let length = self.current.as_ref().map_or(0, |current| current.length);
-        // A batch ends once it fills the room left in the current file. If that file is full already, the
-        // batch goes to a new file, and has all of its room.
-        let room = if length < self.rotate_bytes { self.rotate_bytes - length } else { self.rotate_bytes };
-        self.buffer.len() as u64 >= room.min(MAX_BATCH_BYTES as u64)
+        // A batch ends once it fills the file that it will go to.
+        let room_in_file = match &self.current {
+            Some(current) if current.length < self.rotate_bytes => self.rotate_bytes - current.length,
+            // The batch will go to a new file.
+            _ => self.rotate_bytes,
+        };
+        let max_batch_bytes = room_in_file.min(MAX_BATCH_BYTES as u64);
+        self.buffer.len() as u64 >= max_batch_bytes
     }
 
     fn release(&mut self) {
@@ -338,8 +352,11 @@ impl Handler for Files {
         let line_start = self.buffer.len();
         // Format the line first, because the search compares it with the lines in the files.
         self.writer.write(event, &mut self.buffer);
-        let is_in_files = sequence <= self.maybe_written_up_to
-            && self.has_line(sequence, line_start).map_err(|error| self.failed(&error))?;
+        let may_be_in_files = sequence <= self.maybe_written_up_to;
+        let is_in_files = may_be_in_files
+            && self
+                .search_files_for_line(sequence, line_start)
+                .map_err(|error| self.write_failure(&error))?;
         if is_in_files {
             self.buffer.truncate(line_start);
         } else {
@@ -360,7 +377,7 @@ impl Handler for Files {
             self.sync()?;
             self.current = None;
         }
-        self.append_buffer(first).map_err(|error| self.failed(&error))?;
+        self.append_buffer(first).map_err(|error| self.write_failure(&error))?;
         if self.must_remove_old_files {
             self.remove_old_files()?;
             self.must_remove_old_files = false;
@@ -374,10 +391,10 @@ impl Handler for Files {
             // Truncate the file to its last synced length. A second sync would falsely succeed, because the
             // kernel reports a failed write only once, and the lost lines may still be readable from the page
             // cache.
-            current.cut(current.synced);
+            current.shrink_to(current.synced_length);
             return Err(Failure::Rewind(format!("cannot sync {}: {error}", current.path.display())));
         }
-        current.synced = current.length;
+        current.synced_length = current.length;
         Ok(())
     }
 }

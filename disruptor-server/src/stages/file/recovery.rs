@@ -27,7 +27,7 @@ pub(super) struct Search {
     /// The event of the last line that was read.
     line_sequence: Option<Sequence>,
     /// The last event that was looked for.
-    pub(super) position: Sequence,
+    pub(super) last_sought: Sequence,
 }
 
 impl Search {
@@ -37,16 +37,15 @@ impl Search {
             reader: None,
             line: Vec::new(),
             line_sequence: None,
-            position: NO_EVENT,
+            last_sought: NO_EVENT,
         }
     }
 
     /// Returns whether the files have exactly this `line` for the event `sequence`. It reads on to the first
     /// line whose sequence is at least `sequence`, and compares that one. It never goes back, so `sequence`
     /// must grow from call to call.
-    pub(super) fn has(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
-        // The stage's `take_search` reads `position`, and starts a new search if it must go back.
-        self.position = sequence;
+    pub(super) fn advance_and_compare(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
+        self.last_sought = sequence;
         // If an earlier call has read far enough, `self.line` already has the line to compare. A line that
         // isn't an event has no sequence, and so is skipped.
         while self.line_sequence.is_none_or(|found| found < sequence) {
@@ -58,9 +57,9 @@ impl Search {
         Ok(self.line == line)
     }
 
-    /// Reads the next complete line into `self.line`, and goes on to the next file where one ends. Returns
-    /// false after the last file. It skips a last line without a newline, and a file that is gone, isn't a
-    /// plain file or may not be read.
+    /// Reads the next complete line into `self.line`. At the end of a file, it continues with the next file,
+    /// and returns false if there is none. A final line without a newline is skipped. So is a file that is
+    /// gone, isn't a plain file or may not be read.
     fn read_next_line(&mut self) -> io::Result<bool> {
         loop {
             if let Some(reader) = &mut self.reader {
@@ -76,17 +75,17 @@ impl Search {
         }
     }
 
-    /// After a call of `has`, returns true if the search has read all lines of all files.
+    /// After `advance_and_compare`, returns true if the search has read all lines of all files.
     pub(super) fn has_ended(&self) -> bool {
         self.reader.is_none()
     }
 }
 
-/// Drops a file's pages from the page cache, except those that have yet to be written.
+/// Drops a file's clean pages from the page cache. Dirty pages, which have yet to be written, stay.
 ///
-/// Linux reports a failed write-back only once, and keeps serving the pages that it couldn't write. Their
-/// lines would pass for durable ones. Once the pages are evicted, the lines are missing as after a power
-/// failure, and the stage writes them again.
+/// If Linux fails to write a page to the disk, it reports that only once, and keeps the page cached as clean.
+/// The stage could then read lines that aren't on the disk, and mistake them for durable. After the eviction,
+/// the stage finds those lines missing, and writes them again.
 pub(super) fn evict(file: &File) {
     // If the hint is rejected, the pages stay cached, as they do on systems without such a hint.
     #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -104,9 +103,9 @@ pub(super) struct End {
 
 /// Finds the end of the last complete line of a file, and the event in that line.
 pub(super) fn find_end(file: &File) -> io::Result<End> {
-    let end = line_start(file, file.metadata()?.len())?;
+    let end = after_last_newline(file, file.metadata()?.len())?;
     let last_newline = end.saturating_sub(1);
-    let start = line_start(file, last_newline)?;
+    let start = after_last_newline(file, last_newline)?;
     // The stamp, which is the event's sequence and time, is at the start of the line, so one block is enough.
     let mut head = vec![0; (end - start).min(BLOCK_BYTES) as usize];
     file.read_exact_at(&mut head, start)?;
@@ -114,14 +113,18 @@ pub(super) fn find_end(file: &File) -> io::Result<End> {
 }
 
 /// Returns the offset after the last newline before `end`, or 0 if there is no newline.
-fn line_start(file: &File, mut end: u64) -> io::Result<u64> {
-    while end > 0 {
-        let mut block = vec![0; end.min(BLOCK_BYTES) as usize];
-        end -= block.len() as u64;
-        file.read_exact_at(&mut block, end)?;
+fn after_last_newline(file: &File, end: u64) -> io::Result<u64> {
+    // Search backwards, one block at a time.
+    let mut block_end = end;
+    while block_end > 0 {
+        let block_start = block_end.saturating_sub(BLOCK_BYTES);
+        let mut block = vec![0; (block_end - block_start) as usize];
+        file.read_exact_at(&mut block, block_start)?;
         if let Some(index) = memchr::memrchr(b'\n', &block) {
-            return Ok(end + index as u64 + 1);
+            let newline_offset = block_start + index as u64;
+            return Ok(newline_offset + 1);
         }
+        block_end = block_start;
     }
     Ok(0)
 }

@@ -58,7 +58,7 @@ pub(super) struct Client {
 struct State {
     /// Whether to check that a new connection stays open before using it. Set when a connection breaks, and
     /// cleared by the next response.
-    must_verify: bool,
+    must_verify_new_connections: bool,
     /// Stays set if connecting fails. ureq's errors don't say in which phase they happened.
     is_connecting: bool,
 }
@@ -67,7 +67,8 @@ impl Client {
     pub(super) fn new(permissions: Arc<Permissions>, timeout: Duration) -> Self {
         let config = http_config(&permissions.authorities, timeout).timeout_recv_body(Some(BODY_TIMEOUT));
         let state = Arc::<Mutex<State>>::default();
-        // The check of a new connection is part of the request, so it may take only a part of the `timeout`.
+        // After a connection has broken, the connector waits for `verify_time` to see whether a new one stays
+        // open. That wait counts against the request's `timeout`, so it is limited to a quarter of that.
         let verify_time = VERIFY_TIME.min(timeout / 4);
         let connector = AllowedOnly {
             permissions,
@@ -75,7 +76,7 @@ impl Client {
             state: Arc::clone(&state),
             inner: DefaultConnector::default(),
         };
-        Self { agent: Agent::with_parts(config.build(), connector, Deferred), state }
+        Self { agent: Agent::with_parts(config.build(), connector, NoLookup), state }
     }
 
     /// Sends a request, and returns the response with the beginning of its body.
@@ -91,22 +92,21 @@ impl Client {
         *request.headers_mut() = headers;
         let sent = self.agent.run(request);
         let mut state = lock(&self.state);
-        // The connector, `AllowedOnly`, sets `is_connecting` when it begins, and clears it only if it
-        // succeeds.
+        // `AllowedOnly::connect` sets `is_connecting`, and clears it only on success.
         let failed_to_connect = std::mem::take(&mut state.is_connecting);
         match sent {
             Ok(response) => {
-                // The target is up, so the connector can stop checking that new connections stay open.
-                state.must_verify = false;
+                // The target is up, so stop checking that new connections stay open.
+                state.must_verify_new_connections = false;
                 Ok(response.map(read_beginning))
             }
             Err(error) if failed_to_connect => Err(Error::Unreachable(error.to_string())),
             Err(ureq::Error::Timeout(_)) => Err(Error::Timeout),
             Err(ureq::Error::Io(error)) if is_disconnect(&error) => {
-                // After a disconnect, the connector checks each new connection until a response arrives. If
-                // those checks were on already, this request's connection has passed them.
-                let is_verified = state.must_verify;
-                state.must_verify = true;
+                // From now on, verify that a new connection stays open before it is used. If an earlier
+                // disconnect has already turned that on, this request's connection was verified.
+                let is_verified = state.must_verify_new_connections;
+                state.must_verify_new_connections = true;
                 Err(Error::Broken { reason: error.to_string(), is_verified })
             }
             // Any other error, such as a response that isn't HTTP, is treated like a failure to connect, so
@@ -136,9 +136,9 @@ fn is_disconnect(error: &io::Error) -> bool {
 /// Defers the DNS lookup to [`AllowedOnly`]. Otherwise ureq would start a lookup thread before each request,
 /// even when it already has a connection.
 #[derive(Debug)]
-struct Deferred;
+struct NoLookup;
 
-impl Resolver for Deferred {
+impl Resolver for NoLookup {
     fn resolve(&self, _: &Uri, _: &Config, _: NextTimeout) -> Result<ResolvedSocketAddrs, ureq::Error> {
         Ok(self.empty())
     }
@@ -161,9 +161,9 @@ impl AllowedOnly {
         let origin = Origin::of(details.uri).map_err(refused)?;
         self.permissions.targets.check(&origin).map_err(refused)?;
         let found = DefaultResolver::default().resolve(details.uri, details.config, details.timeout)?;
-        // `empty` is ureq's way to create an empty list of addresses. It resolves nothing.
-        let mut allowed = Deferred.empty();
-        for address in self.permissions.targets.select(&origin, &found).map_err(refused)? {
+        // This is just an empty list of addresses. ureq has its constructor on the trait `Resolver`.
+        let mut allowed = NoLookup.empty();
+        for address in self.permissions.targets.allowed_addresses(&origin, &found).map_err(refused)? {
             allowed.push(address);
         }
         Ok(allowed)
@@ -178,10 +178,9 @@ impl Connector for AllowedOnly {
         details: &ConnectionDetails<'_>,
         _: Option<()>,
     ) -> Result<Option<Self::Out>, ureq::Error> {
-        // An early return leaves this set, which tells the client that connecting has failed.
+        // On an error below, `is_connecting` stays true, which tells the client that connecting has failed.
         lock(&self.state).is_connecting = true;
-        // `details` has no addresses, because the resolver `Deferred` looks nothing up. Fill in the allowed
-        // ones.
+        // `details` has no addresses, because ureq was given the resolver `NoLookup`.
         let resolved = ConnectionDetails {
             addrs: self.resolve_allowed(details)?,
             current_time: Arc::clone(&details.current_time),
@@ -193,7 +192,7 @@ impl Connector for AllowedOnly {
         // After a broken connection, check that the new one stays open, because a proxy without a backend
         // accepts connections and closes them at once. A TLS connection needs no such check, because its
         // handshake has already proved that the target is up.
-        if lock(&self.state).must_verify && !transport.is_tls() {
+        if lock(&self.state).must_verify_new_connections && !transport.is_tls() {
             thread::sleep(self.verify_time);
             if !transport.is_open() {
                 return Err(io::Error::other("it closes connections before a request is sent").into());

@@ -44,14 +44,14 @@ pub(super) struct Concurrent {
     lease: Lease,
     schedule: Schedule,
     pool: Pool,
-    requests: BTreeMap<Sequence, Unfinished>,
+    unfinished: BTreeMap<Sequence, Unfinished>,
     /// The memory that all unfinished events use.
     unfinished_bytes: usize,
     memory: Reservation,
     /// The highest sequence that has finished, or `NO_EVENT`. Earlier events may still be unfinished.
     last_finished: Sequence,
     /// Whether the last request couldn't start, for lack of a thread or of the lease.
-    is_held_up: bool,
+    has_start_failed: bool,
 }
 
 /// An event that is neither delivered nor a dead letter yet.
@@ -70,21 +70,21 @@ impl Concurrent {
             link,
             lease,
             schedule,
-            requests: BTreeMap::new(),
+            unfinished: BTreeMap::new(),
             unfinished_bytes: 0,
             last_finished: NO_EVENT,
-            is_held_up: false,
+            has_start_failed: false,
         }
     }
 
     /// Reserves memory for another event, and returns whether that has succeeded. Only a stage without
     /// unfinished events waits for the memory.
-    fn make_room(&mut self, event_bytes: usize) -> bool {
+    fn reserve_for_event(&mut self, event_bytes: usize) -> bool {
         let wanted = reservation_for(self.unfinished_bytes + event_bytes);
         if wanted <= self.memory.bytes() {
             return true;
         }
-        if self.requests.is_empty() {
+        if self.unfinished.is_empty() {
             // The stage has nothing else to do, so it can wait. The wait is short, so that the stage notices
             // if it must stop. After a timeout, the supervisor offers the event again.
             return self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
@@ -94,8 +94,8 @@ impl Concurrent {
         // waits for memory.
         let account = &self.link.account;
         let quarter_of_share = account.share(Use::Stages) / 4;
-        let is_window_full = self.unfinished_bytes >= MAX_WINDOW_BYTES.min(quarter_of_share);
-        if is_window_full || account.is_contended(Use::Stages) {
+        let is_at_limit = self.unfinished_bytes >= MAX_WINDOW_BYTES.min(quarter_of_share);
+        if is_at_limit || account.is_contended(Use::Stages) {
             return false;
         }
         self.memory.try_resize(wanted)
@@ -103,8 +103,8 @@ impl Concurrent {
 
     /// Adds a report for each result that arrives within `timeout`, and forgets the events that have
     /// finished.
-    fn collect(&mut self, timeout: Duration, reports: &mut Vec<Report>) {
-        let results = self.pool.results(timeout);
+    fn collect_results(&mut self, timeout: Duration, reports: &mut Vec<Report>) {
+        let results = self.pool.take_results(timeout);
         let now = Instant::now();
         for (sequence, result) in results {
             let report = self.schedule.record(sequence, result, now);
@@ -118,45 +118,45 @@ impl Concurrent {
 
     /// Forgets an event that won't be sent again. If it was delivered, this records its latency.
     fn forget_finished(&mut self, sequence: Sequence, report: &Report) {
-        let Unfinished { request, bytes } = self.requests.remove(&sequence).expect("it was in flight");
+        let Unfinished { request, bytes } = self.unfinished.remove(&sequence).expect("it was in flight");
         self.unfinished_bytes -= bytes;
         self.last_finished = self.last_finished.max(sequence);
         if *report == Report::Handled(sequence) {
-            // The clock may have been set back.
+            // `elapsed` fails if the clock was set back. The latency then counts as zero.
             let latency = request.published.elapsed().unwrap_or_default();
             self.link.progress.measure(latency, 1);
         }
     }
 
-    /// Starts the requests that are due, for events before `end`. If one can't start, this stops there, and
-    /// sets `is_held_up`.
-    fn dispatch(&mut self, end: Sequence) {
-        self.is_held_up = false;
+    /// Starts the requests that are due. Stops at the first one that can't start, or whose event has the
+    /// sequence `end` or a later one.
+    fn start_due_requests_before(&mut self, end: Sequence) {
+        self.has_start_failed = false;
         // The schedule offers one event after the other, for as long as the closure returns true.
         self.schedule.dispatch(Instant::now(), |sequence| {
             if sequence >= end {
                 return false;
             }
-            let request = &self.requests[&sequence].request;
+            let request = &self.unfinished[&sequence].request;
             let is_started = try_start(request, &mut self.lease, &self.pool, &self.link);
-            self.is_held_up = !is_started;
+            self.has_start_failed = !is_started;
             is_started
         });
     }
 
-    /// Works for at most `DRAIN_TIMEOUT`, until no request is in flight. Returns the reports.
+    /// Keeps a stopping stage working until no request is in flight, but for at most `DRAIN_TIMEOUT`. Returns
+    /// the reports.
     fn wind_down(&mut self) -> Vec<Report> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         let mut reports = Vec::new();
-        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            // Start only the events before the highest finished one. The position can't pass an unfinished
-            // event, so if any of them remained, the finished events after it would be sent again when the
-            // stage resumes.
-            self.dispatch(self.last_finished);
+        while let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
+            // The stage will resume at its first unfinished event, and send all later events again, even the
+            // finished ones. To avoid that, try to finish the events before `last_finished`. Start no others.
+            self.start_due_requests_before(self.last_finished);
             if self.schedule.in_flight() == 0 {
                 break;
             }
-            self.collect(left, &mut reports);
+            self.collect_results(time_left, &mut reports);
         }
         reports
     }
@@ -166,16 +166,16 @@ impl Concurrent {
         // Requests may still be in flight. Replace the pool, so that their late results never arrive.
         self.pool = Pool::new(Arc::clone(&self.endpoint), &self.link);
         self.schedule.clear();
-        self.requests.clear();
+        self.unfinished.clear();
         self.memory.resize(0);
         self.unfinished_bytes = 0;
         self.last_finished = NO_EVENT;
     }
 }
 
-/// Starts a request. Returns false if this server may no longer lead, if the memory budget has no room for
-/// another thread, or if that thread can't start. The first and the last case set an error in the stage's
-/// status.
+/// Starts a request, and returns whether it has started. If the memory budget has no room for another thread,
+/// this only returns false. If this server may have lost the lead, or a thread can't start, this also sets an
+/// error in the stage's status.
 fn try_start(request: &Arc<Request>, lease: &mut Lease, pool: &Pool, link: &Link) -> bool {
     // Requests start long after their events were taken, and another server may lead by now.
     if let Err(failure) = lease.check() {
@@ -192,8 +192,8 @@ fn try_start(request: &Arc<Request>, lease: &mut Lease, pool: &Pool, link: &Link
     }
 }
 
-/// Returns the memory to reserve for events that use this many bytes: nothing up to one step, and otherwise
-/// the size rounded up to whole steps.
+/// Returns the memory to reserve for events that use this many `bytes`. Up to `STEP_BYTES` need no
+/// reservation. A larger size is rounded up to a multiple of `STEP_BYTES`.
 fn reservation_for(bytes: usize) -> usize {
     if bytes <= STEP_BYTES { 0 } else { bytes.next_multiple_of(STEP_BYTES) }
 }
@@ -203,8 +203,8 @@ impl Handler for Concurrent {
         Some(MAX_WINDOW_EVENTS)
     }
 
-    /// Returns false, although this handler copies events. True would have their memory counted with the
-    /// batch, but the copies outlive a batch, so `make_room` reserves it instead.
+    /// Returns false, although this handler copies events. True would make the caller reserve memory for the
+    /// copies, but only for one batch. These copies live longer, so the handler reserves their memory itself.
     fn copies_events(&self) -> bool {
         false
     }
@@ -216,14 +216,14 @@ impl Handler for Concurrent {
             + headers.bytes()
             + 2 * event.key().map_or(0, str::len)
             + EVENT_OVERHEAD_BYTES;
-        if !self.make_room(bytes) {
+        if !self.reserve_for_event(bytes) {
             // The supervisor offers this event again later.
             return Ok(Taken::Deferred);
         }
         let sequence = event.sequence;
         let body = event.payload().to_vec();
         let request = Arc::new(Request { sequence, published: event.time(), headers, body });
-        self.requests.insert(sequence, Unfinished { request, bytes });
+        self.unfinished.insert(sequence, Unfinished { request, bytes });
         self.unfinished_bytes += bytes;
         // Nothing is sent yet: `poll` starts the request, and later reports whether it has succeeded.
         self.schedule.add(sequence, event.key());
@@ -234,13 +234,14 @@ impl Handler for Concurrent {
     /// finished events. It doesn't wait for responses.
     fn poll(&mut self) -> Vec<Report> {
         let mut reports = Vec::new();
-        self.collect(Duration::ZERO, &mut reports);
-        self.dispatch(Sequence::MAX);
+        self.collect_results(Duration::ZERO, &mut reports);
+        let no_sequence_limit = Sequence::MAX;
+        self.start_due_requests_before(no_sequence_limit);
         let needed_bytes = reservation_for(self.unfinished_bytes);
         if needed_bytes < self.memory.bytes() {
             self.memory.resize(needed_bytes);
         }
-        let has_just_finished_all = self.requests.is_empty() && !reports.is_empty();
+        let has_just_finished_all = self.unfinished.is_empty() && !reports.is_empty();
         if has_just_finished_all {
             // This frees the schedule's memory.
             self.schedule.clear();
@@ -254,8 +255,8 @@ impl Handler for Concurrent {
 
     /// Returns how soon `poll` must run again, or `None` if only a response or a new event can bring work.
     fn wake_within(&self) -> Option<Duration> {
-        if self.is_held_up {
-            // The request that couldn't start is still due, so the schedule would ask for a poll at once.
+        if self.has_start_failed {
+            // That request is still due, so the schedule would ask for a poll at once.
             return Some(START_RETRY_DELAY);
         }
         let now = Instant::now();

@@ -40,14 +40,13 @@ pub(super) struct Endpoint {
     pub(super) source: String,
 }
 
-/// A request that has failed.
-pub(super) struct Unsent {
+pub(super) struct FailedRequest {
     pub(super) failure: Failure,
     /// Whether the request was sent twice, so that it counts as two attempts.
     pub(super) counts_twice: bool,
 }
 
-impl From<Failure> for Unsent {
+impl From<Failure> for FailedRequest {
     fn from(failure: Failure) -> Self {
         Self { failure, counts_twice: false }
     }
@@ -66,7 +65,7 @@ impl Endpoint {
             url: stage.url.parse().expect("the URL was checked"),
             headers: headers.into_iter().collect(),
             signer: Signer::new(stage.secret.iter().chain(&stage.previous_secret)),
-            secrets: secrets(stage),
+            secrets: texts_to_mask(stage),
             timeout: stage.timeout.0,
             permissions,
             source,
@@ -78,12 +77,16 @@ impl Endpoint {
         Client::new(Arc::clone(&self.permissions), self.timeout)
     }
 
-    /// Sends one signed request, with the stage's configured headers and the headers in `own`, which describe
-    /// the request's events.
-    fn post(&self, client: &mut Client, own: &EventHeaders, body: &[u8]) -> Result<Response<Vec<u8>>, Error> {
+    /// Sends one signed request, with the stage's configured headers and the `event_headers`.
+    fn post(
+        &self,
+        client: &mut Client,
+        event_headers: &EventHeaders,
+        body: &[u8],
+    ) -> Result<Response<Vec<u8>>, Error> {
         let mut headers = self.headers.clone();
-        for (name, value) in own.iter() {
-            // A configured header wins over one in `own` with the same name. The exceptions are the two
+        for (name, value) in event_headers.iter() {
+            // A configured header wins over an event header with the same name. The exceptions are the two
             // headers with the events' first and last sequence, which aren't overridable.
             let is_overridden = is_overridable(name) && self.headers.contains_key(name);
             if !is_overridden {
@@ -100,42 +103,48 @@ impl Endpoint {
         client: &mut Client,
         headers: &EventHeaders,
         body: &[u8],
-    ) -> Result<(), Unsent> {
+    ) -> Result<(), FailedRequest> {
         match self.post(client, headers, body) {
-            // The events needn't be the cause of this break: the target may have closed an idle connection,
-            // or may be down behind a proxy. To find out, resend on a verified connection: a new one that the
-            // client has seen to stay open.
+            // The connection broke, but perhaps not because of this request: the target may have closed an
+            // idle connection, or may be down behind a proxy. To find out, resend the request on a verified
+            // connection, which is a new one that the client has first seen to stay open.
             Err(Error::Broken { is_verified: false, .. }) => self.resend(client, headers, body),
-            sent => self.judge(sent).map_err(Unsent::from),
+            sent => self.require_success(sent).map_err(FailedRequest::from),
         }
     }
 
     /// Sends a request once more after its connection broke. After a break, the client opens a new
     /// connection, and checks that it stays open before it sends anything.
-    fn resend(&self, client: &mut Client, headers: &EventHeaders, body: &[u8]) -> Result<(), Unsent> {
+    fn resend(&self, client: &mut Client, headers: &EventHeaders, body: &[u8]) -> Result<(), FailedRequest> {
         let sent = self.post(client, headers, body);
-        // If this connection breaks too, the events are the cause, so both requests count as attempts.
+        // If the new connection breaks too, the events in `body` are to blame. The original request and this
+        // one then both count as failed attempts.
         let counts_twice = matches!(sent, Err(Error::Broken { .. }));
-        self.judge(sent).map_err(|failure| Unsent { failure, counts_twice })
+        self.require_success(sent).map_err(|failure| FailedRequest { failure, counts_twice })
     }
 
     /// Succeeds if the target has accepted a request, and otherwise returns the stage's failure.
-    fn judge(&self, sent: Result<Response<Vec<u8>>, Error>) -> Result<(), Failure> {
-        Err(match sent {
-            Ok(response) if response.status().is_success() => return Ok(()),
-            Ok(response) => refusal(&response, &self.secrets),
-            Err(Error::Unreachable(reason)) => Failure::Wait(format!("cannot reach the target: {reason}")),
-            Err(Error::Timeout) => Failure::Attempt("the target didn't respond within `timeout`".to_owned()),
-            Err(Error::Broken { reason, .. }) => {
-                Failure::Attempt(format!("the target closed the connection without a response: {reason}"))
+    fn require_success(&self, sent: Result<Response<Vec<u8>>, Error>) -> Result<(), Failure> {
+        match sent {
+            Ok(response) if response.status().is_success() => Ok(()),
+            Ok(response) => Err(failure_for_status(&response, &self.secrets)),
+            Err(Error::Unreachable(reason)) => {
+                Err(Failure::Wait(format!("cannot reach the target: {reason}")))
             }
-        })
+            Err(Error::Timeout) => {
+                Err(Failure::Attempt("the target didn't respond within `timeout`".to_owned()))
+            }
+            Err(Error::Broken { reason, .. }) => {
+                let reason = format!("the target closed the connection without a response: {reason}");
+                Err(Failure::Attempt(reason))
+            }
+        }
     }
 }
 
-/// Returns the texts to mask in errors: the values of a stage's headers. Some targets repeat a credential in
-/// their error, which the status and the dead letter would then show to every reader.
-fn secrets(stage: &HttpStage) -> Vec<String> {
+/// Returns the texts to mask in errors: the values of a stage's headers, except `Content-Type`. Some targets
+/// repeat a credential in their error, which the status and the dead letter would then show to every reader.
+fn texts_to_mask(stage: &HttpStage) -> Vec<String> {
     let mut texts = Vec::new();
     for (_, value) in stage.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type")) {
         let whole = value.reveal().trim();
@@ -152,19 +161,32 @@ fn secrets(stage: &HttpStage) -> Vec<String> {
     texts
 }
 
+/// Replaces each of the `secrets` in a text from the target. The text becomes part of a failure's reason,
+/// which appears in the status and in dead letters.
+fn mask(text: &str, secrets: &[String]) -> String {
+    let mut masked = text.to_owned();
+    for secret in secrets {
+        masked = masked.replace(secret, Secret::HIDDEN);
+    }
+    masked
+}
+
+/// Describes a response by its status and the beginning of its body, with the `secrets` masked.
+fn describe_response(response: &Response<Vec<u8>>, secrets: &[String]) -> String {
+    let body = mask(&String::from_utf8_lossy(response.body()), secrets);
+    let quote: String = body.trim().chars().take(MAX_QUOTED_CHARS).collect();
+    let separator = if quote.is_empty() { "" } else { ": " };
+    format!("the target answered {}{separator}{quote}", response.status())
+}
+
 /// Returns the failure that an unsuccessful response maps to.
-fn refusal(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
-    // The reason appears in the status and in dead letters, so hide any credential that the target repeats.
-    let mask = |text: &str| secrets.iter().fold(text.to_owned(), |text, it| text.replace(it, Secret::HIDDEN));
-    let status = response.status();
+fn failure_for_status(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
     let delay = retry_after(response.headers());
-    let body: String =
-        mask(&String::from_utf8_lossy(response.body())).trim().chars().take(MAX_QUOTED_CHARS).collect();
-    let reason = format!("the target answered {status}{}{body}", if body.is_empty() { "" } else { ": " });
-    let failure = match status.as_u16() {
+    let reason = describe_response(response, secrets);
+    let failure = match response.status().as_u16() {
         300..400 => {
-            let to = response.headers().get(LOCATION).and_then(|to| to.to_str().ok()).unwrap_or("elsewhere");
-            let to = mask(to);
+            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+            let to = mask(location.unwrap_or("elsewhere"), secrets);
             Failure::Wait(format!(
                 "the target redirects to {to}, which this stage doesn't follow: change its `url`"
             ))
@@ -185,16 +207,17 @@ fn refusal(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
 
 /// Reads `Retry-After` (RFC 9110, section 10.2.3). Some servers send fractions of a second.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
-    let text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
-    let date = |name| httpdate::parse_http_date(text(name)?).ok();
-    let seconds = match text(RETRY_AFTER)?.parse::<f64>() {
+    let header_text = |name| Some(headers.get(name)?.to_str().ok()?.trim());
+    let header_date = |name| httpdate::parse_http_date(header_text(name)?).ok();
+    let seconds = match header_text(RETRY_AFTER)?.parse::<f64>() {
         Ok(seconds) if seconds >= 0.0 => seconds,
         Ok(_) => return None,
         Err(_) => {
             // The value isn't a number, so read it as a date. Measure the delay from the response's `Date`,
             // because the target's clock may differ from ours.
-            let now = date(DATE).unwrap_or_else(SystemTime::now);
-            date(RETRY_AFTER)?.duration_since(now).unwrap_or_default().as_secs_f64()
+            let now = header_date(DATE).unwrap_or_else(SystemTime::now);
+            let retry_at = header_date(RETRY_AFTER)?;
+            retry_at.duration_since(now).unwrap_or_default().as_secs_f64()
         }
     };
     Some(Duration::from_secs_f64(seconds.min(MAX_RETRY_AFTER.as_secs_f64())))
@@ -210,7 +233,7 @@ mod tests {
         stage.headers =
             [("authorization".into(), "Bearer hunter2".into()), ("x-v".into(), "4".into())].into();
         let response = Response::builder().status(400).body(b"Bearer hunter2: hunter2 is wrong".to_vec());
-        let failure = refusal(&response.expect("valid"), &secrets(&stage));
+        let failure = failure_for_status(&response.expect("valid"), &texts_to_mask(&stage));
         assert_eq!(failure.reason(), "the target answered 400 Bad Request: ***: *** is wrong");
     }
 

@@ -10,7 +10,7 @@ use ureq::http::header::CONTENT_TYPE;
 use ureq::http::{HeaderName, HeaderValue};
 
 use super::signature::ID;
-use crate::content::{self, content_type, has_attributes};
+use crate::content::{self, content_type, has_attributes_besides_content_type};
 use crate::stages::delivery::delivery_id;
 
 const FIRST: HeaderName = HeaderName::from_static("disruptor-sequence");
@@ -70,12 +70,15 @@ impl EventHeaders {
         let mut omitted = Vec::new();
         for (name, text) in texts {
             let value = utf8_percent_encode(text, ENCODED).to_string();
-            match (room.checked_sub(name.len() + value.len()), name.parse(), value.parse()) {
-                (Some(left), Ok(name), Ok(value)) => {
-                    room = left;
-                    self.0.push((name, value));
-                }
-                _ => omitted.push(name),
+            let header_bytes = name.len() + value.len();
+            if header_bytes <= room
+                && let Ok(header_name) = name.parse::<HeaderName>()
+                && let Ok(header_value) = value.parse::<HeaderValue>()
+            {
+                room -= header_bytes;
+                self.0.push((header_name, header_value));
+            } else {
+                omitted.push(name);
             }
         }
         if !omitted.is_empty()
@@ -85,20 +88,21 @@ impl EventHeaders {
         }
     }
 
-    /// Returns the headers that every request has: its sequences, and an id that is the same for each retry.
-    /// `media` is the `Content-Type`, if there is one.
+    /// Returns the headers that every request has: the sequences of its first and last event, and an id.
+    /// `identity` is a hash that is the same for each retry. `media` is the `Content-Type`, if there is one.
     fn common(events: Events, identity: Sha256, media: Option<HeaderValue>) -> Self {
         // The id is the first 128 bits of the hash. It is sent both as `webhook-id` (`ID`) and as
         // `Idempotency-Key`, so that the target can recognize a retry by either header.
-        let id = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
-        let id: HeaderValue = format!("msg_{id:032x}").parse().expect("it is ASCII");
+        let hash = u128::from_be_bytes(*identity.finalize().first_chunk().expect("it has 32 bytes"));
+        let id: HeaderValue = format!("msg_{hash:032x}").parse().expect("it is ASCII");
         let always = [
             (FIRST, events.first.into()),
             (LAST, events.last.into()),
             (HeaderName::from_static(ID), id.clone()),
             (IDEMPOTENCY_KEY, id),
         ];
-        Self(media.map(|media| (CONTENT_TYPE, media)).into_iter().chain(always).collect())
+        let content_type = media.map(|media| (CONTENT_TYPE, media));
+        Self(content_type.into_iter().chain(always).collect())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &(HeaderName, HeaderValue)> {
@@ -118,7 +122,8 @@ fn attribute_texts<'a>(event: &Event<'a>) -> impl Iterator<Item = (String, &'a s
     // percent-encoding, and not as a `ce-` header.
     let mut attributes: Vec<_> =
         event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
-    // Sort the required attributes first, because `add_texts` omits headers once its room is used up.
+    // Put the required attributes first (`false` sorts before `true`), because headers are omitted once
+    // their total size has reached its limit.
     attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
     attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text))
 }
@@ -137,7 +142,7 @@ fn media_type(event: &Event<'_>) -> Option<HeaderValue> {
         None if event.is_json() => Some(HeaderValue::from_static(content::JSON)),
         // An event with attributes is sent as a CloudEvent, whose `Content-Type` is one of its attributes. A
         // default type would give the event an attribute that it never had.
-        None if has_attributes(event) => None,
+        None if has_attributes_besides_content_type(event) => None,
         None => Some(HeaderValue::from_static("application/octet-stream")),
     }
 }
@@ -166,7 +171,7 @@ impl BatchHeaders {
     /// Adds a further event to the request.
     pub(super) fn add(&mut self, event: &Event<'_>) {
         self.events.last = event.sequence;
-        // The request's id depends on all its events, so a request with other events gets another id.
+        // The request's id is made from this hash, so a request with other events gets another id.
         self.identity.update(event.sequence.to_le_bytes());
     }
 

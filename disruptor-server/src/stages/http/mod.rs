@@ -42,8 +42,7 @@ impl<'a> Kind<'a> for &'a HttpStage {
 
     fn check(&self, check: &mut Check<'_>) {
         match self.url.parse::<Uri>().map_err(|error| error.to_string()).and_then(|url| Origin::of(&url)) {
-            // The URL is valid. Check that the operator allows requests to its host.
-            Ok(origin) => check.origin(&origin),
+            Ok(origin) => check.reject_forbidden_host(&origin),
             Err(reason) => {
                 let help = "write it as in `https://hooks.example.com/orders`";
                 check.error("/url", format!("`{}` is not a URL: {reason}", self.url), help);
@@ -69,9 +68,9 @@ impl<'a> Kind<'a> for &'a HttpStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let permissions = Arc::clone(&context.environment.permissions);
         let endpoint = Arc::new(Endpoint::new(self, permissions, context.source()));
-        // The concurrent stage starts from the serial recipe too, because it needs the same retry settings.
         let mut recipe = serial_recipe(self, Arc::clone(&endpoint));
         if self.concurrency > 1 {
+            // Replace only the recipe's handler, and keep its retry settings.
             use_concurrent_handler(&mut recipe, self.concurrency as usize, endpoint, context);
         }
         recipe
@@ -138,7 +137,7 @@ fn check_headers(stage: &HttpStage, check: &mut Check<'_>) {
 
 fn check_signing_secrets(stage: &HttpStage, check: &mut Check<'_>) {
     for (pointer, secret) in signing_secrets(stage) {
-        // A secret that is given as `***` is skipped here, because `Check::secrets` reports it as missing.
+        // A secret that is given as `***` is skipped here, because it is already reported as missing.
         let is_masked = secret.reveal() == Secret::HIDDEN;
         if !is_masked && signature::decode(secret).is_none() {
             let text = "a signing secret must be `whsec_` followed by 24 to 64 bytes in Base64";

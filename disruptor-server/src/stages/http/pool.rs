@@ -10,7 +10,7 @@ use std::{io, thread};
 use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::{Sequence, Stopper};
 
-use super::endpoint::{Endpoint, Unsent};
+use super::endpoint::{Endpoint, FailedRequest};
 use super::headers::EventHeaders;
 use crate::stages::handler::{Failure, Link};
 use crate::util::lock;
@@ -29,7 +29,7 @@ pub(super) struct Request {
     pub(super) body: Vec<u8>,
 }
 
-pub(super) type Sent = (Sequence, Result<(), Unsent>);
+pub(super) type Sent = (Sequence, Result<(), FailedRequest>);
 
 /// Dropping the pool ends each thread after its current request, whose result is discarded.
 pub(super) struct Pool(Arc<Shared>);
@@ -46,12 +46,12 @@ struct State {
     results: Vec<Sent>,
     threads: usize,
     /// The number of requests that are queued or running. It never exceeds the number of threads.
-    busy: usize,
+    unfinished_requests: usize,
     /// Covers all threads except the first, so that the stage makes progress even if the budget is exhausted.
     memory: Reservation,
     /// Wakes the stage's supervisor. It is `None` once the pool is dropped, so that a request that hangs
     /// doesn't keep the stream alive.
-    stopper: Option<Stopper>,
+    supervisor_waker: Option<Stopper>,
 }
 
 impl Pool {
@@ -60,9 +60,9 @@ impl Pool {
             requests: VecDeque::new(),
             results: Vec::new(),
             threads: 0,
-            busy: 0,
+            unfinished_requests: 0,
             memory: link.account.empty(Use::Stages),
-            stopper: Some(link.stopper.clone()),
+            supervisor_waker: Some(link.stopper.clone()),
         });
         Self(Arc::new(Shared { endpoint, state, has_request: Condvar::new(), has_result: Condvar::new() }))
     }
@@ -71,11 +71,11 @@ impl Pool {
     /// queueing the request, if that thread's memory can't be reserved.
     pub(super) fn start(&self, request: &Arc<Request>) -> io::Result<bool> {
         let state = &mut *lock(&self.0.state);
-        let needs_thread = state.busy == state.threads;
+        let needs_thread = state.unfinished_requests == state.threads;
         if needs_thread && !self.add_thread(state)? {
             return Ok(false);
         }
-        state.busy += 1;
+        state.unfinished_requests += 1;
         state.requests.push_back(Arc::clone(request));
         self.0.has_request.notify_one();
         Ok(true)
@@ -103,7 +103,7 @@ impl Pool {
     }
 
     /// Returns the results of finished requests. If there are none, this waits for at most `timeout`.
-    pub(super) fn results(&self, timeout: Duration) -> Vec<Sent> {
+    pub(super) fn take_results(&self, timeout: Duration) -> Vec<Sent> {
         let mut state = lock(&self.0.state);
         if !timeout.is_zero() {
             let waited = self.0.has_result.wait_timeout_while(state, timeout, |it| it.results.is_empty());
@@ -117,10 +117,10 @@ impl Drop for Pool {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         state.requests.clear();
-        // The threads take a missing stopper as the sign to end.
-        let stopper = state.stopper.take();
+        // The pool's threads end when they see that `supervisor_waker` is `None`.
+        let waker = state.supervisor_waker.take();
         drop(state);
-        drop(stopper);
+        drop(waker);
         self.0.has_request.notify_all();
     }
 }
@@ -132,8 +132,8 @@ impl State {
     }
 
     /// Whether an idle thread must end now: the pool is dropped, or other stages need the thread's memory.
-    fn must_shrink(&self) -> bool {
-        let is_dropped = self.stopper.is_none();
+    fn must_end_idle_thread(&self) -> bool {
+        let is_dropped = self.supervisor_waker.is_none();
         is_dropped || (self.threads > 1 && self.is_contended())
     }
 
@@ -168,11 +168,11 @@ impl Shared {
             let result = catch_unwind(send)
                 .unwrap_or_else(|_| Err(Failure::Attempt("the HTTP client panicked".to_owned()).into()));
             let mut state = lock(&self.state);
-            // Wake the stage's supervisor, so that it collects the results. If other results are waiting, the
-            // first of them has woken it already. `Stopper::wake` stops nothing.
-            let waker = if state.results.is_empty() { state.stopper.clone() } else { None };
+            // Only the first result has to wake the stage's supervisor, which then collects them all.
+            let is_first_result = state.results.is_empty();
+            let waker = if is_first_result { state.supervisor_waker.clone() } else { None };
             state.results.push((request.sequence, result));
-            state.busy -= 1;
+            state.unfinished_requests -= 1;
             drop(state);
             self.has_result.notify_one();
             if let Some(waker) = waker {
@@ -194,10 +194,10 @@ impl Shared {
         request
     }
 
-    /// Waits until a request is queued, the pool must shrink, or `IDLE_TIMEOUT` has passed. Returns the
+    /// Waits until a request is queued, the thread must end, or `IDLE_TIMEOUT` has passed. Returns the
     /// locked state.
     fn wait_while_idle(&self) -> MutexGuard<'_, State> {
-        let keeps_waiting = |state: &mut State| state.requests.is_empty() && !state.must_shrink();
+        let keeps_waiting = |state: &mut State| state.requests.is_empty() && !state.must_end_idle_thread();
         let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, keeps_waiting);
         let (state, _timeout) = waited.unwrap_or_else(PoisonError::into_inner);
         state

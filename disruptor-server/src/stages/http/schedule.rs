@@ -14,7 +14,7 @@ use std::time::Instant;
 use disruptor_engine::Sequence;
 use disruptor_engine::supervise::{Backoff, Retry};
 
-use super::endpoint::Unsent;
+use super::endpoint::FailedRequest;
 use crate::stages::handler::{Failure, Report};
 
 /// No new event is sent while this many events have failed and aren't finished. A target that fails every
@@ -26,9 +26,9 @@ pub(super) struct Schedule {
     /// The retry policy, which is cloned for each event that fails.
     policy: Retry,
     /// The keys of the unfinished events that have a key.
-    keys: BTreeMap<Sequence, Box<str>>,
+    key_of_event: BTreeMap<Sequence, Box<str>>,
     /// For each key with an unfinished event, the events that are queued behind that event.
-    queues: HashMap<Box<str>, VecDeque<Sequence>>,
+    queued_by_key: HashMap<Box<str>, VecDeque<Sequence>>,
     /// Events that can be sent for the first time.
     ready: BTreeSet<Sequence>,
     /// The unfinished events that have failed at least once, each with its count of attempts and its backoff.
@@ -66,8 +66,8 @@ impl Schedule {
         Self {
             concurrency,
             policy,
-            keys: BTreeMap::new(),
-            queues: HashMap::new(),
+            key_of_event: BTreeMap::new(),
+            queued_by_key: HashMap::new(),
             ready: BTreeSet::new(),
             failing: BTreeMap::new(),
             retries: BTreeSet::new(),
@@ -78,8 +78,8 @@ impl Schedule {
         }
     }
 
-    /// Forgets all events, and frees their memory. The pause, the probing and the backoff stay in effect,
-    /// because they concern the target.
+    /// Forgets all events, and frees their memory. `paused_until`, `is_probing` and `backoff` are kept,
+    /// because they track whether the target is down, whatever the events.
     pub(super) fn clear(&mut self) {
         let empty = Self::new(self.concurrency, self.policy.clone(), self.backoff.clone());
         *self = Self { paused_until: self.paused_until, is_probing: self.is_probing, ..empty };
@@ -88,8 +88,8 @@ impl Schedule {
     /// Adds an event. It is ready at once, unless its key has an unfinished event.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<&str>) {
         if let Some(key) = key {
-            self.keys.insert(sequence, key.into());
-            match self.queues.entry(key.into()) {
+            self.key_of_event.insert(sequence, key.into());
+            match self.queued_by_key.entry(key.into()) {
                 MapEntry::Occupied(mut queue) => {
                     queue.get_mut().push_back(sequence);
                     return;
@@ -158,15 +158,24 @@ impl Schedule {
         if !self.has_free_slot() {
             return None;
         }
-        let first_retry_at = self.retries.first().map(|(due, _)| *due);
-        let due = if self.next_new().is_some() { now } else { first_retry_at? };
+        let due = if self.next_new().is_some() {
+            now
+        } else {
+            let &(first_retry_at, _) = self.retries.first()?;
+            first_retry_at
+        };
         let pause_end = self.paused_until.unwrap_or(now);
         Some(due.max(pause_end))
     }
 
     /// Records the result of an event's request. A failed event gets a retry or becomes a dead letter, and a
     /// failure that isn't the event's fault may pause the whole stage.
-    pub(super) fn record(&mut self, sequence: Sequence, result: Result<(), Unsent>, now: Instant) -> Report {
+    pub(super) fn record(
+        &mut self,
+        sequence: Sequence,
+        result: Result<(), FailedRequest>,
+        now: Instant,
+    ) -> Report {
         self.in_flight -= 1;
         match result {
             Ok(()) => {
@@ -175,27 +184,27 @@ impl Schedule {
                 self.finish(sequence);
                 Report::Handled(sequence)
             }
-            Err(unsent) => {
-                if unsent.failure.blames_event() {
-                    // This failure doesn't point to an outage, so the stage stops probing.
+            Err(failed) => {
+                if failed.failure.blames_event() {
+                    // The target doesn't seem to be down, so lift any limit of one request at a time.
                     self.is_probing = false;
                 } else {
-                    self.pause_if_needed(sequence, &unsent.failure, now);
+                    self.pause_if_needed(sequence, &failed.failure, now);
                 }
-                self.retry_or_give_up(sequence, &unsent, now)
+                self.retry_or_give_up(sequence, &failed, now)
             }
         }
     }
 
     /// Schedules a failed event's retry, or makes the event a dead letter if the retry policy gives up.
-    fn retry_or_give_up(&mut self, sequence: Sequence, unsent: &Unsent, now: Instant) -> Report {
-        let failure = &unsent.failure;
+    fn retry_or_give_up(&mut self, sequence: Sequence, failed: &FailedRequest, now: Instant) -> Report {
+        let failure = &failed.failure;
         let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
-        // A request that was resent after a broken connection may count as two attempts. `gives_up` is never
-        // true for a failure that doesn't blame the event, so such a failure is retried without limit.
-        let times_sent = if unsent.counts_twice { 2 } else { 1 };
-        for _ in 0..times_sent {
-            // Each call of `gives_up` counts one attempt.
+        // A request that was resent after a broken connection may count as two attempts.
+        let attempts = if failed.counts_twice { 2 } else { 1 };
+        for _ in 0..attempts {
+            // `gives_up` counts one failed attempt per call. It ignores a failure that isn't the event's
+            // fault, so such a failure is retried without limit.
             if retry.gives_up(failure, sequence) {
                 self.finish(sequence);
                 return Report::Dead(sequence, failure.reason().to_owned());
@@ -205,8 +214,8 @@ impl Schedule {
         Report::Failed(failure.reason().to_owned())
     }
 
-    /// Pauses the whole stage if a failure that isn't the event's fault suggests an outage, or if the target
-    /// has asked for a delay. The stage probes after an outage.
+    /// Pauses the whole stage if the target seems to be down, or has asked for a delay. In the first case,
+    /// the stage also begins to probe, which means that it sends only one request at a time.
     fn pause_if_needed(&mut self, sequence: Sequence, failure: &Failure, now: Instant) {
         // Several requests in flight may fail in the same outage. A pause that has already begun isn't
         // extended for each of them.
@@ -220,16 +229,16 @@ impl Schedule {
         }
     }
 
-    /// Whether this event's failure suggests that the whole target is down. It is called only for failures
-    /// that don't blame the event, and before the failure is recorded in `failing`.
+    /// Whether this event's failure suggests that the whole target is down. Call this only for a failure that
+    /// isn't the event's fault, and before that failure is recorded in `failing`.
     fn suggests_outage(&self, sequence: Sequence) -> bool {
         let is_first_failure = !self.failing.contains_key(&sequence);
         if is_first_failure {
             return true;
         }
         // This event has failed before, so the target may be refusing only this event. Assume an outage only
-        // if other events are failing too, and the stage is still probing. `record` ends the probing at the
-        // first success, or the first failure that blames its event.
+        // if other events are failing too, and `is_probing` is set. That flag means that an outage was
+        // suspected earlier, and no response since then has suggested that the target is back.
         let are_others_failing = self.failing.len() > 1;
         self.is_probing && are_others_failing
     }
@@ -241,13 +250,15 @@ impl Schedule {
     }
 
     /// Forgets an event that was delivered or has become a dead letter, and makes the next event of the same
-    /// key ready.
+    /// key ready. An event without a key has no events queued behind it.
     fn finish(&mut self, sequence: Sequence) {
         self.failing.remove(&sequence);
-        let Some(key) = self.keys.remove(&sequence) else { return };
-        match self.queues.get_mut(&key).and_then(VecDeque::pop_front) {
-            Some(next) => _ = self.ready.insert(next),
-            None => _ = self.queues.remove(&key),
+        let Some(key) = self.key_of_event.remove(&sequence) else { return };
+        let next_of_key = self.queued_by_key.get_mut(&key).and_then(VecDeque::pop_front);
+        if let Some(next) = next_of_key {
+            self.ready.insert(next);
+        } else {
+            self.queued_by_key.remove(&key);
         }
     }
 }

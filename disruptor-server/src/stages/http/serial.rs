@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use disruptor_engine::{Event, Sequence};
 
 use super::client::Client;
-use super::endpoint::{Endpoint, Unsent};
+use super::endpoint::{Endpoint, FailedRequest};
 use super::headers::{BatchHeaders, EventHeaders, Events};
 use crate::lines::{Frame, Writer};
 use crate::stages::MAX_BATCH_BYTES;
@@ -15,11 +15,11 @@ use crate::stages::handler::{Failure, Handler, Taken};
 pub(super) struct Serial {
     endpoint: Arc<Endpoint>,
     client: Client,
-    batch: usize,
+    max_batch_events: usize,
     writer: Writer,
     body: BytesMut,
     content: Content,
-    uncounted: Option<Uncounted>,
+    uncounted_attempt: Option<Uncounted>,
 }
 
 /// A failed request that the supervisor hasn't counted as an attempt yet.
@@ -36,27 +36,26 @@ enum Content {
 }
 
 impl Serial {
-    pub(super) fn new(endpoint: Arc<Endpoint>, batch: usize) -> Self {
+    pub(super) fn new(endpoint: Arc<Endpoint>, max_batch_events: usize) -> Self {
         let is_bare = false;
         Self {
             client: endpoint.client(),
             endpoint,
-            batch,
+            max_batch_events,
             writer: Writer::new(Frame::Lines, is_bare),
             body: BytesMut::new(),
             content: Content::Nothing,
-            uncounted: None,
+            uncounted_attempt: None,
         }
     }
 
-    /// Sends the body, which holds these `events`. The endpoint may send it again if the connection breaks.
-    /// If the new connection breaks too, that counts as two attempts. The failure is then also kept in
-    /// `uncounted`, so that the next call of `finish` returns it a second time.
+    /// Sends the body, which holds these `events`. If the connection breaks twice, two attempts have failed,
+    /// but an error reports only one. So the failure is also kept, for the next `finish` to return again.
     fn send_body(&mut self, events: Events, headers: &EventHeaders) -> Result<(), Failure> {
         let sent = self.endpoint.send(&mut self.client, headers, &self.body);
-        let Err(Unsent { failure, counts_twice }) = sent else { return Ok(()) };
+        let Err(FailedRequest { failure, counts_twice }) = sent else { return Ok(()) };
         if counts_twice {
-            self.uncounted = Some(Uncounted { events, failure: failure.clone() });
+            self.uncounted_attempt = Some(Uncounted { events, failure: failure.clone() });
         }
         Err(failure)
     }
@@ -64,7 +63,7 @@ impl Serial {
 
 impl Handler for Serial {
     fn batch(&self) -> usize {
-        self.batch
+        self.max_batch_events
     }
 
     fn is_full(&self) -> bool {
@@ -83,7 +82,7 @@ impl Handler for Serial {
 
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         // Without batching, the body is the event's data alone, and not a line of NDJSON.
-        if self.batch == 1 {
+        if self.max_batch_events == 1 {
             self.body.extend_from_slice(event.payload());
             self.content = Content::Event(event.sequence, EventHeaders::new(&self.endpoint.source, event));
             return Ok(Taken::Passed);
@@ -97,15 +96,16 @@ impl Handler for Serial {
     }
 
     fn finish(&mut self) -> Result<(), Failure> {
-        let (events, headers) = match std::mem::replace(&mut self.content, Content::Nothing) {
+        let content = std::mem::replace(&mut self.content, Content::Nothing);
+        let (events, headers) = match content {
             Content::Nothing => return Ok(()),
             Content::Event(sequence, headers) => (Events::only(sequence), headers),
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
-        // The supervisor counts one attempt for each failed call of `finish`, but one call can make two
-        // failed requests (see `send_body`). The retry of the same events then fails without sending, so that
-        // the second request is counted too.
-        if let Some(uncounted) = self.uncounted.take()
+        // Each error from `finish` counts as one failed attempt. But the previous call may have sent these
+        // events twice. In that case, report its second failure now, without sending anything.
+        let uncounted = self.uncounted_attempt.take();
+        if let Some(uncounted) = uncounted
             && uncounted.events == events
         {
             return Err(uncounted.failure);

@@ -15,12 +15,13 @@ const SIGNATURE: &str = "webhook-signature";
 /// The headers that a signature consists of.
 pub(super) const HEADERS: [&str; 3] = [ID, TIMESTAMP, SIGNATURE];
 
-/// Returns the key in a secret, or `None` if the secret doesn't have the specification's format.
+/// Returns the key in a secret, or `None` if the secret doesn't have the format of Standard Webhooks. That
+/// format is `whsec_`, followed by a key of 24 to 64 bytes in base64, whose padding is optional.
 pub(super) fn decode(secret: &Secret) -> Option<Vec<u8>> {
-    // A secret that was read from a file often ends in a line break.
-    // The format is `whsec_`, followed by a key of 24 to 64 bytes in base64, whose padding is optional.
+    // Trim the secret, because one that was read from a file often ends in a line break.
     let encoded = secret.reveal().trim().strip_prefix("whsec_")?.trim_end_matches('=');
-    STANDARD_NO_PAD.decode(encoded).ok().filter(|key| (24..=64).contains(&key.len()))
+    let key = STANDARD_NO_PAD.decode(encoded).ok()?;
+    if (24..=64).contains(&key.len()) { Some(key) } else { None }
 }
 
 /// The keys of a stage. A stage without keys doesn't sign.

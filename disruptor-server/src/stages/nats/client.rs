@@ -47,6 +47,12 @@ pub(super) struct Reply {
     pub(super) payload: Vec<u8>,
 }
 
+/// What [`Client::receive`] has read.
+pub(super) enum Received {
+    Reply(Reply),
+    Pong,
+}
+
 /// What the line before a message says about it.
 struct Head<'a> {
     subject: &'a str,
@@ -83,7 +89,7 @@ impl<'a> Line<'a> {
             ["PONG"] => Some(Self::Pong),
             ["INFO" | "+OK", ..] => Some(Self::Notice),
             // `MSG subject sid [reply-to] total` announces a message, and `HMSG` adds the size of its headers
-            // before the total. The subscription's id and the reply subject aren't needed.
+            // before the total. So for `MSG`, that size is "0". `sid` and `reply-to` aren't needed.
             ["MSG", subject, .., total] => Head::parse(subject, "0", total).map(Self::Message),
             ["HMSG", subject, .., headers, total] => Head::parse(subject, headers, total).map(Self::Message),
             ["-ERR", ..] => {
@@ -149,7 +155,7 @@ impl Client {
         let mut client =
             Self { stream, pending, timeout, sent_at: Instant::now(), max_payload: info.max_payload };
         // This sends the `CONNECT`, and fails if the server rejects the login.
-        client.confirm()?;
+        client.send_and_await_pong()?;
         Ok(client)
     }
 
@@ -160,12 +166,12 @@ impl Client {
     pub(super) fn subscribe(&mut self, subject: &str) -> io::Result<()> {
         // The 1 is the subscription's id. A client subscribes only once, so a fixed id is enough.
         write!(self.pending, "SUB {subject} 1\r\n")?;
-        self.confirm()
+        self.send_and_await_pong()
     }
 
     /// Queues a message. `reply` may be empty. `headers` is the complete header block, starting with
     /// `NATS/1.0`.
-    pub(super) fn publish(&mut self, subject: &str, reply: &str, headers: &str, data: &[u8]) {
+    pub(super) fn queue_message(&mut self, subject: &str, reply: &str, headers: &str, data: &[u8]) {
         let header_bytes = headers.len();
         let total_bytes = header_bytes + data.len();
         let space = if reply.is_empty() { "" } else { " " };
@@ -176,21 +182,20 @@ impl Client {
     }
 
     /// Sends what is queued, and waits until the server has accepted all of it.
-    pub(super) fn confirm(&mut self) -> io::Result<()> {
+    pub(super) fn send_and_await_pong(&mut self) -> io::Result<()> {
         // The server handles operations in order, so an `-ERR` for any of them arrives before the `PONG`.
         self.pending.extend_from_slice(b"PING\r\n");
-        self.send()?;
-        // Skip any replies until the `PONG` arrives.
+        self.send_queued()?;
         loop {
-            let is_pong = self.receive()?.is_none();
-            if is_pong {
-                return Ok(());
+            match self.receive()? {
+                Received::Pong => return Ok(()),
+                Received::Reply(_) => {}
             }
         }
     }
 
     /// Sends the queued operations, and starts the timeout for [`receive`](Self::receive).
-    pub(super) fn send(&mut self) -> io::Result<()> {
+    pub(super) fn send_queued(&mut self) -> io::Result<()> {
         self.sent_at = Instant::now();
         let pending = std::mem::take(&mut self.pending);
         self.write(&pending)
@@ -201,13 +206,13 @@ impl Client {
         stream.write_all(bytes).and_then(|()| stream.flush())
     }
 
-    /// Returns the next reply, or `None` for a `PONG`. An `-ERR` is an error.
-    pub(super) fn receive(&mut self) -> io::Result<Option<Reply>> {
+    /// Returns the next reply or `PONG`. An `-ERR` is an error.
+    pub(super) fn receive(&mut self) -> io::Result<Received> {
         while self.sent_at.elapsed() < self.timeout {
             let line = read_line(&mut self.stream)?;
             match Line::parse(&line)? {
-                Line::Message(head) => return self.read_reply(&head).map(Some),
-                Line::Pong => return Ok(None),
+                Line::Message(head) => return self.read_reply(&head).map(Received::Reply),
+                Line::Pong => return Ok(Received::Pong),
                 Line::Ping => self.write(b"PONG\r\n")?,
                 Line::Notice => {}
             }

@@ -22,7 +22,7 @@ use super::handler::{Failure, Handler, Recipe, Taken};
 use super::targets::Origin;
 use super::{Check, Context, Kind, MAX_BATCH_BYTES, Permissions};
 use crate::outgoing::tls_config;
-use client::{Client, Login};
+use client::{Client, Login, Received};
 
 /// The length of the longest subject.
 const MAX_SUBJECT_BYTES: usize = 255;
@@ -36,15 +36,15 @@ struct Nats {
     /// The names of the pipeline and the stage, as `PIPELINE/STAGE`.
     source: String,
     /// The prefix of the reply subjects for JetStream's acks. A number follows it.
-    inbox: String,
+    reply_prefix: String,
     /// The number for the next reply subject.
     next_reply_number: u64,
     messages: Vec<Message>,
     /// The events from failed batches that JetStream has already stored. They are tracked here because
     /// retries can outlast JetStream's duplicate window.
-    stored: BTreeSet<Sequence>,
+    stored_by_failed_batches: BTreeSet<Sequence>,
     /// The bytes of the payloads in `messages`.
-    size: usize,
+    payload_bytes: usize,
     client: Option<Client>,
 }
 
@@ -88,9 +88,9 @@ impl Refusal {
     /// the stage waits and retries.
     fn to_failure(&self) -> Failure {
         let reason = format!("JetStream rejected the message: {}", self.description);
-        // Recognise a message that is too large by the error code, or by the text if an early JetStream sends
-        // no code. The reply's status, 400, isn't enough: a full account has it too, and so has a stream that
-        // takes no more writes.
+        // The reply's status doesn't show that the message is too large: JetStream also sends 400 if the
+        // account is full, or if the stream takes no more writes. So use `err_code`. Early releases of
+        // JetStream send no code, and then the description decides.
         let is_too_large = match self.err_code {
             Some(code) => TOO_LARGE.contains(&code),
             None => self.description.contains("size exceeds"),
@@ -119,26 +119,31 @@ fn parse_address(url: &str) -> Result<Address, String> {
     Ok(Address { origin: Origin::new(authority, 4222), is_tls })
 }
 
+/// Whether a client may publish to this subject, which consists of tokens that are separated by dots.
+fn is_valid_subject(subject: &str) -> bool {
+    let is_valid_token = |token: &str| {
+        // Wildcards are only for subscribing.
+        let is_wildcard = token == "*" || token == ">";
+        let has_forbidden_char = token.contains(|c: char| c.is_whitespace() || c.is_control());
+        !token.is_empty() && !is_wildcard && !has_forbidden_char
+    };
+    subject.len() <= MAX_SUBJECT_BYTES && subject.split('.').all(is_valid_token)
+}
+
 impl<'a> Kind<'a> for &'a NatsStage {
     fn name(&self) -> &'static str {
         "nats"
     }
 
     fn check(&self, check: &mut Check<'_>) {
-        // `check.origin` rejects a host that the operator doesn't allow.
         match parse_address(&self.url) {
-            Ok(address) => check.origin(&address.origin),
+            Ok(address) => check.reject_forbidden_host(&address.origin),
             Err(reason) => {
                 let text = format!("`{}` is not the URL of a NATS server: {reason}", self.url.escape_debug());
                 check.error("/url", text, "write it as in `nats://127.0.0.1:4222`");
             }
         }
-        // A token is a part of the subject between dots. The wildcards `*` and `>` are only for subscribing.
-        let is_token = |part: &str| {
-            !["", "*", ">"].contains(&part)
-                && !part.contains(|it: char| it.is_whitespace() || it.is_control())
-        };
-        if self.subject.len() > MAX_SUBJECT_BYTES || !self.subject.split('.').all(is_token) {
+        if !is_valid_subject(&self.subject) {
             let text = format!("`{}` is not a valid subject to publish to", self.subject.escape_debug());
             check.error("/subject", text, "use dot-separated tokens, as in `orders.new`");
         }
@@ -164,12 +169,12 @@ impl<'a> Kind<'a> for &'a NatsStage {
                 stage: stage.clone(),
                 permissions: Arc::clone(&permissions),
                 source: source.clone(),
-                // The hasher has random keys, so no other client has this inbox.
-                inbox: format!("_INBOX.{:016x}.", RandomState::new().hash_one(&source)),
+                // `RandomState` supplies randomness, so that no other client has the same prefix.
+                reply_prefix: format!("_INBOX.{:016x}.", RandomState::new().hash_one(&source)),
                 next_reply_number: 0,
                 messages: Vec::new(),
-                stored: BTreeSet::new(),
-                size: 0,
+                stored_by_failed_batches: BTreeSet::new(),
+                payload_bytes: 0,
                 client: None,
             })
         })
@@ -188,7 +193,7 @@ impl<'a> Kind<'a> for &'a NatsStage {
 impl Nats {
     /// Turns an I/O error into a failure after which the stage retries. `action` is a verb such as
     /// `connect to`.
-    fn failed(&self, action: &str, error: &io::Error) -> Failure {
+    fn io_failure(&self, action: &str, error: &io::Error) -> Failure {
         let reason = match error.kind() {
             ErrorKind::TimedOut | ErrorKind::WouldBlock => {
                 format!("no response in {}", humantime::format_duration(self.stage.timeout.0))
@@ -202,8 +207,8 @@ impl Nats {
     fn take_connection(&mut self) -> Option<Client> {
         let mut client = self.client.take()?;
         // The client doesn't answer pings between batches, so the server eventually closes an idle
-        // connection. `confirm` finds that out, by sending a ping and waiting for the response.
-        if client.idle_for() >= MAX_UNCHECKED_IDLE && client.confirm().is_err() {
+        // connection. So after a long pause, ping the server to check that the connection is still open.
+        if client.idle_for() >= MAX_UNCHECKED_IDLE && client.send_and_await_pong().is_err() {
             return None;
         }
         Some(client)
@@ -214,8 +219,8 @@ impl Nats {
     fn connect(&self) -> io::Result<Client> {
         let Address { origin, is_tls } = parse_address(&self.stage.url).map_err(io::Error::other)?;
         let found: Vec<_> = (origin.host.as_str(), origin.port).to_socket_addrs()?.collect();
-        // Keep only the addresses that the operator allows stages to connect to.
-        let addresses = self.permissions.targets.select(&origin, &found).map_err(io::Error::other)?;
+        let addresses =
+            self.permissions.targets.allowed_addresses(&origin, &found).map_err(io::Error::other)?;
         let login = Login {
             name: &self.source,
             auth_token: self.stage.token.as_ref().map(Secret::reveal),
@@ -226,7 +231,7 @@ impl Nats {
         let mut client =
             Client::connect(&addresses, &origin.host, is_tls, tls, &login, self.stage.timeout.0)?;
         if self.stage.jetstream {
-            client.subscribe(&format!("{}*", self.inbox)).map_err(|error| {
+            client.subscribe(&format!("{}*", self.reply_prefix)).map_err(|error| {
                 io::Error::other(format!(
                     "{error}; `jetstream` needs the permission to subscribe to `_INBOX.>`"
                 ))
@@ -237,79 +242,83 @@ impl Nats {
 
     /// Publishes the batch, and returns when the server has accepted every message.
     fn publish(&mut self, client: &mut Client) -> Result<(), Failure> {
-        let size = |message: &Message| message.headers.len() + message.data.len();
-        if let Some(size) = self.messages.iter().map(size).find(|size| *size > client.max_payload) {
-            let most = client.max_payload;
-            let reason =
-                format!("the message has {size} bytes, and the NATS server's `max_payload` is {most}");
-            return Err(Failure::Event(reason));
+        let limit = client.max_payload;
+        for message in &self.messages {
+            let size = message.headers.len() + message.data.len();
+            if size > limit {
+                let reason =
+                    format!("the message has {size} bytes, and the NATS server's `max_payload` is {limit}");
+                return Err(Failure::Event(reason));
+            }
         }
         if self.stage.jetstream {
             return self.publish_to_jetstream(client);
         }
-        // Plain NATS sends no acks. `publish` only queues a message. `confirm` sends them all with a ping
-        // after them, whose response shows that the server has accepted them.
+        // Plain NATS sends no acks. The pong for a ping after the messages shows that it has accepted them.
         let no_reply = "";
         for message in &self.messages {
-            client.publish(&self.stage.subject, no_reply, &message.headers, &message.data);
+            client.queue_message(&self.stage.subject, no_reply, &message.headers, &message.data);
         }
-        client.confirm().map_err(|error| self.failed("publish to", &error))
+        client.send_and_await_pong().map_err(|error| self.io_failure("publish to", &error))
     }
 
     /// Publishes the batch, and waits for JetStream's acks. After a failure, this remembers the messages that
     /// were stored, so that the retry leaves them out.
     fn publish_to_jetstream(&mut self, client: &mut Client) -> Result<(), Failure> {
         let mut unconfirmed = self.queue_requests(client);
-        let result = self.await_acks(client, &mut unconfirmed);
+        let result = self.send_and_await_acks(client, &mut unconfirmed);
         if result.is_err() {
             self.remember_stored(unconfirmed);
         }
         result
     }
 
-    /// Queues the batch's messages in the client, each with a reply subject of its own. Returns the number in
-    /// each reply subject, with the sequence of the message's event.
+    /// Queues the batch's messages in the client. Each message gets a number, and asks for its ack on a reply
+    /// subject that ends in that number. Returns a map from each number to the sequence of its event.
     fn queue_requests(&mut self, client: &mut Client) -> Unconfirmed {
         // Each attempt uses new reply numbers, so that a late ack can't confirm the wrong message.
         let numbers = self.next_reply_number..self.next_reply_number + self.messages.len() as u64;
         self.next_reply_number = numbers.end;
         for (number, message) in numbers.clone().zip(&self.messages) {
-            let reply = format!("{}{number}", self.inbox);
-            client.publish(&self.stage.subject, &reply, &message.headers, &message.data);
+            let reply = format!("{}{number}", self.reply_prefix);
+            client.queue_message(&self.stage.subject, &reply, &message.headers, &message.data);
         }
         numbers.zip(self.messages.iter().map(|message| message.sequence)).collect()
     }
 
-    /// After a failed batch, adds the events that JetStream has confirmed to `stored`, so that the retry
-    /// leaves them out.
+    /// After a failed batch, notes the events that JetStream has confirmed, so that the retry skips them.
     fn remember_stored(&mut self, unconfirmed: Unconfirmed) {
         let unconfirmed: BTreeSet<_> = unconfirmed.into_values().collect();
         let sequences = self.messages.iter().map(|message| message.sequence);
-        self.stored.extend(sequences.filter(|sequence| !unconfirmed.contains(sequence)));
+        self.stored_by_failed_batches.extend(sequences.filter(|sequence| !unconfirmed.contains(sequence)));
     }
 
-    /// Sends the queued messages, waits for JetStream's reply to each, and removes those that it has stored
-    /// from `unconfirmed`. If it refuses any, this fails with the first refusal.
-    fn await_acks(&self, client: &mut Client, unconfirmed: &mut Unconfirmed) -> Result<(), Failure> {
-        client.send().map_err(|error| self.jetstream_failed(&error))?;
+    /// Sends the queued messages, and waits for JetStream's reply to each. Every stored message is removed
+    /// from `unconfirmed`. If JetStream refuses any messages, this fails with the first refusal.
+    fn send_and_await_acks(&self, client: &mut Client, unconfirmed: &mut Unconfirmed) -> Result<(), Failure> {
+        client.send_queued().map_err(|error| self.jetstream_io_failure(&error))?;
         let mut first_refusal: Option<Failure> = None;
         // JetStream replies once to each message.
         for _ in 0..unconfirmed.len() {
-            match self.next_ack(client, unconfirmed)? {
-                (number, Ack::Stored { .. }) => _ = unconfirmed.remove(&number),
-                (_, Ack::Refused { error }) => _ = first_refusal.get_or_insert_with(|| error.to_failure()),
+            let (number, ack) = self.next_ack(client, unconfirmed)?;
+            match ack {
+                Ack::Stored { .. } => _ = unconfirmed.remove(&number),
+                Ack::Refused { error } if first_refusal.is_none() => first_refusal = Some(error.to_failure()),
+                Ack::Refused { .. } => {}
             }
         }
-        first_refusal.map_or(Ok(()), Err)
+        match first_refusal {
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
     }
 
-    /// Waits for JetStream's next reply to one of the unconfirmed messages, and returns it with its number.
+    /// Waits for JetStream's next reply to one of the `unconfirmed` messages. Returns that message's number,
+    /// which is its key in `unconfirmed`, and the reply.
     fn next_ack(&self, client: &mut Client, unconfirmed: &Unconfirmed) -> Result<(u64, Ack), Failure> {
         loop {
-            // Skip a `PONG`, which is `None`, and any reply that isn't for an unconfirmed message.
-            let Some(reply) = client.receive().map_err(|error| self.jetstream_failed(&error))? else {
-                continue;
-            };
+            let received = client.receive().map_err(|error| self.jetstream_io_failure(&error))?;
+            let Received::Reply(reply) = received else { continue };
             let Some(number) = self.reply_number(&reply.subject) else { continue };
             if !unconfirmed.contains_key(&number) {
                 continue;
@@ -327,13 +336,13 @@ impl Nats {
         }
     }
 
-    fn jetstream_failed(&self, error: &io::Error) -> Failure {
-        self.failed("publish to JetStream on", error)
+    fn jetstream_io_failure(&self, error: &io::Error) -> Failure {
+        self.io_failure("publish to JetStream on", error)
     }
 
     /// Returns the number in one of this stage's reply subjects, or `None` for any other subject.
     fn reply_number(&self, subject: &str) -> Option<u64> {
-        subject.strip_prefix(&self.inbox)?.parse().ok()
+        subject.strip_prefix(&self.reply_prefix)?.parse().ok()
     }
 }
 
@@ -343,28 +352,28 @@ impl Handler for Nats {
     }
 
     fn is_full(&self) -> bool {
-        self.size >= MAX_BATCH_BYTES
+        self.payload_bytes >= MAX_BATCH_BYTES
     }
 
     fn begin(&mut self) {
         self.messages.clear();
-        self.size = 0;
+        self.payload_bytes = 0;
     }
 
     /// Adds a message for the event to the batch, which `finish` publishes. `Taken::Passed` means that
     /// downstream stages receive the event.
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
-        let is_stored_by_earlier_attempt = self.stored.contains(&event.sequence);
-        if is_stored_by_earlier_attempt {
+        // A failed batch is retried as a whole, so JetStream may have this event already.
+        if self.stored_by_failed_batches.contains(&event.sequence) {
             return Ok(Taken::Passed);
         }
         // NATS headers are a block of lines that begins with `NATS/1.0`, and ends with an empty line.
-        // JetStream drops a message whose `Nats-Msg-Id` it has recently seen, and a retry has the same id.
         let mut headers = format!("NATS/1.0\r\nDisruptor-Sequence: {}\r\n", event.sequence);
         if self.stage.jetstream {
+            // A retry sends the same id, so JetStream drops the duplicate if it has seen the id recently.
             headers += &format!("Nats-Msg-Id: {}\r\n", delivery_id(&self.source, event));
         }
-        self.size += event.payload().len();
+        self.payload_bytes += event.payload().len();
         self.messages.push(Message {
             sequence: event.sequence,
             headers: headers + "\r\n",
@@ -379,12 +388,13 @@ impl Handler for Nats {
         }
         let mut client = match self.take_connection() {
             Some(client) => client,
-            None => self.connect().map_err(|error| self.failed("connect to", &error))?,
+            None => self.connect().map_err(|error| self.io_failure("connect to", &error))?,
         };
         self.publish(&mut client)?;
-        // `stored` lists the events that a retry must leave out. Those before this batch won't be retried, so
-        // keep only the others, which `split_off` returns.
-        self.stored = self.stored.split_off(&self.messages[0].sequence);
+        // `stored_by_failed_batches` lists the events that a retry must skip. Events before this batch won't
+        // be retried, so drop them from the list.
+        let batch_start = self.messages[0].sequence;
+        self.stored_by_failed_batches = self.stored_by_failed_batches.split_off(&batch_start);
         // Keep the connection only after a success. After a failure, the next attempt resolves the host name
         // again and reconnects.
         self.client = Some(client);

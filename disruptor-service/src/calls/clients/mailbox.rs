@@ -24,13 +24,13 @@ impl<R> Mailbox<R> {
         Self(Mutex::new(Inner { replies: Vec::new(), is_closed: false, waker: None }))
     }
 
-    /// Stores one reply for each of several consecutive calls. The first call has the client's call number
-    /// `number`, and the log's sequence `sequence`. Both rise by one with each reply.
-    pub(crate) fn add(&self, number: u64, sequence: Sequence, replies: impl Iterator<Item = R>) {
-        let answers = (sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
-        // `answers` must come first, because `zip` advances its first iterator before it notices that the
-        // second has ended. Taking one number too many from `number..` could overflow.
-        let numbered = answers.zip(number..).map(|(answer, number)| (number, answer));
+    /// Stores the replies to consecutive calls. The client has given the first of these calls the number
+    /// `first_number`, and the log has it at `first_sequence`.
+    pub(crate) fn add(&self, first_number: u64, first_sequence: Sequence, replies: impl Iterator<Item = R>) {
+        let answers = (first_sequence..).zip(replies).map(|(sequence, reply)| Answer::new(sequence, reply));
+        // `answers` must come first in the `zip`. Otherwise `zip` would advance `first_number..` once more
+        // after the last answer, which could overflow.
+        let numbered = answers.zip(first_number..).map(|(answer, number)| (number, answer));
         self.change(|inner| inner.replies.extend(numbered));
     }
 
@@ -54,11 +54,11 @@ impl<R> Mailbox<R> {
         }
     }
 
-    /// Moves the replies into `empty` by swapping the two lists, and registers the task to be woken at the
-    /// next change. Returns true if the connection is over.
-    pub(crate) fn take(&self, empty: &mut Vec<(u64, Answer<R>)>, context: &Context<'_>) -> bool {
+    /// Moves the replies into the list `into`, which must be empty. Registers the task to be woken at the
+    /// mailbox's next change. Returns true if the connection is over.
+    pub(crate) fn poll_replies(&self, into: &mut Vec<(u64, Answer<R>)>, context: &Context<'_>) -> bool {
         let mut inner = lock(&self.0);
-        std::mem::swap(&mut inner.replies, empty);
+        std::mem::swap(&mut inner.replies, into);
         if let Some(waker) = &mut inner.waker {
             // This clones nothing if both wakers wake the same task.
             waker.clone_from(context.waker());

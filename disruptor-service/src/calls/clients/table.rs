@@ -16,9 +16,9 @@ use disruptor_journal::{BoxError, EncodeBuffer, Sequence};
 
 use crate::base::error::CallError;
 use crate::base::stamp::Stamp;
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 use crate::calls::pending::{Answer, Outcome};
-use crate::stored::codec::encode_reply;
+use crate::stored::codec::encode_and_check_reply;
 use crate::stored::entry::ClientCall;
 
 /// A client is forgotten this long after its last call, by the log's time.
@@ -32,6 +32,9 @@ const MAX_STORED_BYTES: usize = 64 << 20;
 const MAX_CLIENT_BYTES: usize = 16 << 20;
 const SMALL_SHARE_BYTES: usize = 256 << 10;
 
+/// The sequence before the log's first entry.
+const NO_SEQUENCE: Sequence = -1;
+
 /// The kinds of stored calls in a snapshot.
 const REPLIED: u32 = 0;
 const SKIPPED: u32 = 1;
@@ -43,7 +46,7 @@ pub(crate) struct Clients<R> {
     current: Option<(u128, Client<R>)>,
     others: HashMap<u128, Client<R>>,
     /// No forgotten client has a call after this sequence.
-    forgotten: Sequence,
+    forgotten_up_to: Sequence,
     stored_bytes: usize,
     /// The time from which a client may have expired.
     next_expiry: u64,
@@ -52,18 +55,17 @@ pub(crate) struct Clients<R> {
 #[derive(Clone)]
 struct Client<R> {
     /// The number of the first call since the client became known, and the number after its last call.
-    first: u64,
-    next: u64,
-    /// The sequence and time of the last call.
-    last: Stamp,
+    first_number: u64,
+    next_number: u64,
+    last_call: Stamp,
     calls: VecDeque<Stored<R>>,
     /// The sum of the calls' sizes.
     bytes: usize,
 }
 
 impl<R> Client<R> {
-    fn new(first: u64, next: u64, last: Stamp) -> Self {
-        Self { first, next, last, calls: VecDeque::new(), bytes: 0 }
+    fn new(first_number: u64, last_call: Stamp) -> Self {
+        Self { first_number, next_number: first_number, last_call, calls: VecDeque::new(), bytes: 0 }
     }
 
     #[inline]
@@ -75,28 +77,28 @@ impl<R> Client<R> {
     /// Whether the client's last call is the entry directly before `sequence`.
     #[inline(always)]
     fn has_called_just_before(&self, sequence: Sequence) -> bool {
-        self.last.sequence == sequence - 1
+        self.last_call.sequence == sequence - 1
     }
 
     /// Stores the reply to the client's next call, and returns the bytes that this takes.
     #[inline(always)]
     fn push_next(&mut self, stamp: Stamp, reply: Result<R, NoReply>, reply_bytes: usize) -> usize {
         let bytes = size_of::<Stored<R>>() + reply_bytes;
-        self.push(Stored { number: self.next, sequence: stamp.sequence, bytes, reply });
-        self.next = self.next.saturating_add(1);
-        self.last = stamp;
+        self.push(Stored { number: self.next_number, sequence: stamp.sequence, bytes, reply });
+        self.next_number = self.next_number.saturating_add(1);
+        self.last_call = stamp;
         bytes
     }
 
-    /// Drops the calls below this number, and returns the bytes that were freed.
+    /// Drops the stored calls whose numbers are below `below`, and returns the bytes that were freed.
     #[inline]
     fn acknowledge(&mut self, below: u64) -> usize {
         let calls_before = self.calls.len();
         let count = self.calls.partition_point(|call| call.number < below);
         let freed_bytes: usize = self.calls.drain(..count).map(|call| call.bytes).sum();
         self.bytes -= freed_bytes;
-        // Free the capacity that a past burst has left, once it is far more than the client needs. The need
-        // is measured by `calls_before`, because even a busy client may have no calls left after the drain.
+        // Shrink the queue if a past burst of calls has left it far too large. Judge the client's need by
+        // `calls_before`, because even a busy client may have no calls left now.
         let max_kept_capacity = 64 + 8 * calls_before;
         if self.calls.capacity() > max_kept_capacity {
             self.calls.shrink_to_fit();
@@ -107,7 +109,7 @@ impl<R> Client<R> {
     /// Drops the oldest replies until the client takes at most `kept_bytes`, or has no reply left. Returns
     /// the bytes that were freed. The calls stay known, so none is applied again.
     #[cold]
-    fn shed(&mut self, kept_bytes: usize) -> usize {
+    fn drop_oldest_replies(&mut self, kept_bytes: usize) -> usize {
         let before = self.bytes;
         for call in self.calls.iter_mut().filter(|call| call.reply.is_ok()) {
             if self.bytes <= kept_bytes {
@@ -127,7 +129,8 @@ impl<R> Client<R> {
         R: disruptor_journal::Encode,
     {
         let call_count = self.calls.len() as u64;
-        let head = [self.first, self.next, self.last.sequence.cast_unsigned(), self.last.time, call_count];
+        let Stamp { sequence, time } = self.last_call;
+        let head = [self.first_number, self.next_number, sequence.cast_unsigned(), time, call_count];
         into.extend(head.into_iter().flat_map(u64::to_le_bytes));
         for call in &self.calls {
             call.encode(into, buffer);
@@ -136,11 +139,11 @@ impl<R> Client<R> {
 
     /// Reads what `encode` wrote. Returns `None` if the bytes end too early.
     fn decode(fields: &mut Fields<'_>, decode_reply: &impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
-        let first = fields.u64()?;
-        let next = fields.u64()?;
-        let last = Stamp { sequence: fields.i64()?, time: fields.u64()? };
+        let first_number = fields.u64()?;
+        let next_number = fields.u64()?;
+        let last_call = Stamp { sequence: fields.i64()?, time: fields.u64()? };
         let call_count = fields.u64()?;
-        let mut client = Self::new(first, next, last);
+        let mut client = Self { next_number, ..Self::new(first_number, last_call) };
         for _ in 0..call_count {
             client.push(Stored::decode(fields, decode_reply)?);
         }
@@ -163,10 +166,8 @@ impl<R> Stored<R> {
     where
         R: disruptor_journal::Encode,
     {
-        // This makes `encode_reply` fail unless the bytes decode to the same reply.
-        let must_read_back = true;
         let (kind, bytes) = match &self.reply {
-            Ok(reply) => match encode_reply(buffer, reply, must_read_back) {
+            Ok(reply) => match encode_and_check_reply(buffer, reply) {
                 Ok(bytes) => (REPLIED, bytes),
                 // Store the call without its reply. The call stays known, so it isn't applied again.
                 Err(_) => (UNAVAILABLE, &[][..]),
@@ -187,7 +188,7 @@ impl<R> Stored<R> {
         let kind = fields.u32()?;
         let encoded = fields.bytes()?;
         let reply = match kind {
-            REPLIED => match catch(|| decode_reply(encoded).ok()) {
+            REPLIED => match catch_panic(|| decode_reply(encoded).ok()) {
                 Ok(Some(reply)) => Ok(reply),
                 // The decoder has failed or panicked, as when this build has another reply type. Only the
                 // reply is lost: the call stays known, and the snapshot still loads.
@@ -227,28 +228,28 @@ impl LastReply {
 /// What a new connection needs to answer the calls that its client sends again.
 pub(crate) struct Resumed<R> {
     /// Calls from this number on are new.
-    pub(crate) next: u64,
+    pub(crate) first_new_number: u64,
     /// Calls below this number may be among those that were forgotten.
-    forgotten_below: u64,
+    forgotten_below_number: u64,
     /// No forgotten client has a call after this sequence.
-    forgotten: Sequence,
+    forgotten_up_to: Sequence,
     /// The sequence after the last entry that the table includes.
-    end: Sequence,
+    log_end: Sequence,
     calls: VecDeque<Stored<R>>,
 }
 
 impl<R: Clone> Resumed<R> {
-    /// Whether the log has certainly lost a call for which the client already has a reply, as after a restore
-    /// from a backup.
+    /// Whether the log has certainly lost `call`, for which the client already has a reply. That can happen
+    /// when the log is restored from a backup.
     pub(crate) fn lacks(&self, call: LastReply) -> bool {
-        let is_beyond_log = call.sequence >= self.end;
+        let is_beyond_log = call.sequence >= self.log_end;
         if is_beyond_log {
             return true;
         }
-        let is_unknown = call.number >= self.next;
-        // A call that the table doesn't know is lost, unless it is so old that the table may have forgotten
-        // it.
-        let may_be_forgotten = call.sequence <= self.forgotten;
+        let is_unknown = call.number >= self.first_new_number;
+        // The service forgets the calls of some clients. So an unknown call is certainly lost only if it is
+        // newer than every forgotten call.
+        let may_be_forgotten = call.sequence <= self.forgotten_up_to;
         is_unknown && !may_be_forgotten
     }
 
@@ -258,17 +259,16 @@ impl<R: Clone> Resumed<R> {
         Some(self.calls[index].sequence)
     }
 
-    /// Returns the outcome of a call that the client has sent again, which means that `number < self.next`.
+    /// Returns the outcome of a call that the client has sent again. `number` must be below
+    /// `self.first_new_number`.
     pub(crate) fn outcome(&self, number: u64) -> Outcome<R> {
         let Ok(index) = self.calls.binary_search_by_key(&number, |call| call.number) else {
-            // The call isn't stored. Below `forgotten_below`, it may have been applied and then forgotten, so
-            // its outcome is unknown. Any other call never entered the log, or its reply was acknowledged.
+            if number < self.forgotten_below_number {
+                // The call may have been applied and then forgotten, so its outcome is unknown.
+                return Err(forgotten());
+            }
             let reason = "this call was refused or acknowledged before, so it has no effect now".to_owned();
-            return Err(if number < self.forgotten_below {
-                forgotten()
-            } else {
-                CallError::Invalid { reason }
-            });
+            return Err(CallError::Invalid { reason });
         };
         let Stored { sequence, ref reply, .. } = self.calls[index];
         match reply {
@@ -283,7 +283,7 @@ impl<R: Clone> Resumed<R> {
     }
 
     /// Returns the sequence of the first stored call from this number on.
-    pub(crate) fn first_sequence(&self, number: u64) -> Option<Sequence> {
+    pub(crate) fn first_sequence_from(&self, number: u64) -> Option<Sequence> {
         self.calls.get(self.calls.partition_point(|call| call.number < number)).map(|call| call.sequence)
     }
 
@@ -302,66 +302,64 @@ fn forgotten() -> CallError {
 }
 
 impl<R> Clients<R> {
-    /// Creates an empty table. The log may have calls of clients up to the sequence `forgotten`, and those
-    /// clients count as forgotten.
-    pub(crate) fn new(forgotten: Sequence) -> Self {
-        Self { current: None, others: HashMap::new(), forgotten, stored_bytes: 0, next_expiry: 0 }
+    /// Creates an empty table. Any client with a logged call up to the sequence `forgotten_up_to` counts as
+    /// forgotten.
+    pub(crate) fn new(forgotten_up_to: Sequence) -> Self {
+        Self { current: None, others: HashMap::new(), forgotten_up_to, stored_bytes: 0, next_expiry: 0 }
     }
 
-    /// Stores the reply to the call at `stamp`. `reply` is `None` if the call was skipped, and `reply_bytes`
-    /// is the reply's encoded size.
+    /// Stores the reply to a client's call. `stamp` is the call's sequence and time. `reply` is `None` if the
+    /// call was skipped, and `reply_bytes` is the reply's encoded size.
     ///
-    /// Of the calls that a client sends together, only the first names the client in the log. For the others,
-    /// `call` is `None`, and they belong to the client of the previous entry.
+    /// When a client sends several calls together, only the first has `client_info` in the log. Each of the
+    /// others belongs to the same client as the entry before it.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,
-        call: Option<ClientCall>,
+        client_info: Option<ClientCall>,
         stamp: Stamp,
         reply: Option<R>,
         reply_bytes: usize,
     ) {
-        if let Some(call) = call {
-            self.make_current(call, stamp);
+        let names_client = client_info.is_some();
+        if let Some(client_info) = client_info {
+            self.make_current(client_info, stamp);
         }
         match &mut self.current {
-            // This always matches after `make_current`. Without `call`, it matches if the previous entry was
-            // a call of the current client.
-            Some((_, client)) if client.has_called_just_before(stamp.sequence) => {
-                self.stored_bytes += client.push_next(stamp, reply.ok_or(NoReply::Skipped), reply_bytes);
+            Some((_, client)) if names_client || client.has_called_just_before(stamp.sequence) => {
+                let reply = reply.ok_or(NoReply::Skipped);
+                let added_bytes = client.push_next(stamp, reply, reply_bytes);
+                self.stored_bytes += added_bytes;
                 if client.bytes > MAX_CLIENT_BYTES {
-                    // Drop the oldest replies down to 3/4 of the limit, which leaves room for the next calls.
-                    self.stored_bytes -= client.shed(MAX_CLIENT_BYTES / 4 * 3);
+                    // Go down to 3/4 of the limit, which leaves room for the next calls.
+                    let freed_bytes = client.drop_oldest_replies(MAX_CLIENT_BYTES / 4 * 3);
+                    self.stored_bytes -= freed_bytes;
                 }
             }
-            // The call's client is unknown: the service has started in the middle of that client's calls,
-            // from a snapshot that lacked the client. The reply can't be stored, so the call counts as
-            // forgotten.
-            _ => self.forgotten = stamp.sequence,
+            // The call's client is unknown. The service has started from a snapshot that lacked the client,
+            // and only the entries before that snapshot name the client. So the reply can't be stored, and
+            // the call counts as forgotten.
+            _ => self.forgotten_up_to = stamp.sequence,
         }
     }
 
-    /// Makes the client of `call` the current one, so that `push` can store the call's reply. Also drops the
-    /// replies that the client has acknowledged, and forgets other clients if that is due.
+    /// Moves the client of `call` to `self.current`, ready to store the call's reply. Also drops the replies
+    /// that the client has acknowledged. Forgets silent clients if a check is due or the table is full.
     #[inline(never)]
     fn make_current(&mut self, call: ClientCall, stamp: Stamp) {
-        let known = self.take_client(call.client);
-        // If another client is the current one, it joins the others.
-        self.others.extend(self.current.take());
+        let existing = self.take_client(call.client);
+        if let Some((previous_id, previous)) = self.current.take() {
+            self.others.insert(previous_id, previous);
+        }
 
-        // A placeholder for a new client's last call. `push` then stores the real stamp.
-        let no_call = Stamp::new(-1, 0);
-        let mut client = known.unwrap_or(Client::new(call.number, call.number, no_call));
+        let mut client = existing.unwrap_or(Client::new(call.number, stamp));
         self.stored_bytes -= client.acknowledge(call.acknowledged);
-        // `push` stores the call under the number `next`. The call's number may be higher than expected,
-        // because a refused call never enters the log.
-        client.next = call.number;
-        // Pretend that the previous entry was this client's too, because `push` stores a reply only then.
-        client.last.sequence = stamp.sequence - 1;
+        // This may skip numbers, because a refused call uses up a number but never enters the log.
+        client.next_number = call.number;
         self.current = Some((call.client, client));
 
         if stamp.time >= self.next_expiry || self.is_full() {
-            self.forget(stamp.time);
+            self.forget_silent_clients(stamp.time);
         }
     }
 
@@ -384,38 +382,41 @@ impl<R> Clients<R> {
         self.others.len() > MAX_CLIENTS / 10 * 9 || self.stored_bytes > MAX_STORED_BYTES / 10 * 9
     }
 
-    /// Forgets the expired clients, and then more clients until the table is no longer nearly full. Those
-    /// that have been silent for the longest go first. The current client always stays.
+    /// Forgets the clients that have been silent for `CLIENT_TIMEOUT_NANOS`. Then forgets further clients,
+    /// the longest silent first, as long as the table is nearly full. The current client always stays.
     #[cold]
-    pub(crate) fn forget(&mut self, now: u64) {
-        // First drop the oldest replies of large clients, so that small clients aren't forgotten to make room
-        // for those replies.
+    pub(crate) fn forget_silent_clients(&mut self, now: u64) {
+        // Do this first, so that small clients aren't forgotten to make room for the replies of large ones.
         if self.stored_bytes > MAX_STORED_BYTES {
-            self.shed_to_small_shares();
+            self.drop_oldest_replies_of_large_clients();
         }
         for (last_call, id) in self.others_by_last_call() {
             let has_expired = now.saturating_sub(last_call.time) >= CLIENT_TIMEOUT_NANOS;
-            // Go down to 90% of the limits, so that the costly sort of the clients isn't needed again soon.
-            if !has_expired && !self.is_nearly_full() {
+            // Go on until the table isn't even nearly full. With that spare room, the costly sort in
+            // `others_by_last_call` isn't needed again soon.
+            let must_forget = has_expired || self.is_nearly_full();
+            if !must_forget {
                 break;
             }
-            self.stored_bytes -= self.others.remove(&id).map_or(0, |client| client.bytes);
-            self.forgotten = self.forgotten.max(last_call.sequence);
+            if let Some(client) = self.others.remove(&id) {
+                self.stored_bytes -= client.bytes;
+            }
+            self.forgotten_up_to = self.forgotten_up_to.max(last_call.sequence);
         }
         // Look for expired clients again after a tenth of the timeout, and not at every call.
         self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
     }
 
     /// Drops the oldest replies of each client in `others` that has more than `SMALL_SHARE_BYTES`.
-    fn shed_to_small_shares(&mut self) {
+    fn drop_oldest_replies_of_large_clients(&mut self) {
         for client in self.others.values_mut() {
-            self.stored_bytes -= client.shed(SMALL_SHARE_BYTES);
+            self.stored_bytes -= client.drop_oldest_replies(SMALL_SHARE_BYTES);
         }
     }
 
     /// Returns the last call and the id of each client in `others`, with the oldest call first.
     fn others_by_last_call(&self) -> Vec<(Stamp, u128)> {
-        let mut clients: Vec<_> = self.others.iter().map(|(id, client)| (client.last, *id)).collect();
+        let mut clients: Vec<_> = self.others.iter().map(|(id, client)| (client.last_call, *id)).collect();
         clients.sort_unstable();
         clients
     }
@@ -423,40 +424,46 @@ impl<R> Clients<R> {
     /// Returns what a new connection needs to answer the calls that the client `id` sends again. Fails if the
     /// table doesn't know the client, but may have forgotten some of its unanswered calls.
     ///
-    /// If the client's unanswered calls are in the log, they are all after the sequence `since`. `None` means
-    /// that it has no unanswered calls. The table includes the entries below the sequence `end`.
+    /// The client has sent its unanswered calls after it saw the sequence `since`, which is `None` if it has
+    /// no such calls. The table reflects the log's entries below `log_end`.
     pub(crate) fn resume(
         &self,
         id: u128,
         since: Option<Sequence>,
-        end: Sequence,
+        log_end: Sequence,
     ) -> Result<Resumed<R>, CallError>
     where
         R: Clone,
     {
-        // The table doesn't know whom it has forgotten, so any forgotten call after `since` may be one of
-        // this client's unanswered calls.
-        let may_be_forgotten = since.is_some_and(|since| self.may_have_forgotten_call_after(since, end));
-        let as_new_client =
-            Resumed { next: 0, forgotten_below: 0, forgotten: self.forgotten, end, calls: VecDeque::new() };
+        // The table doesn't record which clients it has forgotten. So any forgotten call after `since` may be
+        // one of this client's unanswered calls.
+        let may_be_forgotten = since.is_some_and(|since| self.may_have_forgotten_call_after(since, log_end));
+        let as_new_client = Resumed {
+            first_new_number: 0,
+            forgotten_below_number: 0,
+            forgotten_up_to: self.forgotten_up_to,
+            log_end,
+            calls: VecDeque::new(),
+        };
         let Some(client) = self.client(id) else {
             return if may_be_forgotten { Err(forgotten()) } else { Ok(as_new_client) };
         };
         // Even a known client may have been forgotten once, and have become known again by a later call. The
-        // table then lacks its calls before the number `first`.
-        let forgotten_below = if may_be_forgotten { client.first } else { 0 };
-        Ok(Resumed { next: client.next, forgotten_below, calls: client.calls.clone(), ..as_new_client })
+        // table then lacks the calls with numbers below `client.first_number`.
+        let forgotten_below_number = if may_be_forgotten { client.first_number } else { 0 };
+        let calls = client.calls.clone();
+        Ok(Resumed { first_new_number: client.next_number, forgotten_below_number, calls, ..as_new_client })
     }
 
-    /// Whether any forgotten client may have a call after the sequence `since`, in a log that ends at `end`.
-    fn may_have_forgotten_call_after(&self, since: Sequence, end: Sequence) -> bool {
-        if since < end {
-            return self.forgotten > since;
+    /// Whether the table may have forgotten a call whose sequence is above `since`. A reconnecting client has
+    /// seen the sequence `since`, and the table reflects the log's entries below `log_end`.
+    fn may_have_forgotten_call_after(&self, since: Sequence, log_end: Sequence) -> bool {
+        if since < log_end {
+            return self.forgotten_up_to > since;
         }
-        // `since` is beyond the end of the log, so the client got it before a restore replaced the log. It
-        // can't be compared with this log's sequences, so any forgotten call counts. `forgotten` is -1 until
-        // there is one.
-        self.forgotten > -1
+        // The log doesn't reach `since`, so it was restored from a backup after the client saw `since`. The
+        // sequences of the two logs can't be compared, so return true if any call was ever forgotten.
+        self.forgotten_up_to > NO_SEQUENCE
     }
 
     fn client(&self, id: u128) -> Option<&Client<R>> {
@@ -466,12 +473,13 @@ impl<R> Clients<R> {
         }
     }
 
-    /// Encodes the table for a snapshot. A reply that wouldn't read back the same is stored as unavailable.
+    /// Encodes the table for a snapshot. If a reply wouldn't decode to the same value, its call is stored
+    /// without the reply.
     pub(crate) fn encode(&self) -> Vec<u8>
     where
         R: disruptor_journal::Encode,
     {
-        let mut into = self.forgotten.to_le_bytes().to_vec();
+        let mut into = self.forgotten_up_to.to_le_bytes().to_vec();
         let mut buffer = EncodeBuffer::new();
         let current = self.current.as_ref().map(|(id, client)| (id, client));
         // The current client comes last, which is how `decode` recognises it.
@@ -485,15 +493,17 @@ impl<R> Clients<R> {
     /// Reverses [`encode`](Self::encode). A reply that this build can't decode becomes unavailable.
     pub(crate) fn decode(bytes: &[u8], decode_reply: impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
         let mut fields = Fields(bytes);
-        let forgotten = fields.i64()?;
-        let mut clients = Self::new(forgotten);
+        let forgotten_up_to = fields.i64()?;
+        let mut clients = Self::new(forgotten_up_to);
         while !fields.0.is_empty() {
             let id = fields.u128()?;
             let client = Client::<R>::decode(&mut fields, &decode_reply)?;
             clients.stored_bytes += client.bytes;
-            // The last client stays the current one.
+            // `encode` writes the current client last, so the last client must end up in `current`.
             let previous = clients.current.replace((id, client));
-            clients.others.extend(previous);
+            if let Some((previous_id, previous_client)) = previous {
+                clients.others.insert(previous_id, previous_client);
+            }
         }
         Some(clients)
     }
@@ -523,7 +533,8 @@ mod tests {
         clients.push(None, Stamp::new(4, 0), Some(14), 8);
         let resumed = clients.resume(1, Some(-1), 5).expect("it is known");
         let [acknowledged, kept, refused, skipped, continued] = [0, 1, 2, 3, 4].map(|it| resumed.outcome(it));
-        assert_eq!((resumed.next, kept, continued), (5, Ok(Answer::new(1, 11)), Ok(Answer::new(4, 14))));
+        assert_eq!(resumed.first_new_number, 5);
+        assert_eq!((kept, continued), (Ok(Answer::new(1, 11)), Ok(Answer::new(4, 14))));
         assert!(matches!(refused, Err(CallError::Invalid { .. })) && acknowledged == refused);
         assert_eq!(skipped, Err(CallError::Skipped { sequence: 3 }));
 
@@ -537,7 +548,7 @@ mod tests {
         let mut clients = Clients::new(-1);
         clients.push(call(1, 0, 0), Stamp::new(5, 0), Some(10u64), 8);
         clients.push(call(2, 0, 0), Stamp::new(6, CLIENT_TIMEOUT_NANOS), Some(20), 8);
-        let next = |clients: &Clients<u64>, since| clients.resume(1, since, 7).map(|it| it.next);
+        let next = |clients: &Clients<u64>, since| clients.resume(1, since, 7).map(|it| it.first_new_number);
         assert_eq!(
             [4, 5, 99].map(|since| next(&clients, Some(since))),
             [Err(forgotten()), Ok(0), Err(forgotten())]

@@ -44,85 +44,99 @@ pub(crate) struct Opening<'a> {
 }
 
 impl<R> Inner<R> {
-    /// Checks that a batch of `calls` calls may be published now. The stages have processed the entries below
-    /// `processed`. `arrived` is when the batch arrived, and `None` means just now.
+    /// Checks that a batch of `call_count` calls may be published now. The stages have processed the entries
+    /// below `processed`. `arrived` is when the batch arrived, and `None` means just now.
     ///
     /// `Busy` means that the batch must wait, either for the stages, or for a scheduled call that was already
     /// due when the batch arrived.
     #[inline]
-    fn check(
+    fn check_may_publish(
         &mut self,
-        calls: usize,
+        call_count: usize,
         arrived: Option<Instant>,
         processed: Sequence,
     ) -> Result<(), CallError> {
         if !self.accepts_calls || self.log.is_none() {
             return Err(CallError::Closed);
         }
-        // This is set while a channel to another service is full.
-        if let Some(refusal) = &self.refusal {
-            return Err(refusal.clone());
+        if let Some(error) = &self.full_channel_error {
+            return Err(error.clone());
         }
-        // `max_earlier` is how many earlier calls may still be in flight, so that this batch fits the limit.
-        let Some(max_earlier) = self.max_in_flight.checked_sub(calls) else {
+        let Some(room_for_earlier_calls) = self.max_in_flight.checked_sub(call_count) else {
             let reason =
-                format!("the batch has {calls} calls: split it into batches of {}", self.max_in_flight);
+                format!("the batch has {call_count} calls: split it into batches of {}", self.max_in_flight);
             return Err(CallError::Invalid { reason });
         };
         // Without this limit, the log could get arbitrarily far ahead of a slow stage.
-        if self.has_more_in_flight_than(max_earlier, processed) {
+        if self.has_more_in_flight_than(room_for_earlier_calls, processed) {
             return Err(CallError::Busy);
         }
-        if self.is_overtaking(arrived, processed) {
+        if self.must_wait_for_scheduled(arrived, processed) {
             return Err(CallError::Busy);
         }
         Ok(())
     }
 
-    /// Whether the stages must still process more than `limit` entries to get past the last call. They have
-    /// processed the entries below `processed`.
+    /// Whether more than `limit` entries are in flight: published, but not yet processed by the stages. This
+    /// counts the entries from the sequence `processed` up to and including the last published call.
     #[inline]
     fn has_more_in_flight_than(&self, limit: usize, processed: Sequence) -> bool {
-        let Some(last) = &self.last else { return false };
+        let Some(last) = &self.last_call_receipt else { return false };
         let in_flight = last.sequence() + 1 - processed;
         // If a disk failure has lost the last call, the stages will never get to it. Waiting for them
         // wouldn't help then, so the limit doesn't apply.
         in_flight > limit as Sequence && !last.is_lost()
     }
 
-    /// Like `check`, for one call with an id, which may be a retry.
+    /// Checks that one call with an id may be published now. A retry of a logged call never gets
+    /// `ChannelFull`.
     #[inline]
-    fn check_with_id(
+    fn check_may_publish_with_id(
         &mut self,
         id: &str,
         arrived: Option<Instant>,
         processed: Sequence,
     ) -> Result<(), CallError> {
-        let checked = self.check(1, arrived, processed);
-        // `ChannelFull` promises that the call wasn't applied. If the log already has this id, the call is a
-        // retry, and that promise would be false. So let it pass: it publishes nothing, and only gets the
-        // reply.
-        if matches!(checked, Err(CallError::ChannelFull { .. }))
-            && let Some(log) = &mut self.log
-            && sequence_of(log, id).is_some()
-        {
+        let checked = self.check_may_publish(1, arrived, processed);
+        let is_channel_full = matches!(checked, Err(CallError::ChannelFull { .. }));
+        // `ChannelFull` promises that the call wasn't applied, which would be false for a retry. So let a
+        // retry pass. It publishes nothing, and only gets the first call's reply.
+        if is_channel_full && self.is_retry(id) {
             return Ok(());
         }
         checked
     }
 
+    /// Whether the log already has a call with this id.
+    #[inline]
+    fn is_retry(&mut self, id: &str) -> bool {
+        let Some(log) = &mut self.log else { return false };
+        sequence_of(log, id).is_some()
+    }
+
     /// Publishes calls without ids. Returns the sequence of the first call, and leaves the receipt of the
-    /// last one in `self.last`. A connection passes the receipt of its `previous` call: if a disk failure has
-    /// lost that call, this fails and publishes nothing, so that the client's calls have no gap.
+    /// last one in `last_call_receipt`.
     #[inline]
     fn publish<'a>(
+        &mut self,
+        calls: impl ExactSizeIterator<Item = Message<'a>> + Clone,
+    ) -> Result<Sequence, CallError> {
+        let previous = None;
+        self.publish_after(previous, calls)
+    }
+
+    /// Publishes calls without ids, unless a disk failure has lost their client's `previous` call, which
+    /// would leave a gap. Returns the sequence of the first call, and leaves the receipt of the last one in
+    /// `last_call_receipt`.
+    #[inline]
+    fn publish_after<'a>(
         &mut self,
         previous: Option<&Receipt>,
         calls: impl ExactSizeIterator<Item = Message<'a>> + Clone,
     ) -> Result<Sequence, CallError> {
         let log = self.log.as_mut().ok_or(CallError::Closed)?;
-        let published = log.try_publish_in_place(previous, calls, &mut self.last);
-        self.note_room(published)
+        let published = log.try_publish_in_place(previous, calls, &mut self.last_call_receipt);
+        self.note_if_full(published)
     }
 
     /// Publishes a call with an id, unless the log already has it. The receipt says whether it is new.
@@ -137,20 +151,21 @@ impl<R> Inner<R> {
         call: Message<'_>,
     ) -> Result<Receipt, CallError> {
         let log = self.log.as_mut().ok_or(CallError::Closed)?;
-        let call = std::iter::once(call);
+        let batch_of_one = std::iter::once(call);
         let published = match body_hash {
-            Some(hash) => publish_with_hash(log, id, hash, &mut self.hashed_at, call),
-            None => log.try_publish_once(IdempotencyKey::new(id), call),
+            Some(hash) => publish_with_hash(log, id, hash, &mut self.last_hashed_call_time, batch_of_one),
+            None => log.try_publish_once(IdempotencyKey::new(id), batch_of_one),
         };
-        self.note_room(published)
+        self.note_if_full(published)
     }
 
-    /// Registers a connection's request, which the collector answers once it has seen the receipt's entry.
+    /// Registers the request of a client that is connecting. The request is answered once the stages have
+    /// processed the log entry of `receipt`.
     fn answer_after(&mut self, receipt: &Receipt, request: Connect<R>) {
-        let end = receipt.sequence() + 1;
-        self.callers.connects.push(Waiting { end, receipt: receipt.clone(), request });
+        let for_sequence = receipt.sequence();
+        self.callers.connects.push(Waiting { for_sequence, receipt: receipt.clone(), request });
         // Keep the receipt, so that the gate notices if a disk failure loses that entry.
-        self.fence = Some(receipt.clone());
+        self.last_connect = Some(receipt.clone());
     }
 
     /// Makes `mailbox` the client's only connection, and closes any earlier one. Returns the receipt of the
@@ -159,8 +174,8 @@ impl<R> Inner<R> {
         if !self.accepts_calls {
             return Err(CallError::Closed);
         }
-        let last = self.log.as_mut().ok_or(CallError::Closed)?.last_receipt();
-        let receipt = self.note_room(last)?;
+        let last_receipt = self.log.as_mut().ok_or(CallError::Closed)?.last_receipt();
+        let receipt = self.note_if_full(last_receipt)?;
         if let Some(earlier) = self.connections.insert(client, Arc::clone(mailbox)) {
             earlier.close();
         }
@@ -181,15 +196,17 @@ impl<R> Gate<R> {
         deadline: Deadline,
     ) -> Result<Pending<R>, CallError> {
         let inner = &mut *lock(&self.inner);
-        inner.check(1, arrived, self.processed())?;
-        inner.publish(None, std::iter::once(input).map(|input| message(input, caller)))?;
-        // `publish` has left the call's receipt in `inner.last`.
-        Ok(inner.callers.push_single(inner.last.as_ref().expect("it was published"), deadline))
+        inner.check_may_publish(1, arrived, self.processed())?;
+        let batch_of_one = std::iter::once(input).map(|input| message(input, caller));
+        inner.publish(batch_of_one)?;
+        let receipt = inner.last_call_receipt.as_ref().expect("it was published");
+        Ok(inner.callers.push_single(receipt, deadline))
     }
 
-    /// Like [`admit`](Self::admit), for a call with an id, and perhaps the hash of its body. If the log
-    /// already has this call, nothing is published: the result is `Admission::Retry`, and the caller gets the
-    /// first call's reply. Fails with `IdReused` if the log has the id with other bytes.
+    /// Publishes a call with an id, and registers its caller. `body_hash` is the hash of its HTTP body.
+    ///
+    /// If the log already has this call, nothing is published: the result is `Admission::Retry`, and the
+    /// caller gets the first call's reply. Fails with `IdReused` if the log has the id with other bytes.
     pub(crate) fn admit_once(
         &self,
         id: &str,
@@ -200,22 +217,22 @@ impl<R> Gate<R> {
         deadline: Option<Instant>,
     ) -> Result<(Pending<R>, Admission), CallError> {
         let inner = &mut *lock(&self.inner);
-        inner.check_with_id(id, arrived, self.processed())?;
+        inner.check_may_publish_with_id(id, arrived, self.processed())?;
         let receipt = inner.publish_with_id(id, body_hash, message(input, caller))?;
         if receipt.is_new() {
-            let receipt = inner.last.insert(receipt);
+            let receipt = inner.last_call_receipt.insert(receipt);
             let pending = inner.callers.push_single(receipt, Deadline::At(deadline));
             return Ok((pending, Admission::New));
         }
-        // This is a retry, so the receipt is that of the first call. The collector answers the retry once it
-        // has processed the entries below `end`, which include that call.
+        // This is a retry, so the receipt is that of the first call with this id. The retry is answered once
+        // the stages have processed that call.
         let (request, pending) = promise(deadline);
-        inner.callers.retries.push(Waiting { end: receipt.sequence() + 1, receipt, request });
+        inner.callers.retries.push(Waiting { for_sequence: receipt.sequence(), receipt, request });
         Ok((pending, Admission::Retry))
     }
 
-    /// Registers a caller for the reply to the call with this id, whatever its input was, and publishes
-    /// nothing. Returns that call's sequence, or `None` if the log doesn't know the id.
+    /// Registers `promise` for the reply to the logged call with this id. Publishes nothing, and compares no
+    /// inputs. Returns the logged call's sequence, or `None` if the log doesn't know the id.
     pub(crate) fn admit_retry(&self, id: &str, promise: Promise<R>) -> Result<Option<Sequence>, CallError> {
         let inner = &mut *lock(&self.inner);
         if !inner.accepts_calls {
@@ -223,8 +240,8 @@ impl<R> Gate<R> {
         }
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
         let Some(sequence) = sequence_of(log, id) else { return Ok(None) };
-        let receipt = receipt_for_retry(log, inner.last.as_ref(), sequence)?;
-        inner.callers.retries.push(Waiting { end: sequence + 1, receipt, request: promise });
+        let receipt = receipt_for_retry(log, inner.last_call_receipt.as_ref(), sequence)?;
+        inner.callers.retries.push(Waiting { for_sequence: sequence, receipt, request: promise });
         Ok(Some(sequence))
     }
 
@@ -238,11 +255,12 @@ impl<R> Gate<R> {
     ) -> Result<Pending<Vec<R>>, CallError> {
         let inner = &mut *lock(&self.inner);
         let count = inputs.len();
-        inner.check(count, arrived, self.processed())?;
-        let first = inner.publish(None, inputs.map(|input| message(input, caller)))?;
+        inner.check_may_publish(count, arrived, self.processed())?;
+        let first = inner.publish(inputs.map(|input| message(input, caller)))?;
         let (promise, pending) = promise(deadline);
         let target = Target::Batch { promise, so_far: Vec::with_capacity(count) };
-        inner.callers.push(first, inner.last.as_ref().expect("it was published"), target);
+        let last_receipt = inner.last_call_receipt.as_ref().expect("it was published");
+        inner.callers.push(first, last_receipt, target);
         Ok(pending)
     }
 
@@ -257,33 +275,34 @@ impl<R> Gate<R> {
         previous: &mut Receipt,
     ) -> Result<(), CallError> {
         let inner = &mut *lock(&self.inner);
-        // The mailbox is closed if this connection has ended, as when a newer one has replaced it. Check that
-        // under the lock. Otherwise the newer connection could look for the client's earlier calls just
-        // before these calls are logged, and would miss them.
+        // When the client reconnects, the new connection closes this mailbox, and then looks up which of the
+        // client's calls are logged. It would miss calls that are logged later. So a closed connection must
+        // publish nothing, and this check must happen under the lock.
         if mailbox.is_closed() {
             // On a connection, this error tells the client to connect again.
             return Err(CallError::Recovering);
         }
-        inner.check(inputs.len(), Some(arrived), self.processed())?;
-        // Only the first call says who has sent it: its `causation` has the client's id and the call's
-        // number. In the others, a special `version` means "the same client as in the previous entry".
+        inner.check_may_publish(inputs.len(), Some(arrived), self.processed())?;
+        // Only the first call names its client: `causation` is a text with the client's id and the call's
+        // `number`. The other calls are marked `SAME_CLIENT`, which refers to the previous entry's client.
         let calls = inputs.enumerate().map(|(index, input)| match index {
             0 => message(input, caller).causation(causation),
             _ => Message::new(input).version(SAME_CLIENT),
         });
-        let first = inner.publish(Some(previous), calls)?;
-        // `publish` has left the receipt of the last of these calls in `inner.last`.
-        previous.clone_from(inner.last.as_ref().expect("it was published"));
+        let first = inner.publish_after(Some(previous), calls)?;
+        previous.clone_from(inner.last_call_receipt.as_ref().expect("it was published"));
         inner.callers.push(first, previous, Target::Connection { mailbox: Arc::clone(mailbox), number });
         Ok(())
     }
 
-    /// Connects a client, in up to two steps. The first step has no `opening`: it makes `mailbox` the
-    /// client's only connection, and closes any earlier one. If the client needs a new session, a second step
-    /// passes `opening`, and logs that entry to open the session.
+    /// Connecting a client takes one or two steps, and this performs one of them:
     ///
-    /// Returns the receipt of the log's last entry. The collector answers `request` once it has seen that
-    /// entry.
+    /// 1. Without `opening`, it makes `mailbox` the client's only connection, and closes any earlier one.
+    /// 2. With `opening`, it logs the entry that opens a session. Only a client that needs a new session
+    ///    takes this step.
+    ///
+    /// Both steps return the receipt of the log's last entry. `request` is answered once the stages have
+    /// processed that entry.
     pub(crate) fn add_connection(
         &self,
         mailbox: &Arc<Mailbox<R>>,
@@ -312,7 +331,7 @@ impl<R> Gate<R> {
             // This error tells the caller to try to connect again, even if the service isn't recovering.
             return Err(CallError::Recovering);
         }
-        inner.check(1, Some(arrived), self.processed())?;
+        inner.check_may_publish(1, Some(arrived), self.processed())?;
         inner.publish_sessions(&[entry])
     }
 
@@ -335,8 +354,8 @@ fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
     }
 }
 
-/// Returns a receipt for a retry of the call at `sequence`. The receipt tells the retry if a disk failure
-/// loses that call. `last` is the receipt of the last call that was published.
+/// Returns a receipt that shows whether a disk failure loses the call at `sequence`. A retry needs this while
+/// it waits for that call's reply. `last` is the receipt of the last call that was published.
 fn receipt_for_retry(
     log: &mut Publisher,
     last: Option<&Receipt>,
@@ -357,27 +376,27 @@ fn publish_with_hash<'a>(
     id: &str,
     hash: u32,
     previous_time: &mut SystemTime,
-    call: impl Iterator<Item = Message<'a>> + Clone,
+    batch_of_one: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // The log reads consecutive events as one batch if they have the same time, and ids such as `a` and
-    // `a/1`. Two separate calls can have such ids, so give each call a different time from the previous one.
+    // The log treats consecutive events as one batch if their times are equal and their ids look like `a` and
+    // `a/1`. Two separate calls can have such ids too, so give this call a different time.
     let time = now_other_than(*previous_time);
-    let hashed_call = call.clone().map(|event| {
+    let hashed_call = batch_of_one.clone().map(|event| {
         // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,
         // which must hold the hash.
         let event = event.id(id).time(time);
-        // The hash goes into `version`, which the log ignores when it compares a retry with the first call.
-        // A leader of an earlier release adds no hash to a retry. If the hash were in the payload or a text
-        // field, which are compared, such a leader would refuse even an exact retry.
+        // The log ignores `version` when it compares a retry with the first call. In a field that the log
+        // compares, the hash would break retries: a leader that runs an earlier release adds no hash to a
+        // retry, so it would refuse even an exact retry.
         event.version(hash)
     });
     let receipt = log.try_publish_batch(hashed_call)?;
     if receipt.is_new() {
         *previous_time = time;
     } else {
-        // The log knows the id, and has skipped the call without comparing the input. `check_key` compares
-        // it, and fails if it differs from the first call's.
-        log.check_key(IdempotencyKey::new(id), call)?;
+        // The log knows the id, and has skipped the call without comparing the input. `check_key` fails if
+        // the input differs from that of the first call with this id.
+        log.check_key(IdempotencyKey::new(id), batch_of_one)?;
     }
     Ok(receipt)
 }

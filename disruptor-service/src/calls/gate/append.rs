@@ -19,7 +19,7 @@ use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
 
 /// Returns the encoded origin of each entry if the entries are messages from another service, which are
 /// logged as `Entry::Call`. Returns nothing if none of them is a message, and panics if only some are.
-fn encode_origins(entries: &[Entry<'_>]) -> Vec<String> {
+fn encode_message_origins(entries: &[Entry<'_>]) -> Vec<String> {
     let mut origins = Vec::new();
     for entry in entries {
         if let Entry::Call { origin, .. } = entry {
@@ -34,20 +34,15 @@ fn encode_origins(entries: &[Entry<'_>]) -> Vec<String> {
 }
 
 impl<R> Inner<R> {
-    /// Returns the sequence after the last entry that can change a state.
+    /// Returns the sequence after the last log entry that can change a stage's state.
     ///
     /// If a disk failure has lost that entry, returns the sequence after all surviving entries, because any
     /// of them may be a change that the stages haven't handled yet.
     fn changes_end(&self) -> Sequence {
-        // `last` is the receipt of the last call from a client, and `last_change` that of the last other
-        // change. `kept_end` is the sequence after a receipt's entry, or after the surviving entries if that
-        // one was lost.
-        let after_last_call = self.last.as_ref().map_or(0, kept_end);
+        let after_client_calls = self.last_call_receipt.as_ref().map_or(0, kept_end);
         let after_other_changes = self.last_change.as_ref().map_or(0, kept_end);
-        // A call that was lost may be gone from `last`: `take_lost_receipt` removes it, and keeps its
-        // `kept_end` in `end_before_loss`.
-        let for_lost_call = self.end_before_loss;
-        after_last_call.max(after_other_changes).max(for_lost_call)
+        // Once `last_call_receipt` is lost and removed, `surviving_calls_end` stands in for it.
+        after_client_calls.max(after_other_changes).max(self.surviving_calls_end)
     }
 
     /// Fails with `Busy` while a backup keeps the entries of channels out of the log.
@@ -73,9 +68,9 @@ impl<R> Gate<R> {
     pub(crate) fn append(&self, entry: Entry<'_>, time: SystemTime) -> Result<Receipt, CallError> {
         let (kind, payload) = entry.encode();
         let mut message = message(&payload, entry.caller()).time(time);
-        if let Entry::Hashes(Record { scheduled: Some(hash), .. }) = entry {
-            // The hash of the scheduled and cancelled calls isn't in the payload. It goes into the event's
-            // field `version`, which older releases ignore.
+        if let Entry::Hashes(Record { schedule_hash: Some(hash), .. }) = entry {
+            // `hash` covers which calls the service has scheduled or cancelled. It isn't part of `payload`.
+            // Store it in the field `version`, which older releases ignore.
             message = message.version(hash);
         }
         if let Some(kind) = kind {
@@ -94,24 +89,25 @@ impl<R> Gate<R> {
         lock(&self.inner).changes_end()
     }
 
-    /// Writes scheduled calls, of which the first was due at `due`.
+    /// Writes calls that timers have scheduled. The first of them was due at the time `due`. Other calls that
+    /// arrived after `due` must wait until `calls` are processed or lost.
     ///
-    /// The calls were chosen when the stages had handled the entries below `next`. Fails with
-    /// [`CallError::Busy`] if the log has a later entry that can change a state, because that entry might
-    /// cancel the calls.
+    /// `calls` were chosen when the stages had handled the entries below `handled_end`. If the log has a
+    /// later entry that can change a state, that entry might cancel `calls`. This then fails with
+    /// [`CallError::Busy`].
     pub(crate) fn append_scheduled(
         &self,
         calls: &[OwnCall],
-        next: Sequence,
+        handled_end: Sequence,
         due: u64,
     ) -> Result<(), CallError> {
         let mut inner = lock(&self.inner);
-        if inner.changes_end() > next {
+        let has_unhandled_change = inner.changes_end() > handled_end;
+        if has_unhandled_change {
             return Err(CallError::Busy);
         }
         let receipt = inner.publish_own(calls)?;
-        // With this field, `is_overtaking` makes other calls wait until these are processed or lost.
-        inner.scheduled = Some(Scheduled { due, receipt });
+        inner.scheduled_in_flight = Some(Scheduled { due, receipt });
         Ok(())
     }
 
@@ -127,16 +123,14 @@ impl<R> Gate<R> {
         // A service that is stopping accepts no calls, and fires no more timers either. Follow-up calls then
         // don't wait for scheduled calls, which would never be written.
         let fires_timers = inner.accepts_calls;
-        // Scheduled calls that were due by the time `arrived` go first.
-        if fires_timers && inner.is_overtaking(Some(arrived), self.processed()) {
+        if fires_timers && inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
         }
         inner.publish_own(calls)
     }
 
-    /// Writes entries of channels. Either all of them are messages from another service, or none is. An entry
-    /// that isn't a message records a channel's progress, such as how many messages its receiver has
-    /// committed. Fails with `Busy` while a backup keeps the entries of channels out of the log.
+    /// Writes a batch of channel entries: either messages from another service, or records of a channel's
+    /// progress, but never both. Fails with `Busy` while a backup keeps channel entries out of the log.
     ///
     /// Unlike clients' calls, these entries are accepted while a channel is full, because services that send
     /// to each other could otherwise deadlock.
@@ -146,15 +140,13 @@ impl<R> Gate<R> {
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
-        let origins = encode_origins(entries);
-        // Only messages have an origin, so `origins` is empty for other entries.
+        // Only messages have an origin, which says where in its channel the message belongs.
+        let origins = encode_message_origins(entries);
         let are_messages = !origins.is_empty();
-        let events = encoded.iter().enumerate().map(|(index, (kind, payload))| {
-            let event = message(payload, entries[index].caller()).kind(kind.unwrap_or_default());
-            match origins.get(index) {
-                Some(origin) => event.causation(origin),
-                None => event,
-            }
+        let events = entries.iter().enumerate().map(|(index, entry)| {
+            let (kind, payload) = &encoded[index];
+            let event = message(payload, entry.caller()).kind(kind.unwrap_or_default());
+            if are_messages { event.causation(&origins[index]) } else { event }
         });
         let inner = &mut *lock(&self.inner);
         if are_messages {
@@ -176,23 +168,22 @@ impl<R> Gate<R> {
             return Err(CallError::Closed);
         }
         inner.check_channels_not_held()?;
-        // Scheduled calls that were due by the time `arrived` go first.
-        if inner.is_overtaking(Some(arrived), self.processed()) {
+        if inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
         }
         Ok(())
     }
 
     /// Writes the entries that close sessions. They are exempt from the limit on calls in flight, because
-    /// busy clients could otherwise delay them forever.
+    /// busy clients could otherwise delay them forever. Fails with `Busy` if they must wait for a scheduled
+    /// call that was due at the time `arrived`.
     pub(crate) fn close_sessions(
         &self,
         closes: &[(SessionEntry, Option<Caller>)],
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let inner = &mut *lock(&self.inner);
-        // Scheduled calls that were due by the time `arrived` go first.
-        if inner.is_overtaking(Some(arrived), self.processed()) {
+        if inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
         }
         let mut entries = Vec::new();
@@ -227,10 +218,10 @@ mod tests {
         let log = options.open(scratch.path()).expect("opened");
         let gate = Gate::<()>::new();
         gate.connect(&log, NEVER);
-        gate.accept_calls(true);
+        gate.start_accepting_calls();
         let call = || {
             drop(gate.admit(b"call", None, None, Deadline::At(None)).expect("admitted"));
-            let receipt = lock(&gate.inner).last.clone();
+            let receipt = lock(&gate.inner).last_call_receipt.clone();
             receipt.expect("it was published").wait()
         };
         call().expect("committed");
@@ -238,7 +229,7 @@ mod tests {
         call().expect_err("it is lost");
         mend(scratch.path());
         assert_eq!(gate.changes_end(), 1);
-        assert!(gate.tend_callers());
+        assert!(gate.start_timeouts_and_check_for_loss());
         assert_eq!(gate.changes_end(), 1);
     }
 }

@@ -15,11 +15,11 @@
 //! *run* of the service starts with a recovery, and ends with a failure or a stop.
 //!
 //! The supervisor opens the gate in two steps once its run is live: [`Gate::connect`] for the service's own
-//! entries, and [`Gate::accept_calls`] for clients. It closes the gate in the opposite order.
+//! entries, and [`Gate::start_accepting_calls`] for clients. It closes the gate in the opposite order.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `admit` | the calls and connections of clients. `Inner::check` has the checks for every call |
+//! | `admit` | the calls and connections of clients. `Inner::check_may_publish` checks every call |
 //! | `append` | the service's own entries and calls, and the entries of channels |
 
 mod admit;
@@ -65,29 +65,31 @@ struct Inner<R> {
     log: Option<Publisher>,
     accepts_calls: bool,
     /// The receipt of the last call that was published.
-    last: Option<Receipt>,
+    last_call_receipt: Option<Receipt>,
     /// The receipt of the entry for which the last new connection has waited.
-    fence: Option<Receipt>,
+    last_connect: Option<Receipt>,
     /// True if the log has refused the last attempt to publish a call.
     is_log_full: bool,
     /// The time of the last call that was published with the hash of its body.
-    hashed_at: SystemTime,
+    last_hashed_call_time: SystemTime,
     /// The receipt of the last entry that can change a state, such as the service's own call, a tick, or that
-    /// of a session. Clients' calls are in `last` instead.
+    /// of a session. Clients' calls are in `last_call_receipt` instead.
     last_change: Option<Receipt>,
-    /// The [`kept_end`] of the last lost receipt that was removed from `last`.
-    end_before_loss: Sequence,
+    /// Where the surviving calls end after a disk failure. It stands in for a lost `last_call_receipt` that
+    /// was removed, and holds that receipt's [`kept_end`].
+    surviving_calls_end: Sequence,
     /// When the first scheduled call is due, as far as the collector has seen.
-    call_due: u64,
-    /// The last scheduled calls that were published, until they are processed or lost.
-    scheduled: Option<Scheduled>,
+    first_scheduled_due: u64,
+    /// The last scheduled calls that were published. Until they are processed or lost, they hold back the
+    /// calls that arrived after they were due.
+    scheduled_in_flight: Option<Scheduled>,
     max_in_flight: usize,
     /// What clients get while a channel is full.
-    refusal: Option<CallError>,
+    full_channel_error: Option<CallError>,
     /// Until then, a backup lets no entry of a channel into the log.
     channels_held_until: Option<Instant>,
     callers: Callers<R>,
-    /// The callers that a collector has left behind.
+    /// The callers that a collector took from `callers`, and never answered.
     abandoned: Callers<R>,
     /// Each client's only connection that may publish.
     connections: HashMap<u128, Arc<Mailbox<R>>>,
@@ -112,7 +114,10 @@ fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
 /// sequence after the entries that the log has kept.
 fn kept_end(receipt: &Receipt) -> Sequence {
     let end = receipt.sequence() + 1;
-    receipt.lost_from().map_or(end, |first_lost| first_lost.min(end))
+    match receipt.lost_from() {
+        Some(first_lost) if first_lost < end => first_lost,
+        _ => end,
+    }
 }
 
 /// Converts a call's arrival to the system clock, which due times use. `None` means now.
@@ -127,60 +132,60 @@ impl<R> Inner<R> {
     /// Publishes entries that open or close sessions.
     fn publish_sessions(&mut self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
         let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
-        let messages = (entries.iter().zip(&encoded))
-            .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
+        let messages = entries.iter().zip(&encoded).map(|(entry, (kind, payload))| {
+            let event = message(payload, entry.caller());
+            event.kind(kind.unwrap_or_default())
+        });
         let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
-        // `note_room` records whether the log was full, and passes the result on.
-        let receipt = self.note_room(published)?;
-        // Handling these entries may cancel a scheduled call. So `append_scheduled` must know of them, which
-        // it does through `last_change`.
+        let receipt = self.note_if_full(published)?;
+        // A stage that handles these entries may cancel a scheduled call. So `append_scheduled` checks
+        // `last_change`, and writes nothing until the stages have handled these entries.
         self.last_change = Some(receipt.clone());
         Ok(receipt)
     }
 
-    /// Whether a call would overtake a scheduled call that was already due at the time `arrived`, and so
-    /// must wait. `None` means that the call has arrived just now.
+    /// Whether a new call must wait, because an unfinished scheduled call was already due when the new call
+    /// arrived. `arrived` is `None` for "just now". The stages have processed the entries below `processed`.
     #[inline]
-    fn is_overtaking(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
+    fn must_wait_for_scheduled(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
         self.forget_finished_scheduled(processed);
-        let first_due = self.first_due();
-        first_due != NEVER && first_due <= arrival_nanos(arrived)
+        let due = self.first_unfinished_due();
+        due != NEVER && due <= arrival_nanos(arrived)
     }
 
     /// Forgets the published scheduled calls once they are processed or lost.
     #[inline]
     fn forget_finished_scheduled(&mut self, processed: Sequence) {
-        self.scheduled.take_if(|calls| calls.receipt.sequence() < processed || calls.receipt.is_lost());
+        self.scheduled_in_flight
+            .take_if(|calls| calls.receipt.sequence() < processed || calls.receipt.is_lost());
     }
 
     /// Returns when the first unfinished scheduled call is due, or `NEVER` if there is none.
     #[inline]
-    fn first_due(&self) -> u64 {
-        match &self.scheduled {
-            // Other calls must still wait for scheduled calls that are published but not yet processed.
-            Some(published) => self.call_due.min(published.due),
-            None => self.call_due,
+    fn first_unfinished_due(&self) -> u64 {
+        match &self.scheduled_in_flight {
+            Some(in_flight) => self.first_scheduled_due.min(in_flight.due),
+            None => self.first_scheduled_due,
         }
     }
 
-    /// Returns whether a disk failure has lost the entry of the last call (`last`), or the entry for which
-    /// the last new connection has waited (`fence`). Removes the first such receipt, so that each loss is
-    /// reported only once.
+    /// Returns true if a disk failure has lost the entry of `last_call_receipt` or of `last_connect`. Removes
+    /// that receipt, so that each loss is reported only once.
     fn take_lost_receipt(&mut self) -> bool {
-        if let Some(lost_call) = self.last.take_if(|last| last.is_lost()) {
-            // `changes_end` needs the sequence after the last call that the log has kept, and normally gets
-            // it from `last`. Save that sequence, because `last` is now empty.
-            self.end_before_loss = kept_end(&lost_call);
+        let lost_call = self.last_call_receipt.take_if(|receipt| receipt.is_lost());
+        if let Some(receipt) = lost_call {
+            // `changes_end` still needs to know how far the calls reach that weren't lost.
+            self.surviving_calls_end = kept_end(&receipt);
             return true;
         }
-        let lost_for_connection = self.fence.take_if(|fence| fence.is_lost());
-        lost_for_connection.is_some()
+        let lost_connect = self.last_connect.take_if(|receipt| receipt.is_lost());
+        lost_connect.is_some()
     }
 
     /// Passes on the result of publishing, and remembers whether the log was full. If it was, refused callers
     /// retry after `FULL_LOG_RETRY_INTERVAL`, because nothing tells them when the log has room.
     #[inline]
-    fn note_room<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
+    fn note_if_full<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
         self.is_log_full = matches!(published, Err(PublishError::Full));
         Ok(published?)
     }
@@ -191,16 +196,16 @@ impl<R> Gate<R> {
         let inner = Inner {
             log: None,
             accepts_calls: false,
-            last: None,
-            fence: None,
+            last_call_receipt: None,
+            last_connect: None,
             is_log_full: false,
-            hashed_at: SystemTime::UNIX_EPOCH,
+            last_hashed_call_time: SystemTime::UNIX_EPOCH,
             last_change: None,
-            end_before_loss: 0,
-            call_due: NEVER,
-            scheduled: None,
+            surviving_calls_end: 0,
+            first_scheduled_due: NEVER,
+            scheduled_in_flight: None,
             max_in_flight: 0,
-            refusal: None,
+            full_channel_error: None,
             channels_held_until: None,
             callers: Callers::new(),
             abandoned: Callers::new(),
@@ -233,40 +238,50 @@ impl<R> Gate<R> {
         self.changed.notify(usize::MAX);
     }
 
-    /// Connects the gate to the log, so that the service can write its own entries. Clients' calls also need
-    /// `accept_calls`. `call_due` is when the first scheduled call is due.
-    pub(crate) fn connect(&self, log: &Stream, call_due: u64) {
+    /// Connects the gate to the log, so that the service can write its own entries. Clients' calls are
+    /// still refused.
+    pub(crate) fn connect(&self, log: &Stream, first_scheduled_due: u64) {
         let mut inner = lock(&self.inner);
-        inner.call_due = call_due;
-        // The gate outlives a run, so forget the entries of the previous one.
-        inner.scheduled = None;
+        inner.first_scheduled_due = first_scheduled_due;
+        // The same gate is connected again after each recovery, so forget what it has published before.
+        inner.scheduled_in_flight = None;
         inner.last_change = None;
-        inner.end_before_loss = 0;
+        inner.surviving_calls_end = 0;
         inner.log = Some(log.publisher());
         // Limit the calls that are published but not yet processed to the capacity of the log's queue.
         inner.max_in_flight = log.ring_size();
     }
 
-    pub(crate) fn accept_calls(&self, accepts: bool) {
+    pub(crate) fn start_accepting_calls(&self) {
         let mut inner = lock(&self.inner);
-        assert!(!accepts || inner.log.is_some(), "only a connected gate accepts calls");
-        inner.accepts_calls = accepts;
+        assert!(inner.log.is_some(), "only a connected gate accepts calls");
+        inner.accepts_calls = true;
+    }
+
+    pub(crate) fn stop_accepting_calls(&self) {
+        lock(&self.inner).accepts_calls = false;
     }
 
     /// Makes clients' calls fail with this error. `None` admits their calls again. A change wakes the callers
     /// that are waiting to be admitted, so that they try again.
-    pub(crate) fn refuse_clients(&self, refusal: Option<CallError>) {
+    pub(crate) fn set_full_channel_error(&self, error: Option<CallError>) {
         let mut inner = lock(&self.inner);
-        if inner.refusal != refusal {
-            inner.refusal = refusal;
+        if inner.full_channel_error != error {
+            inner.full_channel_error = error;
             drop(inner);
             self.changed.notify(usize::MAX);
         }
     }
 
-    /// For a backup, keeps the entries of channels out of the log until this time. `None` admits them again.
-    pub(crate) fn hold_channels(&self, until: Option<Instant>) {
-        lock(&self.inner).channels_held_until = until;
+    /// For a backup, keeps the entries of channels out of the log until this time.
+    pub(crate) fn hold_channels(&self, until: Instant) {
+        lock(&self.inner).channels_held_until = Some(until);
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Admits the entries of channels to the log again.
+    pub(crate) fn release_channels(&self) {
+        lock(&self.inner).channels_held_until = None;
         self.changed.notify(usize::MAX);
     }
 
@@ -274,7 +289,7 @@ impl<R> Gate<R> {
     pub(crate) fn disconnect(&self) {
         let mut inner = lock(&self.inner);
         inner.log = None;
-        inner.last = None;
+        inner.last_call_receipt = None;
         inner.accepts_calls = false;
         for (_, mailbox) in inner.connections.drain() {
             mailbox.close();
@@ -287,11 +302,16 @@ impl<R> Gate<R> {
         lock(&self.inner).abandoned.append(callers);
     }
 
-    /// Fails all callers of a run that has ended. If the service has refused a call and skipped it,
-    /// `refused` is that call's sequence.
+    /// Fails all callers of a run that has ended.
+    pub(crate) fn interrupt_callers(&self, reason: &dyn std::fmt::Display) {
+        self.interrupt(reason, None);
+    }
+
+    /// Fails all waiting callers, after the service has stopped or failed. If the service has refused a call
+    /// and skipped it, `refused` is that call's sequence.
     pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let mut inner = lock(&self.inner);
-        // The collector took the abandoned callers earlier, so they come first in the order of sequences.
+        // Keep the callers in sequence order: those in `abandoned` are older than those in `inner.callers`.
         let mut callers = std::mem::replace(&mut inner.abandoned, Callers::new());
         callers.append(&mut inner.callers);
         drop(inner);
@@ -309,26 +329,24 @@ impl<R> Gate<R> {
         Changed { gate: Arc::clone(self), listener: self.changed.listen(), delay: None }
     }
 
-    /// Starts the timeouts of the latest calls, in case the collector is stuck and doesn't start them.
+    /// Starts the timeouts of the latest calls. The collector, which is the stage that answers callers,
+    /// normally does that, but it may be stuck.
     ///
     /// Returns true if a disk failure has lost an entry for which a caller or a new connection may be
     /// waiting. The collector must then run, so that it fails those callers.
-    pub(crate) fn tend_callers(&self) -> bool {
+    pub(crate) fn start_timeouts_and_check_for_loss(&self) -> bool {
         let mut inner = lock(&self.inner);
-        // Consecutive single calls share one *block*, which holds all their answers. Sealing the block starts
-        // their timeouts, unless a caller's wait has done so already.
-        inner.callers.seal();
+        inner.callers.close_block_and_start_timeouts();
         inner.take_lost_receipt()
     }
 
-    /// Moves all registered callers to the collector's list, and stores `call_due`, the due time of the first
-    /// scheduled call.
+    /// Moves all registered callers to `into`, and stores the time at which the first scheduled call is due.
     ///
-    /// Both happen in one step. So if a call schedules another, the gate knows the due time before the caller
-    /// gets its reply.
-    pub(crate) fn take_callers(&self, into: &mut Callers<R>, call_due: u64) {
+    /// Both happen under one lock. So if handling a call schedules another call, the gate knows the due time
+    /// before the first call's caller gets its reply.
+    pub(crate) fn take_callers(&self, into: &mut Callers<R>, first_scheduled_due: u64) {
         let mut inner = lock(&self.inner);
-        inner.call_due = call_due;
+        inner.first_scheduled_due = first_scheduled_due;
         into.append(&mut inner.callers);
     }
 }

@@ -6,6 +6,9 @@ use twox_hash::XxHash64;
 /// A JSON body that is nested more deeply is hashed as plain bytes.
 const MAX_DEPTH: usize = 128;
 
+/// The width of a body's hash.
+const HASH_BITS: u32 = 31;
+
 const BYTES_SEED: u64 = 0;
 const TOKEN_SEED: u64 = 1;
 
@@ -41,7 +44,7 @@ impl<'a> Body<'a> {
     pub(crate) fn hash(self) -> u32 {
         let json_hash = if self.is_json { hash_json(self.bytes) } else { None };
         let hash = json_hash.unwrap_or_else(|| XxHash64::oneshot(BYTES_SEED, self.bytes));
-        (hash >> 33) as u32
+        (hash >> (u64::BITS - HASH_BITS)) as u32
     }
 }
 
@@ -85,9 +88,9 @@ impl<'a> Scanner<'a> {
     fn value(&mut self, depth: usize) -> Option<u64> {
         if depth > MAX_DEPTH {
             None
-        } else if self.take(b'[') {
+        } else if self.consume_if(b'[') {
             self.array(depth)
-        } else if self.take(b'{') {
+        } else if self.consume_if(b'{') {
             self.object(depth)
         } else {
             Some(XxHash64::oneshot(TOKEN_SEED, self.token()?))
@@ -97,8 +100,8 @@ impl<'a> Scanner<'a> {
     /// Consumes an array after its opening bracket, and returns its hash.
     fn array(&mut self, depth: usize) -> Option<u64> {
         let mut hash = XxHash64::oneshot(TOKEN_SEED, b"[");
-        self.list(b']', |scanner| {
-            hash = add(hash, scanner.value(depth + 1)?);
+        self.consume_items(b']', |scanner| {
+            hash = extend_hash(hash, scanner.value(depth + 1)?);
             Some(())
         })?;
         Some(hash)
@@ -109,9 +112,9 @@ impl<'a> Scanner<'a> {
         // `members` is a stack that all open objects share. This object's members begin here, and are removed
         // again at the end.
         let first_member = self.members.len();
-        self.list(b'}', |scanner| {
+        self.consume_items(b'}', |scanner| {
             let key = scanner.key()?;
-            if !scanner.take(b':') {
+            if !scanner.consume_if(b':') {
                 return None;
             }
             let value = scanner.value(depth + 1)?;
@@ -121,18 +124,23 @@ impl<'a> Scanner<'a> {
         // Sort the members by their keys' hashes, so that their order doesn't matter. The sort is stable,
         // because the order does matter if a key occurs twice: a parser keeps the last value.
         self.members[first_member..].sort_by_key(|[key, _]| *key);
-        Some(self.members.drain(first_member..).flatten().fold(XxHash64::oneshot(TOKEN_SEED, b"{"), add))
+        let mut hash = XxHash64::oneshot(TOKEN_SEED, b"{");
+        for [key, value] in self.members.drain(first_member..) {
+            hash = extend_hash(hash, key);
+            hash = extend_hash(hash, value);
+        }
+        Some(hash)
     }
 
     /// Consumes items that are separated by commas, and then the closing bracket.
-    fn list(&mut self, close: u8, mut item: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
-        if self.take(close) {
+    fn consume_items(&mut self, close: u8, mut item: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
+        if self.consume_if(close) {
             return Some(());
         }
         loop {
             item(self)?;
-            if !self.take(b',') {
-                return if self.take(close) { Some(()) } else { None };
+            if !self.consume_if(b',') {
+                return if self.consume_if(close) { Some(()) } else { None };
             }
         }
     }
@@ -143,10 +151,8 @@ impl<'a> Scanner<'a> {
         let token = self.token()?;
         let text = token.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
         if text.contains(&b'\\') {
-            return Some(XxHash64::oneshot(
-                TOKEN_SEED,
-                serde_json::from_slice::<String>(token).ok()?.as_bytes(),
-            ));
+            let unescaped: String = serde_json::from_slice(token).ok()?;
+            return Some(XxHash64::oneshot(TOKEN_SEED, unescaped.as_bytes()));
         }
         Some(XxHash64::oneshot(TOKEN_SEED, text))
     }
@@ -165,7 +171,7 @@ impl<'a> Scanner<'a> {
     }
 
     /// Skips whitespace, and consumes this byte if it comes next.
-    fn take(&mut self, byte: u8) -> bool {
+    fn consume_if(&mut self, byte: u8) -> bool {
         self.rest = self.rest.trim_ascii_start();
         let Some(rest) = self.rest.strip_prefix(&[byte]) else { return false };
         self.rest = rest;
@@ -174,7 +180,7 @@ impl<'a> Scanner<'a> {
 }
 
 /// Returns a hash of `hash` followed by `part`. The order in which parts are added matters.
-fn add(hash: u64, part: u64) -> u64 {
+fn extend_hash(hash: u64, part: u64) -> u64 {
     XxHash64::oneshot(hash, &part.to_le_bytes())
 }
 

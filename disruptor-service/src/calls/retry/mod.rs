@@ -32,7 +32,7 @@ pub use repeats::RepeatedInput;
 pub(crate) use repeats::{Comparison, Repeat};
 
 /// Stands for a deadline that is too far away to compute.
-const NO_TIMEOUT: Duration = Duration::from_secs(1 << 30);
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(1 << 30);
 
 /// What a call claims to have sent before.
 pub(crate) struct Claim {
@@ -56,16 +56,22 @@ impl Claim {
             || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, first_input))
     }
 
-    /// Returns true if this call came over HTTP, and its body has the same hash as that of the first call.
+    /// Returns true if this call came over HTTP, and its body has the same hash as the body of the first call
+    /// with this id. `first_input` and `first_body_hash` are what the log has stored for that first call.
     fn has_same_body(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
         let Some(own_body) = &self.body else { return false };
         if let Some(hash) = first_body_hash {
             return body::has_hash(own_body, hash);
         }
-        // The first call has no hash, for example because an earlier release logged it. Its input is often
-        // the same JSON as its body, so hash the input instead. Make that guess only if this call has no
-        // valid input, because otherwise `matches` can compare the two inputs.
-        self.input.is_err() && body::has_hash(own_body, Body::json(first_input).hash())
+        // The first call has no hash, for example because an earlier release logged it.
+        if self.input.is_ok() {
+            // Don't guess the hash: `matches` can compare the two inputs.
+            return false;
+        }
+        // This call has no input to compare. But a logged input is often the same JSON as its request's body,
+        // so hash `first_input` as if it were the first call's body.
+        let guessed_hash = Body::json(first_input).hash();
+        body::has_hash(own_body, guessed_hash)
     }
 
     /// Returns true if the first call and this one name different callers. A missing caller is no mismatch,
@@ -74,7 +80,8 @@ impl Claim {
         first_caller.zip(self.caller.as_ref()).is_some_and(|(first, own)| first != own.as_str())
     }
 
-    /// Waits until the first call's entry is committed, and fails unless this call repeats the first call.
+    /// Checks that this call repeats the first call with its id, which the log has at `self.sequence`. Waits
+    /// up to `timeout` for that entry to be committed.
     fn verify(&self, log: &Stream, timeout: Duration) -> Result<(), CallError> {
         let sequence = self.sequence;
         let mut consumer = log.consumer(Start::At(sequence));
@@ -90,14 +97,15 @@ impl Claim {
         if entry.sequence != sequence || entry.id() != Some(&self.id) {
             return Err(CallError::interrupted("the log has lost the first call with this id"));
         }
-        // The entry stores the caller as its key, and the hash of the body as its version.
-        if self.has_other_caller(entry.key()) {
+        let first_caller = entry.key();
+        if self.has_other_caller(first_caller) {
             return Err(CallError::IdReused { sequence });
         }
-        if self.matches(entry.payload(), entry.version()) {
+        let first_body_hash = entry.version();
+        if self.matches(entry.payload(), first_body_hash) {
             return Ok(());
         }
-        // This call is no retry. Report the reused id, unless the call has no valid input anyway.
+        // This call differs from the first call. If its input is invalid too, report only that.
         match &self.input {
             Ok(_) => Err(CallError::IdReused { sequence }),
             Err(reason) => Err(CallError::Invalid { reason: reason.clone() }),
@@ -109,34 +117,34 @@ impl Claim {
 pub(crate) struct Sent<R> {
     pub(crate) pending: Pending<R>,
     /// Present if the reply is that of an earlier call, which may turn out to be a different one.
-    pub(crate) doubt: Option<Box<Doubt>>,
+    pub(crate) unverified: Option<Box<UnverifiedClaim>>,
 }
 
 /// A claim, and what is needed to verify it.
-pub(crate) struct Doubt {
+pub(crate) struct UnverifiedClaim {
     pub(crate) claim: Claim,
     pub(crate) log: Stream,
     pub(crate) reader: Arc<Reader>,
     pub(crate) deadline: Option<Instant>,
 }
 
-impl Doubt {
-    /// Verifies the claim on the thread that reads the log for async callers, because reading it here would
-    /// block the task. The first call must have an outcome already.
+impl UnverifiedClaim {
+    /// Checks that this call really repeats the first call with its id, which must have an outcome already.
+    /// The check reads the log, which would block the async task, so it runs as a job on `reader`'s thread.
     async fn verify_in_background(self: Box<Self>) -> Result<(), CallError> {
         let (promise, verification) = promise(self.deadline);
-        let doubt = Arc::<Self>::from(self);
-        // The job holds only a weak reference. So if the caller gives up, its input is freed at once, and the
-        // job does nothing.
-        let weak = Arc::downgrade(&doubt);
-        doubt.reader.run(move || {
-            let Some(doubt) = weak.upgrade() else { return };
+        let unverified = Arc::<Self>::from(self);
+        // The job holds only a weak reference. So if this future is dropped, the claim and its input are
+        // freed at once, and the job does nothing.
+        let weak = Arc::downgrade(&unverified);
+        unverified.reader.run(move || {
+            let Some(unverified) = weak.upgrade() else { return };
             // The first call has an outcome, so its entry is committed, and `verify` needn't wait.
-            let verified = doubt.claim.verify(&doubt.log, Duration::ZERO);
-            drop(doubt);
+            let verdict = unverified.claim.verify(&unverified.log, Duration::ZERO);
+            drop(unverified);
             // A promise is made for replies, so it needs an `Answer`. Here only success or failure matters.
             let unused_sequence = -1;
-            promise.complete(verified.map(|()| Answer::new(unused_sequence, ())));
+            promise.complete(verdict.map(|()| Answer::new(unused_sequence, ())));
         });
         verification.await?;
         Ok(())
@@ -147,13 +155,13 @@ impl<R> Sent<R> {
     /// Returns the pending reply. If the call claims to be a retry, this first verifies the claim, and blocks
     /// until the first call's entry is committed or the deadline has passed.
     #[inline]
-    pub(crate) fn verified(self) -> Result<Pending<R>, CallError> {
-        if let Some(doubt) = self.doubt {
-            let timeout = match doubt.deadline {
-                Some(deadline) => deadline.saturating_duration_since(Instant::now()).min(NO_TIMEOUT),
-                None => NO_TIMEOUT,
+    pub(crate) fn into_verified_pending(self) -> Result<Pending<R>, CallError> {
+        if let Some(unverified) = self.unverified {
+            let timeout = match unverified.deadline {
+                Some(deadline) => deadline.saturating_duration_since(Instant::now()).min(LONGEST_TIMEOUT),
+                None => LONGEST_TIMEOUT,
             };
-            doubt.claim.verify(&doubt.log, timeout)?;
+            unverified.claim.verify(&unverified.log, timeout)?;
         }
         Ok(self.pending)
     }
@@ -161,14 +169,14 @@ impl<R> Sent<R> {
     /// Waits for the reply. If the call claims to be a retry, this then verifies the claim.
     pub(crate) async fn answer(self) -> Result<Answer<R>, CallError> {
         let outcome = self.pending.await;
-        let Some(doubt) = self.doubt else { return outcome };
+        let Some(unverified) = self.unverified else { return outcome };
         // A reply, `Skipped` and `ReplyUnavailable` tell what became of the first call with this id. The
         // caller may see them only if this call really repeats that call. Other errors, such as a timeout,
         // are returned without that check.
         let is_from_first_call =
             matches!(outcome, Ok(_) | Err(CallError::Skipped { .. } | CallError::ReplyUnavailable { .. }));
         if is_from_first_call {
-            doubt.verify_in_background().await?;
+            unverified.verify_in_background().await?;
         }
         outcome
     }

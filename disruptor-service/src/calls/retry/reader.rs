@@ -6,7 +6,7 @@ use std::thread;
 
 use disruptor_pipeline::__private::background;
 
-use crate::base::sync::{catch, lock};
+use crate::base::sync::{catch_panic, lock};
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -42,16 +42,17 @@ impl Reader {
         while let Some(job) = self.next() {
             // Catch a panic, so that the other jobs still run. The job's caller gets an error, because the
             // panic drops the promise through which the job would have sent its result.
-            drop(catch(job));
+            drop(catch_panic(job));
         }
     }
 
-    /// Takes the next job. If there is none, it records under the same lock that the thread ends, so that a
-    /// later job starts a new thread.
+    /// Takes the next job for the reader's thread, which ends when it gets `None`.
     fn next(&self) -> Option<Job> {
         let mut jobs = lock(&self.0);
         let job = jobs.as_mut()?.pop_front();
         if job.is_none() {
+            // Remove the queue before releasing the lock. The next `run` then finds no queue, and starts a
+            // new thread.
             *jobs = None;
         }
         job

@@ -69,8 +69,8 @@ struct Completion<F: Fn()> {
 }
 
 impl<F: Fn()> Completion<F> {
-    /// Runs `compare` and stores its result, unless nobody waits for it any more. `self` is then dropped,
-    /// which calls `on_done`.
+    /// Runs `compare` and stores its result, unless nobody waits for the result any more. The waiter is told
+    /// by the `Drop` of `self`, which runs when this returns.
     fn complete(self, compare: impl FnOnce() -> Compared) {
         if let Some(result) = self.result.upgrade() {
             result.get_or_init(compare);
@@ -81,8 +81,9 @@ impl<F: Fn()> Completion<F> {
 impl<F: Fn()> Drop for Completion<F> {
     fn drop(&mut self) {
         if let Some(result) = self.result.upgrade() {
-            // There is no result yet only if the job has panicked or has never run. `Recovering` is used
-            // because it makes the client retry, even though the service may not be recovering.
+            // The result is missing only if the comparison has panicked or has never run. Fail with
+            // `Recovering` then, even if the service isn't recovering, because that error makes the client
+            // retry.
             result.get_or_init(|| Err(CallError::Recovering));
             (self.on_done)();
         }
@@ -93,8 +94,8 @@ impl<F: Fn()> Drop for Completion<F> {
 pub(crate) struct Comparison(Arc<OnceLock<Compared>>);
 
 impl Comparison {
-    /// Starts to compare the repeats, which must be in the order of the log, with their entries. It returns
-    /// at once, and `on_done` is called when the [result](Self::result) is ready.
+    /// Starts to compare each repeated call with its entry in the log. `repeats` must be sorted by sequence.
+    /// This returns at once, and `on_done` is called when the [result](Self::result) is ready.
     pub(crate) fn start<D: Declaration>(
         reader: &Arc<Reader>,
         log: Stream,
@@ -113,9 +114,11 @@ impl Comparison {
     }
 }
 
-/// Returns the repeats that differ from their entries, or whose entries retention has removed. Fails if the
-/// log can't be read. That ends the connection, so the client asks again, perhaps on a server with a better
-/// disk.
+/// Compares each call that a client has sent again with its entry in the log. Returns a mismatch if the
+/// inputs differ, or if retention has removed the entry.
+///
+/// Fails if the log can't be read. The error ends the connection, so the client asks again, perhaps on a
+/// server with a better disk.
 fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Mismatch>, CallError> {
     let mut mismatches = Vec::new();
     let Some(first) = repeats.first() else { return Ok(mismatches) };

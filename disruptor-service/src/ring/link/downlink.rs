@@ -17,7 +17,7 @@ use std::time::Duration;
 use disruptor_journal::Sequence;
 
 use super::message::{self, Down, QueryError, Status, Up};
-use super::socket::is_readable;
+use super::socket::wait_until_readable;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::Identity;
 use crate::base::relaxed::Flag;
@@ -54,9 +54,10 @@ impl Peers for Links {
         }
     }
 
-    fn share(&self, identity: &Identity) {
-        // A send error closes the connection, and the link's thread then ends the run.
+    /// Sends an entry's caller and session to every stage process.
+    fn send_identity(&self, identity: &Identity) {
         for link in &self.0 {
+            // Ignore a send error. It closes the connection, and the link's thread then ends the run.
             drop(link.send(&Down::Identity(identity.clone()), &[]));
         }
     }
@@ -85,14 +86,13 @@ pub(crate) struct Link {
     /// `None` once the link is closed.
     queries: Mutex<Option<Queries>>,
     pub(crate) is_ready: Flag,
-    /// True once a message couldn't be sent.
-    is_broken: Flag,
+    has_send_failed: Flag,
 }
 
 #[derive(Default)]
 struct Queries {
     last_id: u64,
-    open: HashMap<u64, Complete>,
+    unanswered: HashMap<u64, Complete>,
 }
 
 #[derive(Default)]
@@ -100,11 +100,11 @@ struct Inbox {
     /// The start of a frame that hasn't arrived completely.
     bytes: Vec<u8>,
     /// The chunks of each worker's state that have arrived.
-    states: HashMap<usize, Vec<u8>>,
+    state_chunks: HashMap<usize, Vec<u8>>,
 }
 
 /// Returns the failure of a run that has lost a process.
-pub(crate) fn lost(link: &Link, reason: &dyn Display) -> Failure {
+pub(crate) fn process_gone(link: &Link, reason: &dyn Display) -> Failure {
     Failure::new(FailureKind::Process, format!("the process that runs `{}` is gone ({reason})", link.names))
 }
 
@@ -114,9 +114,13 @@ pub(crate) fn status(ports: &Ports) -> Status {
         leads: ports.signals.leads.get(),
         is_live: ports.is_live.get(),
         is_stopping: ports.is_stopping.get(),
-        is_aside: ports.side_run.is_aside(),
+        is_aside: ports.is_side_run(),
         has_side_run: ports.has_side_run.get(),
-        effects: ports.effects.iter().map(|it| (it.next(), it.is_unknown_to_leader.get())).collect(),
+        effects: ports
+            .effects
+            .iter()
+            .map(|port| (port.position(), port.is_unknown_to_leader.get()))
+            .collect(),
     }
 }
 
@@ -125,18 +129,17 @@ pub(crate) fn status(ports: &Ports) -> Status {
 fn advance_effect(ports: &Ports, effect: usize, next: Sequence, follow_ups: Vec<FollowUpCall>) {
     let port = &ports.effects[effect];
     let has_follow_ups = !follow_ups.is_empty();
-    if next <= port.next() && !has_follow_ups {
+    if next <= port.position() && !has_follow_ups {
         return;
     }
-    // This also moves the effect's position towards `next`, as far as the queued calls allow.
-    port.update_outbox(next, |outbox| outbox.calls.extend(follow_ups));
+    port.queue_and_advance(follow_ups, next);
     if has_follow_ups {
         ports.signals.supervisor.wake();
     }
     // Only the leader writes the position to disk. A standby receives it through replication.
-    if let Some(position) = &port.position
+    if let Some(stored_position) = &port.stored_position
         && ports.signals.leads.get()
-        && let Err(error) = position.write()
+        && let Err(error) = stored_position.write()
     {
         ports.fail(Failure::storage(error));
     }
@@ -152,7 +155,7 @@ impl Link {
             inbox: Mutex::default(),
             queries: Mutex::new(Some(Queries::default())),
             is_ready: Flag::default(),
-            is_broken: Flag::default(),
+            has_send_failed: Flag::default(),
         }
     }
 
@@ -161,7 +164,7 @@ impl Link {
         let _writing = lock(&self.writing);
         let written = message::write(&self.stream, message, payload);
         if written.is_err() {
-            self.is_broken.set(true);
+            self.has_send_failed.set(true);
             drop(self.stream.shutdown(Shutdown::Both));
         }
         written
@@ -174,21 +177,20 @@ impl Link {
             let mut queries = lock(&self.queries);
             let Some(queries) = queries.as_mut() else { return };
             queries.last_id += 1;
-            queries.open.insert(queries.last_id, complete);
+            queries.unanswered.insert(queries.last_id, complete);
             queries.last_id
         };
         // Ignore a send error. It closes the connection, and the link's thread then ends the run.
         drop(self.send(&Down::Ask { id, worker, name: name.to_owned() }, query));
     }
 
-    /// The link's thread. It sends the run's status, and adds the messages that arrive to the ports. It
-    /// returns when either process closes the connection.
+    /// The link's thread. It sends the run's status to the stage process, and updates `ports` with that
+    /// process's messages. It returns when either process closes the connection.
     pub(crate) fn run(&self, ports: &Ports) {
         let mut sent = Status::default();
         loop {
-            let next_check = self.report_status(ports, &mut sent);
-            // Wait until a message arrives, or until it is time to check the status again.
-            is_readable(&self.stream, next_check);
+            let until_next_report = self.report_status(ports, &mut sent);
+            wait_until_readable(&self.stream, until_next_report);
             if self.receive_or_end(ports).is_break() {
                 return;
             }
@@ -199,24 +201,25 @@ impl Link {
     /// Returns how soon to call this again, or `None` if the status can't change any more.
     fn report_status(&self, ports: &Ports, sent: &mut Status) -> Option<Duration> {
         // Once the replica is live, its status stays the same until the run ends.
-        if sent.is_live {
-            return None;
+        let is_final = |status: &Status| status.is_live;
+        if !is_final(sent) {
+            self.send_changed_status(ports, sent);
         }
-        self.send_changed_status(ports, sent);
-        if sent.is_live { None } else { Some(STATUS_INTERVAL) }
+        if is_final(sent) { None } else { Some(STATUS_INTERVAL) }
     }
 
-    /// Adds the messages that have arrived to the ports. If the connection is closed or can't be read, this
-    /// reports the process as gone, and returns `Break`.
+    /// Updates `ports` with the messages that have arrived. If the connection is closed or can't be read,
+    /// this reports the stage process as gone, and returns `Break`.
     fn receive_or_end(&self, ports: &Ports) -> ControlFlow<()> {
         let mut inbox = lock(&self.inbox);
-        // Poll under the lock, because another thread may have read the bytes that ended the caller's wait.
-        let was_readable = is_readable(&self.stream, Some(Duration::ZERO));
-        match self.read(&mut inbox, ports) {
+        // The caller has just waited for the socket to become readable, but another thread may have read
+        // those bytes since. So check again, while holding the lock.
+        let was_readable = wait_until_readable(&self.stream, Some(Duration::ZERO));
+        match self.read_and_handle(&mut inbox, ports) {
             // A socket that is readable but returns no bytes has been closed.
-            Ok(0) if was_readable => self.fail(ports, &"its connection was closed"),
+            Ok(0) if was_readable => self.report_gone(ports, &"its connection was closed"),
             Ok(_) => return ControlFlow::Continue(()),
-            Err(error) => self.fail(ports, &error),
+            Err(error) => self.report_gone(ports, &error),
         }
         ControlFlow::Break(())
     }
@@ -231,21 +234,21 @@ impl Link {
         }
     }
 
-    /// Adds all messages that have arrived to the ports, without waiting for more. Fails the run if the
+    /// Updates `ports` with the messages that have arrived, without waiting for more. Fails the run if the
     /// socket can't be read, or if an earlier send has failed.
     fn receive(&self, ports: &Ports) {
-        match self.read(&mut lock(&self.inbox), ports) {
-            // The link is broken once a send has failed, for example because the socket stayed full.
-            Ok(_) if self.is_broken.get() => self.fail(ports, &"it doesn't read its messages"),
+        match self.read_and_handle(&mut lock(&self.inbox), ports) {
+            // A send fails, for example, if the socket stays full.
+            Ok(_) if self.has_send_failed.get() => self.report_gone(ports, &"it doesn't read its messages"),
             Ok(_) => {}
-            Err(error) => self.fail(ports, &error),
+            Err(error) => self.report_gone(ports, &error),
         }
     }
 
     /// Fails the run because this process is gone, unless the run is ending anyway.
-    fn fail(&self, ports: &Ports, reason: &dyn Display) {
+    fn report_gone(&self, ports: &Ports, reason: &dyn Display) {
         if !ports.is_stopping.get() {
-            ports.fail(lost(self, reason));
+            ports.fail(process_gone(self, reason));
         }
     }
 
@@ -259,7 +262,7 @@ impl Link {
 
     /// Reads the bytes that are in the socket, handles each complete message, and returns the number of bytes
     /// read.
-    fn read(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<usize> {
+    fn read_and_handle(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<usize> {
         let bytes_read = self.append_available(&mut inbox.bytes)?;
         self.handle_complete_messages(inbox, ports)?;
         Ok(bytes_read)
@@ -282,12 +285,12 @@ impl Link {
     /// Handles each complete message in the inbox, and removes it. A message that can't be decoded is an
     /// error, but the later ones are still handled.
     fn handle_complete_messages(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<()> {
-        let Inbox { bytes, states } = inbox;
+        let Inbox { bytes, state_chunks } = inbox;
         let mut rest = &bytes[..];
         let mut result = Ok(());
-        while let Some((message, payload)) = message::take(&mut rest) {
-            match serde_json::from_slice(message) {
-                Ok(message) => self.handle(message, payload, states, ports),
+        while let Some((json, payload)) = message::take(&mut rest) {
+            match serde_json::from_slice(json) {
+                Ok(message) => self.handle(message, payload, state_chunks, ports),
                 Err(error) => result = Err(error.into()),
             }
         }
@@ -296,8 +299,8 @@ impl Link {
         result
     }
 
-    /// Applies a stage process's message to the ports. `states` collects the chunks of each worker's state.
-    fn handle(&self, message: Up, payload: &[u8], states: &mut HashMap<usize, Vec<u8>>, ports: &Ports) {
+    /// Applies a stage process's message to the ports.
+    fn handle(&self, message: Up, payload: &[u8], state_chunks: &mut HashMap<usize, Vec<u8>>, ports: &Ports) {
         match message {
             Up::Ready => {
                 self.is_ready.set(true);
@@ -306,7 +309,7 @@ impl Link {
             Up::Failed(failure) => ports.fail(failure),
             Up::Outputs { worker } => lock(&ports.workers[worker].outputs).extend_from_slice(payload),
             Up::Timers { worker, due, first_timer, count } => {
-                ports.workers[worker].first_timer.set(first_timer);
+                ports.workers[worker].first_call_timer.set(first_timer);
                 ports.set_timers(worker, due, count);
             }
             // The worker lists its scheduled calls that are due, for the supervisor to log.
@@ -317,19 +320,22 @@ impl Link {
             Up::Warning(warning) => ports.warn(warning),
             Up::Position { effect, next, follow_ups } => advance_effect(ports, effect, next, follow_ups),
             Up::EffectError { effect, failure } => *lock(&ports.effects[effect].error) = Some(failure),
-            Up::StateChunk { worker } => states.entry(worker).or_default().extend_from_slice(payload),
+            Up::StateChunk { worker } => state_chunks.entry(worker).or_default().extend_from_slice(payload),
             // A worker has sent all chunks of its state for a snapshot, or couldn't encode the state.
             Up::State { worker, pause, error } => {
-                let bytes = states.remove(&worker).unwrap_or_default();
+                let bytes = state_chunks.remove(&worker).unwrap_or_default();
                 // The snapshot's thread calls this closure to get the encoded state. The stage process has
                 // encoded it already.
-                let frozen = Box::new(|| error.map_or(Ok(bytes), Err));
-                ports.contribute(Part::State(FrozenState { worker, frozen, pause }));
+                let encode = Box::new(|| error.map_or(Ok(bytes), Err));
+                ports.send_snapshot_part(Part::State(FrozenState { worker, encode, pause }));
             }
-            // The effect's part of a snapshot, which says that it has seen every call before the snapshot.
-            Up::Effect { effect, is_in_batch } => ports.contribute(Part::Effect { effect, is_in_batch }),
+            // A snapshot is in progress, and this effect has seen every call before it.
+            Up::Effect { effect, is_in_batch } => {
+                ports.send_snapshot_part(Part::Effect { effect, has_unfinished_batch: is_in_batch });
+            }
             Up::Answer { id, outcome } => {
-                let complete = lock(&self.queries).as_mut().and_then(|queries| queries.open.remove(&id));
+                let complete =
+                    lock(&self.queries).as_mut().and_then(|queries| queries.unanswered.remove(&id));
                 if let Some(complete) = complete {
                     complete(outcome, payload);
                 }

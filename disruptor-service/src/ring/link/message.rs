@@ -27,7 +27,7 @@ const LENGTHS_BYTES: usize = 16;
 /// The first message of a stage process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    /// See [`build`].
+    /// See [`describe_build`].
     pub(crate) build: String,
     /// The stages that the process can run.
     pub(crate) stages: Vec<usize>,
@@ -35,10 +35,12 @@ pub(crate) struct Hello {
 
 /// Returns a text that describes this build. All processes of a service must have the same text. It omits the
 /// graph and the event's layout, because `disruptor-ipc` compares those.
-pub(crate) fn build<D: Declaration>(version: u32) -> String {
-    let key = |stage: &StageInfo| stage.shard_key.map_or(String::new(), |key| format!(", by {key}"));
-    let stages: Vec<_> =
-        D::STAGES.iter().map(|it| format!("{} ({:?}{})", it.name, it.kind, key(it))).collect();
+pub(crate) fn describe_build<D: Declaration>(version: u32) -> String {
+    let describe = |stage: &StageInfo| {
+        let by_key = stage.shard_key.map_or(String::new(), |key| format!(", by {key}"));
+        format!("{} ({:?}{by_key})", stage.name, stage.kind)
+    };
+    let stages: Vec<_> = D::STAGES.iter().map(describe).collect();
     format!("`{}` version {version} with the stages {} (protocol {PROTOCOL})", D::NAME, stages.join(", "))
 }
 
@@ -191,7 +193,8 @@ pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, V
     // A corrupt length must not cause a large allocation, so the buffer grows only as bytes arrive.
     let mut read_bytes = |length: u64| {
         let mut bytes = Vec::new();
-        let is_whole = from.by_ref().take(length).read_to_end(&mut bytes)? as u64 == length;
+        let bytes_read = from.by_ref().take(length).read_to_end(&mut bytes)?;
+        let is_whole = bytes_read as u64 == length;
         if is_whole { Ok(bytes) } else { Err(io::Error::from(io::ErrorKind::UnexpectedEof)) }
     };
     let header = read_bytes(LENGTHS_BYTES as u64)?;

@@ -58,9 +58,9 @@ impl Listener {
 
     /// Returns the next connection, or `None` after the timeout.
     pub(crate) fn accept(&self, timeout: Duration) -> io::Result<Option<UnixStream>> {
-        // Wait for a connection or the timeout. The result isn't needed: the socket is non-blocking, so
-        // `accept` returns `WouldBlock` if no connection has come.
-        is_readable(&self.socket, Some(timeout));
+        // The result isn't needed: the socket is non-blocking, so `accept` returns `WouldBlock` if no
+        // connection has come.
+        wait_until_readable(&self.socket, Some(timeout));
         match self.socket.accept() {
             Ok((stream, _)) => Ok(Some(stream)),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
@@ -77,7 +77,7 @@ impl Drop for Listener {
 }
 
 /// Waits until a read won't block. Returns false after the timeout, or if a signal interrupts the wait.
-pub(crate) fn is_readable(socket: &impl AsFd, timeout: Option<Duration>) -> bool {
+pub(crate) fn wait_until_readable(socket: &impl AsFd, timeout: Option<Duration>) -> bool {
     let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
     poll(&mut [PollFd::new(socket, PollFlags::IN)], timeout.as_ref()).is_ok_and(|ready| ready > 0)
 }

@@ -59,7 +59,7 @@ impl Peers for Uplink {
 
     /// Sends the stages' outputs and other changes to the main process. If this fails, the stage must stop,
     /// or its slots would reach the collector without their outputs.
-    fn send(&self, ports: &Ports) -> HandlerResult {
+    fn send_changes(&self, ports: &Ports) -> HandlerResult {
         let mut writer = lock(&self.0);
         writer.put_changes(ports);
         writer.flush().map_err(|error| Fatal::new(error).into())
@@ -67,14 +67,14 @@ impl Peers for Uplink {
 }
 
 impl Writer {
-    /// Buffers a frame for everything that the stages have added to the ports or changed since the last call.
+    /// Buffers a frame for each change that the stages have made to `ports` since this function last ran.
     fn put_changes(&mut self, ports: &Ports) {
         self.put_worker_changes(ports);
         self.put_effect_changes(ports);
         for warning in lock(&ports.warnings).drain(..) {
             put(&mut self.frames, &Up::Warning(warning), &[]);
         }
-        // Unlike a warning, a failure stays in the ports, so every call sends it again. That does no harm,
+        // Unlike a warning, a failure stays in `ports`, so it is sent again each time. That does no harm,
         // because the main process keeps only the failure with the lowest sequence.
         if let Some(failure) = ports.failure() {
             put(&mut self.frames, &Up::Failed(failure), &[]);
@@ -90,8 +90,11 @@ impl Writer {
                 put(&mut self.frames, &Up::Outputs { worker }, &outputs);
                 outputs.clear();
             }
-            let timers =
-                SentTimers { due: port.due(), count: port.timers(), first_timer: port.first_timer.get() };
+            let timers = SentTimers {
+                due: port.due(),
+                count: port.timer_count(),
+                first_timer: port.first_call_timer.get(),
+            };
             if *sent != timers {
                 *sent = timers;
                 let SentTimers { due, count, first_timer } = timers;
@@ -103,14 +106,13 @@ impl Writer {
         }
     }
 
-    /// Buffers each effect's new position, its follow-up calls and its error. A follow-up call is a call that
-    /// the effect makes to its own service. It waits in the effect's outbox, which this function empties.
+    /// Buffers each effect's new position, its error, and its *follow-ups*: the calls that the effect has
+    /// made to its own service. This takes the follow-ups out of the effect's outbox.
     fn put_effect_changes(&mut self, ports: &Ports) {
         for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
             let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
-            // Read the position only after emptying the outbox. A follow-up in the outbox holds the position
-            // at the call that has caused it, so `change_outbox` may just have advanced the position.
-            let next = port.next();
+            // Queued follow-ups hold the position back, so read it only after emptying the outbox.
+            let next = port.position();
             if next > *sent_position || !follow_ups.is_empty() {
                 *sent_position = next;
                 put(&mut self.frames, &Up::Position { effect, next, follow_ups }, &[]);

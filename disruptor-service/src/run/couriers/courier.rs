@@ -32,8 +32,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
-/// Starts the couriers of a run that has gone live. Nobody joins them, because a peer may take long to
-/// answer.
+/// Starts a courier for each channel in use: a thread that delivers the channel's messages. Call this once
+/// the run is live. Nobody joins these threads, because a receiver may take long to answer them.
 pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>) -> io::Result<()> {
     let outboxes = lock(&ports.channels.outboxes);
     // A channel is in use if this build declares its target, or if messages of an earlier build still wait.
@@ -57,8 +57,7 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
         return Err(rejected(format!("the service has no channel to `{}`", target.escape_debug())));
     };
     let courier = Courier { shared, ports: &ports, target };
-    // Get the receiver's position. `confirm` also proves that both the sender and the receiver still lead.
-    let old_position = courier.confirm().map_err(rejected)?;
+    let old_position = courier.confirm_leads_and_ask_position().map_err(rejected)?;
     // A channel has halted only if the receiver's position doesn't fit the outbox.
     let fits_outbox = courier.check_fit(old_position).is_ok();
     if fits_outbox {
@@ -66,7 +65,7 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
     }
     // Skip the outbox's messages that the receiver has applied already, and move the receiver's position to
     // just after them. The receiver moves it only if it is still at `old_position`.
-    let resume_at = courier.outbox(|outbox| outbox.resume_at(old_position));
+    let resume_at = courier.with_outbox(|outbox| outbox.resume_at(old_position));
     let new_position = courier.ask(Action::Resume { from: old_position, to: resume_at }).map_err(rejected)?;
     if let Err(mismatch) = courier.check_fit(new_position) {
         return Err(rejected(format!("the receiver has changed meanwhile, so try again: {mismatch}")));
@@ -99,81 +98,86 @@ impl<D: Declaration> Courier<'_, D> {
     fn run(&self) {
         let mut backoff = RETRY_BACKOFF;
         let mut last_seen = LastSeen::Unknown;
-        while !self.ports.is_stopping.get()
-            && self.outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS))
-        {
+        let is_needed = || self.with_outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS));
+        while !self.ports.is_stopping.get() && is_needed() {
             match self.deliver_and_check(last_seen) {
                 Ok(position) => {
                     backoff.reset();
                     last_seen = self.report_and_wait(position);
                 }
                 Err(reason) => {
-                    // The receiver may or may not have got the batch, so its position must be asked for
-                    // again. But a halted channel stays halted, and keeps its reported problem, whatever else
-                    // goes wrong.
-                    if !matches!(last_seen, LastSeen::HaltedAt(_)) {
+                    // If the channel has halted, this error changes nothing: the halt remains the reported
+                    // problem.
+                    let is_halted = matches!(last_seen, LastSeen::HaltedAt(_));
+                    if !is_halted {
+                        // The receiver may or may not have got the batch, so ask for its position again.
                         last_seen = LastSeen::Unknown;
                         self.note_problem(ChannelState::Waiting, reason);
                     }
-                    self.sleep(backoff.next_delay(), || false);
+                    let never_wake_early = || false;
+                    self.sleep(backoff.next_delay(), never_wake_early);
                 }
             }
         }
     }
 
-    /// Reports the receiver's position: as a delivery if it fits the outbox, and otherwise as a halt. Then
-    /// waits for more work, for at most `IDLE_INTERVAL`.
+    /// Records a successful delivery if the receiver's `position` is a place in the outbox, and otherwise
+    /// halts the channel. Then waits for more work, for at most `IDLE_INTERVAL`.
     fn report_and_wait(&self, position: Position) -> LastSeen {
         match self.check_fit(position) {
             Ok(()) => {
                 self.note_delivery(position);
-                let has_undelivered = || self.outbox(Outbox::end) != position;
+                let has_undelivered = || self.with_outbox(Outbox::end) != position;
                 self.sleep(IDLE_INTERVAL, has_undelivered);
                 LastSeen::Fits(position)
             }
             Err(mismatch) => {
-                self.note_problem(ChannelState::Halted, self.explain(mismatch, position));
-                // `resume` clears the problem that was just noted.
-                let is_resumed = || self.progress(|it| it.problem.is_none());
+                self.note_problem(ChannelState::Halted, self.describe_halt(mismatch, position));
+                // An operator's resume clears the problem.
+                let is_resumed = || self.with_progress(|progress| progress.problem.is_none());
                 self.sleep(IDLE_INTERVAL, is_resumed);
                 LastSeen::HaltedAt(position)
             }
         }
     }
 
-    /// Delivers the next batch, and returns the receiver's new position. The caller halts the channel if that
-    /// position doesn't fit the outbox, so such a position is first checked again with `confirm`.
+    /// Delivers the next batch, and returns the receiver's new position. The position *fits* the outbox if
+    /// delivery can continue from it. Otherwise the caller will halt the channel.
     fn deliver_and_check(&self, last_seen: LastSeen) -> Answer {
         let position = match last_seen {
             LastSeen::Fits(start) => self.deliver_from(start)?,
             LastSeen::Unknown | LastSeen::HaltedAt(_) => self.ask_position_and_deliver()?,
         };
         let fits_outbox = self.check_fit(position).is_ok();
-        // If the channel has already halted at this position, the position was confirmed then.
+        // If the channel has already halted at this position, both sides have proved then that they lead.
         let has_halted_there = last_seen == LastSeen::HaltedAt(position);
         if fits_outbox || has_halted_there {
             return Ok(position);
         }
         // The position doesn't fit, but perhaps nothing is lost: the sender or the receiver might be a former
         // leader with outdated state. So before the channel halts, both must prove that they still lead.
-        self.confirm()
+        self.confirm_leads_and_ask_position()
     }
 
     /// Describes why the channel has halted, and what a resume would do.
-    fn explain(&self, mismatch: Mismatch, receiver: Position) -> String {
+    fn describe_halt(&self, mismatch: Mismatch, receiver_position: Position) -> String {
         // A resume skips the messages at the outbox's start that the receiver has applied already.
-        let applied = self.outbox(|outbox| outbox.resume_at(receiver).next - outbox.start().next);
-        if applied == 0 {
+        let already_applied = self.with_outbox(|outbox| {
+            let first_unapplied = outbox.resume_at(receiver_position).message_count;
+            let first_waiting = outbox.start().message_count;
+            first_unapplied - first_waiting
+        });
+        if already_applied == 0 {
             return mismatch.to_string();
         }
-        format!("{mismatch}; a resume drops {applied} waiting messages, which it has applied")
+        format!("{mismatch}; a resume drops {already_applied} waiting messages, which it has applied")
     }
 
-    /// Sends the batch of messages that follows `start`, and returns the receiver's new position. An empty
-    /// batch is sent too: it asks for the position, so that an idle channel notices a restore of the
-    /// receiver.
+    /// Sends the batch of messages that follows `start`, and returns the receiver's new position. Even an
+    /// empty batch is sent, to get that position. This lets an idle channel notice that the receiver was
+    /// restored from a backup.
     fn deliver_from(&self, start: Position) -> Answer {
-        let messages = self.outbox(|outbox| outbox.batch(start));
+        let messages = self.with_outbox(|outbox| outbox.batch(start));
         self.ask(Action::Deliver(Batch::new(start, &messages)))
     }
 
@@ -181,7 +185,7 @@ impl<D: Declaration> Courier<'_, D> {
     /// are any. Returns the receiver's latest position.
     fn ask_position_and_deliver(&self) -> Answer {
         let start = self.ask(Action::Deliver(Batch::default()))?;
-        let messages = self.outbox(|outbox| outbox.batch(start));
+        let messages = self.with_outbox(|outbox| outbox.batch(start));
         // The batch is also empty if the position doesn't fit the outbox. The caller checks for that.
         if messages.is_empty() {
             return Ok(start);
@@ -190,7 +194,7 @@ impl<D: Declaration> Courier<'_, D> {
     }
 
     /// Returns the receiver's position, after both ends have proved by a commit that they still lead.
-    fn confirm(&self) -> Answer {
+    fn confirm_leads_and_ask_position(&self) -> Answer {
         // The receiver answers `Confirm` only after a commit in its own log.
         let position = self.ask(Action::Confirm)?;
         let confirmed = Writer::new(self.shared).and_then(|writer| writer.confirm_lead());
@@ -203,41 +207,48 @@ impl<D: Declaration> Courier<'_, D> {
     fn ask(&self, action: Action<'_>) -> Answer {
         let route = lock(&self.shared.route).clone();
         let route = route.ok_or("the service isn't connected: add it and its targets to `Channels`")?;
-        let answer =
-            route.deliver(self.target, &encode(&Request { sender: route.sender.as_str(), action }))?;
-        // The decoded answer is itself a `Result`: the receiver's position, or its reason for refusing.
-        postcard::from_bytes(&answer).map_err(|_| {
-            "the receiver's answer is unreadable; run the same build on all servers".to_owned()
-        })?
+        let request = Request { sender: route.sender.as_str(), action };
+        let response = route.deliver(self.target, &encode(&request))?;
+        match postcard::from_bytes::<Answer>(&response) {
+            // The answer has the receiver's position, or its reason for refusing.
+            Ok(answer) => answer,
+            Err(_) => {
+                Err("the receiver's answer is unreadable; run the same build on all servers".to_owned())
+            }
+        }
     }
 
-    fn outbox<T>(&self, read: impl FnOnce(&Outbox) -> T) -> T {
+    fn with_outbox<T>(&self, read: impl FnOnce(&Outbox) -> T) -> T {
         read(&lock(&self.ports.channels.outboxes)[self.target])
     }
 
     /// Fails unless the receiver's position is a place in this channel's outbox, from which delivery can
     /// continue.
-    fn check_fit(&self, receiver: Position) -> Result<(), Mismatch> {
-        self.outbox(|outbox| outbox.find(receiver)).map(drop)
+    fn check_fit(&self, receiver_position: Position) -> Result<(), Mismatch> {
+        self.with_outbox(|outbox| outbox.count_received(receiver_position)).map(drop)
     }
 
     /// Reads or changes what is known about this channel's delivery: the confirmed messages, and any problem.
-    fn progress<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
+    fn with_progress<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
         change(lock(&self.ports.channels.progress).entry(self.target.to_owned()).or_default())
     }
 
     /// Records that the receiver has confirmed the messages before its position, and clears the channel's
     /// problem.
-    fn note_delivery(&self, receiver: Position) {
-        self.progress(|progress| *progress = Progress { confirmed: receiver.next, problem: None });
+    fn note_delivery(&self, receiver_position: Position) {
+        let confirmed = receiver_position.message_count;
+        self.with_progress(|progress| *progress = Progress { confirmed, problem: None });
         self.wake_if_full();
     }
 
     /// Records why the channel makes no progress. If it already had a problem, the start time of that problem
     /// is kept.
     fn note_problem(&self, state: ChannelState, reason: String) {
-        self.progress(|progress| {
-            let since = progress.problem.as_ref().map_or_else(Instant::now, |known| known.since);
+        self.with_progress(|progress| {
+            let since = match &progress.problem {
+                Some(earlier) => earlier.since,
+                None => Instant::now(),
+            };
             progress.problem = Some(Problem { state, reason, since });
         });
         self.wake_if_full();
@@ -246,18 +257,18 @@ impl<D: Declaration> Courier<'_, D> {
     /// Wakes the supervisor if the channel is full. The supervisor logs the confirmed deliveries, which makes
     /// room in the outbox, and decides whether clients' calls wait or fail.
     fn wake_if_full(&self) {
-        if self.outbox(|outbox| is_full(outbox, self.shared.config.max_backlog)) {
+        if self.with_outbox(|outbox| is_full(outbox, self.shared.config.max_backlog)) {
             self.ports.signals.supervisor.wake();
         }
     }
 
-    /// Waits for at most `limit`, until `has_work` is true or the run ends.
-    fn sleep(&self, limit: Duration, has_work: impl Fn() -> bool) {
+    /// Waits for at most `limit`, until `should_wake` is true or the run ends.
+    fn sleep(&self, limit: Duration, should_wake: impl Fn() -> bool) {
         let deadline = Instant::now() + limit;
         loop {
             // Listen before the check, so that no notification between the check and the wait is missed.
             let changed = self.ports.channels.changed.listen();
-            if has_work() || self.ports.is_stopping.get() || Instant::now() >= deadline {
+            if should_wake() || self.ports.is_stopping.get() || Instant::now() >= deadline {
                 return;
             }
             changed.wait_deadline(deadline);

@@ -11,4 +11,4 @@
 pub(crate) mod courier;
 mod receiver;
 
-pub(crate) use receiver::{hold, is_quiet, receive};
+pub(crate) use receiver::{has_no_channel_entry, hold_channels, receive};

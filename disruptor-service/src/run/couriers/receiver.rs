@@ -45,15 +45,15 @@ pub(crate) fn receive<D: Declaration>(shared: &Shared<D>, request: &[u8]) -> Vec
 fn answer<D: Declaration>(shared: &Shared<D>, request: &Request<'_>) -> Answer {
     let unavailable = |error: CallError| format!("the receiver takes no messages: {error}");
     let writer = Writer::new(shared).map_err(unavailable)?;
-    // A sender repeats a request that has timed out, and the position advances only when the stages handle
-    // the entries. So wait for those first. Otherwise each attempt would log the same messages again while
-    // the stages are stuck.
+    // This request may repeat one that has timed out, whose entries are logged but not handled yet. The
+    // position advances only when they are handled, so wait for that. Otherwise, while the stages are stuck,
+    // each repeat would log the same messages again.
     writer.wait_for_earlier_entries(request.sender).map_err(unavailable)?;
     let entries = writer.entries_for(request)?;
     if !entries.is_empty() {
         writer.log_and_wait(request.sender, &entries).map_err(unavailable)?;
     }
-    Ok(writer.ports.channels.inbox(request.sender))
+    Ok(writer.ports.channels.accepted_until(request.sender))
 }
 
 /// Writes the entries of channels to the log of a live run.
@@ -88,15 +88,15 @@ impl<'a, D: Declaration> Writer<'a, D> {
     /// Fails unless this replica still leads, and so has all of its service's history. The proof is the
     /// commit of an entry that changes nothing.
     pub(super) fn confirm_lead(&self) -> Result<(), CallError> {
-        self.wait_for(&self.append(&[Entry::Channel(ChannelEntry::NOTHING)])?)
+        self.wait_until_processed(&self.append(&[Entry::Channel(ChannelEntry::NOTHING)])?)
     }
 
     /// Waits until the stages have handled the last entry that was logged for this sender. Returns at once if
     /// there is none, or if it was lost.
     fn wait_for_earlier_entries(&self, sender: &str) -> Result<(), CallError> {
-        let last = lock(&self.ports.channels.received).get(sender).cloned();
+        let last = lock(&self.ports.channels.last_receipts).get(sender).cloned();
         match last {
-            Some(receipt) if !receipt.is_lost() => self.wait_for(&receipt),
+            Some(receipt) if !receipt.is_lost() => self.wait_until_processed(&receipt),
             _ => Ok(()),
         }
     }
@@ -107,9 +107,9 @@ impl<'a, D: Declaration> Writer<'a, D> {
         let sender = request.sender;
         let mut entries = match request.action {
             Action::Deliver(ref batch) => {
-                // `inbox` is this receiver's position in the channel. A batch that doesn't begin there gives
-                // no entries.
-                batch.entries::<D>(sender, self.ports.channels.inbox(sender), self.max_input_bytes)?
+                // A batch that doesn't begin at this receiver's position gives no entries.
+                let position = self.ports.channels.accepted_until(sender);
+                batch.entries::<D>(sender, position, self.max_input_bytes)?
             }
             // The commit of an entry that changes nothing proves that this replica still leads.
             Action::Confirm => vec![Entry::Channel(ChannelEntry::NOTHING)],
@@ -123,12 +123,12 @@ impl<'a, D: Declaration> Writer<'a, D> {
     fn log_and_wait(&self, sender: &str, entries: &[Entry<'_>]) -> Result<(), CallError> {
         let receipt = self.append(entries)?;
         // The sender's next request waits for this receipt too.
-        lock(&self.ports.channels.received).insert(sender.to_owned(), receipt.clone());
-        self.wait_for(&receipt)
+        lock(&self.ports.channels.last_receipts).insert(sender.to_owned(), receipt.clone());
+        self.wait_until_processed(&receipt)
     }
 
-    /// Appends entries to the log, and returns the receipt of the last one. Retries while the gate answers
-    /// `Busy`, as during a backup's hold.
+    /// Appends entries to the log, and returns the receipt of the last one. Retries after `Busy`, which
+    /// occurs, for example, while a backup keeps the entries of channels out of the log.
     fn append(&self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
         self.poll(|| match self.shared.gate.append_for_channel(entries, self.arrived) {
             Err(CallError::Busy) => None,
@@ -138,29 +138,28 @@ impl<'a, D: Declaration> Writer<'a, D> {
 
     /// Waits until the receipt's entry has passed the collector, the stage that releases replies. Fails if
     /// the entry is lost.
-    fn wait_for(&self, receipt: &Receipt) -> Result<(), CallError> {
+    fn wait_until_processed(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
-            // The progress shows only that some entry with this sequence was processed. The two checks below
-            // show that it was this entry. They must come after this read, or another entry could take the
-            // sequence between the checks and the read.
-            let is_processed = self.shared.gate.processed() > receipt.sequence();
-            // After a disk failure, another entry may have this sequence.
+            // This alone is no proof, because another entry may have taken the sequence: after a disk failure
+            // (`is_lost`), or in the service's next run (`has_ended`). Those two checks are valid only if
+            // they come after this read.
+            let is_sequence_processed = self.shared.gate.processed() > receipt.sequence();
             if receipt.is_lost() {
                 return Some(Err(CallError::lost()));
             }
-            // After a restart of the service, the progress may be that of another run.
-            let is_done = is_processed && !self.ports.has_ended.get();
-            is_done.then_some(Ok(()))
+            let is_done = is_sequence_processed && !self.ports.has_ended.get();
+            let keep_waiting = None;
+            if is_done { Some(Ok(())) } else { keep_waiting }
         })
     }
 
-    /// Repeats `attempt` until it returns a result, the request times out, or the run ends. `attempt` runs
-    /// under no lock of the service.
+    /// Repeats `attempt` until it returns a result, the request times out, or the run ends. No lock of the
+    /// service is held while `attempt` runs.
     fn poll<T>(&self, mut attempt: impl FnMut() -> Option<Result<T, CallError>>) -> Result<T, CallError> {
         while !self.ports.is_stopping.get() {
-            if let Some(result) = self.shared.wait(Some(Instant::now() + POLL_INTERVAL), &mut attempt) {
-                // `explain` replaces a bare `Closed` with the actual reason, such as `NotLeader`.
-                return result.map_err(|error| self.shared.explain(error));
+            let next_check = Instant::now() + POLL_INTERVAL;
+            if let Some(result) = self.shared.wait(Some(next_check), &mut attempt) {
+                return result.map_err(|error| self.shared.explain_closed(error));
             }
             if self.arrived.elapsed() >= TIMEOUT {
                 return Err(CallError::Busy);
@@ -170,23 +169,25 @@ impl<'a, D: Declaration> Writer<'a, D> {
     }
 }
 
-/// Begins a backup's hold: keeps all entries of channels out of the service's log for up to `MAX_HOLD`. Then
-/// waits, for at most half of that time, until the entries that are already in the log are processed.
+/// For a backup, *holds* the channels: keeps their entries out of the service's log for up to `MAX_HOLD`.
+/// Then waits, for at most half of that time, until the entries that are already in the log are processed.
 ///
-/// A backup copies the logs of several services, and the copies must fit together. A message in the
-/// receiver's log needs the call that sent it in the sender's log. A *delivery*, the sender's entry that says
-/// that messages have arrived, needs these messages in the receiver's log. So the backup first holds all
-/// services, and only then reads where each log ends. If no hold expires meanwhile, every copied message or
-/// delivery was committed before the first end was read, and so was the entry that it needs.
-pub(crate) fn hold<D: Declaration>(shared: &Shared<D>, log: &Stream) {
-    shared.gate.hold_channels(Some(Instant::now() + MAX_HOLD));
+/// A backup copies the logs of several services, and a channel's entries depend on another service's log:
+/// - A message in the receiver's log depends on the call that sent it, in the sender's log.
+/// - A delivery in the sender's log depends on the messages that it confirms, in the receiver's log.
+///
+/// So the backup first holds the channels of all services, and then reads where each log ends. If no hold
+/// expires meanwhile, every copied message or delivery was committed before the first end was read. So the
+/// copies include everything that their entries depend on.
+pub(crate) fn hold_channels<D: Declaration>(shared: &Shared<D>, log: &Stream) {
+    shared.gate.hold_channels(Instant::now() + MAX_HOLD);
     let end = log.next_sequence();
     shared.wait_until(Instant::now() + MAX_HOLD / 2, || shared.gate.processed() >= end);
 }
 
-/// Returns true if the log has no entry of a channel in this range. A backup checks with this that its hold
-/// has lasted.
-pub(crate) fn is_quiet(log: &impl Source, range: Range<Sequence>) -> Result<bool, Failure> {
+/// Returns true if no log entry in `range` concerns a channel. A backup pauses the channels with
+/// `hold_channels`, but that pause can expire early. So the backup checks the log afterwards.
+pub(crate) fn has_no_channel_entry(log: &impl Source, range: Range<Sequence>) -> Result<bool, Failure> {
     // The search stops at the first entry of a channel, or else at the end of the range.
     let is_past_range = |sequence: Sequence| sequence >= range.end;
     let stopped_at =

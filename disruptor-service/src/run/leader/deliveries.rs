@@ -25,33 +25,35 @@ pub(crate) struct DeliveryWriter {
 impl DeliveryWriter {
     /// Logs how many messages the receivers have confirmed, if that is due. It also makes the gate refuse the
     /// calls of clients while a channel is full, and admit them again once none is.
-    pub(crate) fn write<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
-        let refusal = ports.channels.refusal(max_backlog);
-        let is_channel_full = refusal.is_some();
-        // Only a logged delivery makes room in a full channel, so don't wait for the interval then.
+    pub(crate) fn write_and_limit_backlog<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
+        let error_for_clients = ports.channels.full_channel_error(max_backlog);
+        let is_channel_full = error_for_clients.is_some();
+        // A channel keeps each message until its delivery is logged, so a full channel makes a write due.
         let is_due = is_channel_full || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
-        gate.refuse_clients(refusal);
-        // Forget the receipt of the previous entries once they are processed or lost. Write no new ones until
-        // then, because `confirmations` still returns their deliveries.
-        self.in_flight.take_if(|receipt| !gate.is_in_flight(receipt));
+        gate.set_full_channel_error(error_for_clients);
+        // Wait until the previous write is processed or lost, or the same deliveries would be logged again.
+        if let Some(receipt) = &self.in_flight
+            && !gate.is_in_flight(receipt)
+        {
+            self.in_flight = None;
+        }
         if is_due && self.in_flight.is_none() {
             self.write_now(gate, ports);
         }
     }
 
-    /// Logs the confirmed deliveries, and returns the sequence after those entries. Returns `None` if there
-    /// are none, or if the log refuses them. Refused deliveries aren't forgotten: the next call tries them
-    /// again.
+    /// Logs one entry for each receiver that has confirmed new messages, and returns the sequence after those
+    /// entries. Returns `None` if there is nothing to log, or if the log refuses the entries. The next
+    /// `write_now` then tries the refused ones again.
     pub(crate) fn write_now<R>(&mut self, gate: &Gate<R>, ports: &Ports) -> Option<Sequence> {
-        let confirmations = ports.channels.confirmations();
-        if confirmations.is_empty() {
+        let deliveries = ports.channels.unlogged_deliveries();
+        if deliveries.is_empty() {
             return None;
         }
-        // Each delivery also records how far the stages have got. `is_handled_in_log` reads that later, as
-        // proof that they have handled an entry.
+        // Each entry also records `handled`, as proof of how far the stages have got in the log.
         let handled = gate.processed();
         let mut entries = Vec::new();
-        for (target, count) in &confirmations {
+        for (target, count) in &deliveries {
             entries.push(Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled }));
         }
         self.in_flight = gate.append_for_channel(&entries, Instant::now()).ok();

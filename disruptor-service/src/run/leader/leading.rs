@@ -29,15 +29,14 @@ impl<'a, D: Declaration> Leading<'a, D> {
         Self { gate: &shared.gate, handle, log }
     }
 
-    /// Makes the collector wake the supervisor once every entry below `end` is processed. Returns a limit for
-    /// the supervisor's sleep: zero if those entries are processed already, and otherwise `None`.
-    pub(super) fn wake_after(&self, end: Sequence) -> Option<Duration> {
+    /// Makes the collector wake the supervisor once every entry below `end` is processed. Returns how long
+    /// the supervisor may sleep: zero if those entries are processed already, and otherwise `max_sleep`.
+    pub(super) fn wake_after(&self, end: Sequence, max_sleep: Duration) -> Duration {
         let wake_at = &self.handle.ports.wake_at_sequence;
-        // There is only one `wake_at`. If the supervisor has already asked for an earlier sequence, keep
-        // that.
+        // `wake_at` holds a single sequence, so keep an earlier one that the supervisor has asked for.
         wake_at.set(wake_at.get().min(end));
         // The collector may have passed `end` before `wake_at` was set, and then sends no wake-up.
-        if self.gate.processed() >= end { Some(Duration::ZERO) } else { None }
+        if self.gate.processed() >= end { Duration::ZERO } else { max_sleep }
     }
 }
 

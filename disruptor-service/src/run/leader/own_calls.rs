@@ -30,18 +30,20 @@ const MAX_FOLLOW_UPS: usize = 1_024;
 /// The number of scheduled calls with which a batch starts to grow.
 const MIN_BATCH_CALLS: usize = 8;
 
+const NO_SLEEP_LIMIT: Duration = Duration::MAX;
+
 /// The leader's own entries that are in flight. The methods return how long the supervisor may sleep.
 #[derive(Default)]
 pub(crate) struct OwnCalls {
     /// The last tick.
     tick: Option<Tick>,
     /// The question to the workers about due scheduled calls, until their answers are taken.
-    asked: Option<Asked>,
+    open_question: Option<Question>,
     /// The number of scheduled calls that were last written together.
-    batch_calls: usize,
+    last_batch_size: usize,
     /// How many calls had been void before that batch. A scheduled call is *void* if it was logged, but
     /// didn't count, because an earlier call of its batch had cancelled it or set an earlier timer.
-    void_calls: i64,
+    void_calls_before_last_batch: i64,
     /// For each effect.
     follow_ups: Vec<FollowUps>,
 }
@@ -51,11 +53,11 @@ struct Tick {
     receipt: Receipt,
 }
 
-/// A question to the workers, which reaches them through the ring: which scheduled calls are due by `until`,
-/// once the entries below `end` are processed?
+/// A question to the workers, which reaches them through the ring: which scheduled calls are due at the
+/// time `due_by`, once the entries below `end` are processed?
 #[derive(Clone, Copy)]
-struct Asked {
-    until: u64,
+struct Question {
+    due_by: u64,
     end: Sequence,
 }
 
@@ -98,13 +100,13 @@ impl Changes {
         Self { end, are_in_flight: leading.gate.processed() < end }
     }
 
-    /// Wakes the supervisor once the stages have processed all entries that can change a state, including
-    /// those that were written after `self` was read. Returns how long the supervisor may sleep.
+    /// Asks for the supervisor to be woken once the stages have processed all entries that can change a
+    /// state, even those written since `self` was read. Returns how long the supervisor may sleep.
     fn wake_when_processed<D: Declaration>(self, leading: &Leading<'_, D>, max_sleep: Duration) -> Duration {
         let current_end = leading.gate.changes_end();
         let has_new_changes = current_end > self.end;
         if self.are_in_flight || has_new_changes {
-            leading.wake_after(current_end).unwrap_or(max_sleep)
+            leading.wake_after(current_end, max_sleep)
         } else {
             // Everything is processed, so `wake_after` would return zero, and the supervisor would never
             // sleep.
@@ -122,7 +124,7 @@ impl OwnCalls {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         // Cancel the last turn's request for a wake-up. The steps below make a new one if they need it.
-        leading.handle.ports.wake_at_sequence.set(Sequence::MAX);
+        leading.handle.ports.cancel_wake_at_sequence();
         let sleep = self.fire_timers(leading, max_sleep)?;
         let follow_up_sleep = self.write_follow_ups(leading)?;
         Ok(sleep.min(follow_up_sleep))
@@ -136,17 +138,19 @@ impl OwnCalls {
     ) -> Result<Duration, Failure> {
         let ports = &leading.handle.ports;
         let now = nanos(SystemTime::now());
-        // This doesn't sleep. It makes a new timer wake the supervisor, if it is due before this time.
-        ports.sleep_until(now.saturating_add(duration_nanos(max_sleep)));
+        let latest_wake_up = now.saturating_add(duration_nanos(max_sleep));
+        // From now on, a timer that is set for earlier than `latest_wake_up` wakes the supervisor.
+        ports.announce_sleep_until(latest_wake_up);
         // `changes` says whether the stages have yet to process an entry that could set or cancel a timer.
-        // Read it before the due times: if no such entry is in flight, the due times are then up to date.
+        // Read `changes` before `due`, so that `due` is up to date whenever no such entry is in flight.
         let changes = Changes::read(leading);
         let due = ports.due();
         match due.firing(now) {
-            None => Ok(Duration::from_nanos(due.first() - now).min(max_sleep)),
+            None => Ok(Duration::from_nanos(due.of_any_kind() - now).min(max_sleep)),
             Some(Firing::Tick(at)) => {
-                // A timer stays due until the stages have processed its tick. So write no second tick while
-                // the last one might still be in flight, and will fire the first plain timer.
+                // A tick fires the plain timers: those without a call. The first of them is due at
+                // `due.plain`, and stays due until its tick is processed. Don't write a second tick for that
+                // timer.
                 let is_tick_in_flight = changes.are_in_flight && self.last_tick_reaches(due.plain);
                 if !is_tick_in_flight {
                     self.write_tick(leading, at);
@@ -163,8 +167,9 @@ impl OwnCalls {
         self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
     }
 
-    /// Writes the scheduled calls that are due, once the workers have listed them. The first of them was due
-    /// at `first_due`. Returns how long to sleep.
+    /// Writes the due scheduled calls, once the workers have listed them. Returns how long to sleep.
+    ///
+    /// `first_due` is the earliest call's due time. `changes` describes the entries that can change a state.
     fn write_scheduled_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -174,8 +179,8 @@ impl OwnCalls {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         if changes.are_in_flight {
-            // Wait until the entries in flight are processed, because one may cancel the scheduled calls. The
-            // wait ends, because the gate holds back all calls that arrive after a scheduled call is due.
+            // An unprocessed entry may cancel the scheduled calls, so wait. New calls can't prolong this wait
+            // forever, because the gate holds back all calls that arrive after a scheduled call is due.
             return Ok(changes.wake_when_processed(leading, max_sleep));
         }
         // This asks the workers for their due calls. Sleep until they answer, which wakes the supervisor.
@@ -187,84 +192,91 @@ impl OwnCalls {
         }
     }
 
-    /// Whether the last tick fires the timers that are due at `due`: it isn't lost, and its time is no
-    /// earlier.
+    /// Whether the last tick that was written fires the timers that are due at the time `due`.
     fn last_tick_reaches(&self, due: u64) -> bool {
         self.tick.as_ref().is_some_and(|tick| !tick.receipt.is_lost() && tick.time >= due)
     }
 
-    /// Returns the due scheduled calls, once the workers have listed them. Until then, it returns `None`, and
-    /// asks the workers unless it has already asked. Their answer must reflect all entries below `end`.
+    /// Asks the workers which scheduled calls are due, unless that question is already pending. The workers
+    /// answer once they have processed the entries below `end`. Returns a batch of the due calls, or `None`
+    /// if there is none yet.
     fn take_due_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
         now: u64,
         end: Sequence,
     ) -> Option<Vec<OwnCall>> {
-        if let Some(asked) = self.pending_question(leading, end) {
-            return self.take_answers(leading, asked);
+        if let Some(question) = self.pending_question(leading, end) {
+            return self.take_answers(leading, question);
         }
-        self.asked = Some(Asked { until: now, end });
-        leading.handle.ask(|requests| requests.due_calls = Some(now));
+        self.open_question = Some(Question { due_by: now, end });
+        leading.handle.ask_feeder(|requests| requests.due_calls = Some(now));
         None
     }
 
-    /// Returns the last question about due calls, unless it is outdated. `end` is the sequence after the last
-    /// entry that can change a state.
-    fn pending_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Asked> {
-        let asked = self.asked?;
-        let has_new_entries = asked.end != end;
+    /// Returns the question that the workers were last asked, about which scheduled calls are due. Returns
+    /// `None` if no question is open, or if it is outdated. `end` is the sequence after the last entry that
+    /// can change a state.
+    fn pending_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Question> {
+        let question = self.open_question?;
+        let has_new_entries = question.end != end;
         if has_new_entries {
             return None;
         }
-        // A worker answers only if it has a call that is due by `asked.until`. If no worker has one, no
-        // answer will come, so the question is outdated too.
-        let is_any_call_due = leading.handle.ports.due().call <= asked.until;
-        if is_any_call_due { Some(asked) } else { None }
+        // Only a worker with a due call answers. So if no call is due any more, no answer will come.
+        let is_any_call_due = leading.handle.ports.first_scheduled_call_due() <= question.due_by;
+        if is_any_call_due { Some(question) } else { None }
     }
 
-    /// Takes one batch of due calls from the workers' answers, and closes the question. Returns `None` while
-    /// an answer is missing, or if no call can be logged yet.
+    /// `question` has asked the workers which scheduled calls are due. Takes one batch of calls from their
+    /// answers. Returns `None` while an answer is missing, or if no call can be logged yet.
     fn take_answers<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
-        asked: Asked,
+        question: Question,
     ) -> Option<Vec<OwnCall>> {
         let ports = &leading.handle.ports;
+        // A void call was logged but didn't count, as when an earlier call of its batch has cancelled it.
         let void_calls = ports.void_calls.get();
-        let max_calls = self.next_batch_size(void_calls).min(MAX_DUE_CALLS).min(leading.log.ring_size());
-        let calls = ports.take_due_calls(asked.until, asked.end, max_calls)?;
-        self.asked = None;
-        // The size of the next batch depends on these two.
-        self.batch_calls = calls.len();
-        self.void_calls = void_calls;
+        let wanted_calls = self.next_batch_size(void_calls);
+        let batch_limit = MAX_DUE_CALLS.min(leading.log.ring_size());
+        let max_calls = wanted_calls.min(batch_limit);
+        let calls = ports.take_due_calls(question.due_by, question.end, max_calls)?;
+        self.open_question = None;
+        // `next_batch_size` reads these two fields.
+        self.last_batch_size = calls.len();
+        self.void_calls_before_last_batch = void_calls;
         Some(calls)
     }
 
-    /// Returns how many scheduled calls may be written together: one if a call has been void since the last
-    /// batch was chosen, and otherwise twice the last batch, but at least `MIN_BATCH_CALLS`.
+    /// Returns how many scheduled calls may be written together. Batches double in size until one has a
+    /// *void* call: a call that was logged but didn't count, as when an earlier call has cancelled it.
     fn next_batch_size(&self, void_calls_so_far: i64) -> usize {
-        // Only an earlier call of the same batch can make a call void, so a batch of one has no void call.
-        let has_new_void_call = void_calls_so_far > self.void_calls;
-        if has_new_void_call { 1 } else { (2 * self.batch_calls).max(MIN_BATCH_CALLS) }
+        let last_batch_had_void_call = void_calls_so_far > self.void_calls_before_last_batch;
+        if last_batch_had_void_call {
+            // A single call can't be void, because only an earlier call of the same batch can make it so.
+            return 1;
+        }
+        (2 * self.last_batch_size).max(MIN_BATCH_CALLS)
     }
 
     /// Writes the effects' follow-up calls. Each effect has only one batch in flight, so that the log never
-    /// keeps a later batch after losing an earlier one. Returns how long to sleep, which is `Duration::MAX`
-    /// if the follow-ups set no limit.
+    /// keeps a later batch after losing an earlier one. Returns how long the supervisor may sleep.
     pub(crate) fn write_follow_ups<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
     ) -> Result<Duration, Failure> {
         let effects = &leading.handle.ports.effects;
-        let mut sleep = Duration::MAX;
+        let mut sleep = NO_SLEEP_LIMIT;
         self.follow_ups.resize_with(effects.len(), FollowUps::default);
         for (port, follow_ups) in effects.iter().zip(&mut self.follow_ups) {
             let retry_delay = follow_ups.write_next_batch(leading, port)?;
-            // `wake_after_batch` returns a sleep of zero if the batch is processed already. That causes no
-            // busy loop, because the next turn finds the batch committed, and forgets it.
-            if let Some(limit) = follow_ups.wake_after_batch(leading).or(retry_delay) {
-                sleep = sleep.min(limit);
+            sleep = sleep.min(retry_delay);
+            if let Some(batch) = &follow_ups.in_flight {
+                // Ask for a wake-up once the batch is processed. If it already is, `wake_after` returns zero.
+                // That causes no busy loop, because the next `write_next_batch` forgets the committed batch.
+                let batch_end = batch.receipt.sequence() + 1;
+                sleep = leading.wake_after(batch_end, sleep);
             }
         }
         Ok(sleep)
@@ -272,32 +284,32 @@ impl OwnCalls {
 }
 
 impl FollowUps {
-    /// Writes an effect's next batch, once its previous batch is committed. If the log refuses the batch,
-    /// returns how long to wait before the next attempt.
+    /// Writes an effect's next batch, once its previous batch is committed. Returns how long the
+    /// supervisor may sleep, which is limited only if a refused batch needs a retry.
     fn write_next_batch<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
         port: &EffectPort,
-    ) -> Result<Option<Duration>, Failure> {
+    ) -> Result<Duration, Failure> {
         if let Some(previous) = &self.in_flight
             && !previous.is_committed()?
         {
-            return Ok(None);
+            return Ok(NO_SLEEP_LIMIT);
         }
         let committed_batch = self.in_flight.take();
-        // The calls of a committed batch stay in the outbox until `next_follow_ups` removes them. So an empty
-        // outbox has nothing to remove, and nothing to write.
+        // Committed calls stay in the outbox until the step below removes them. So an empty outbox means that
+        // there is nothing to remove, and nothing to write.
         if lock(&port.outbox).calls.is_empty() {
-            return Ok(None);
+            return Ok(NO_SLEEP_LIMIT);
         }
         let committed_calls = committed_batch.map_or(0, |batch| batch.calls);
-        let calls = next_follow_ups(leading, port, committed_calls)?;
+        let calls = remove_logged_and_copy_next_batch(leading, port, committed_calls)?;
         if calls.is_empty() {
-            return Ok(None);
+            return Ok(NO_SLEEP_LIMIT);
         }
         match self.append(leading, &calls) {
-            Ok(()) => Ok(None),
-            Err(error) => retry_after(error, Duration::MAX).map(Some),
+            Ok(()) => Ok(NO_SLEEP_LIMIT),
+            Err(error) => retry_after(error, NO_SLEEP_LIMIT),
         }
     }
 
@@ -307,26 +319,19 @@ impl FollowUps {
         leading: &Leading<'_, D>,
         calls: &[OwnCall],
     ) -> Result<(), CallError> {
-        // Scheduled calls that were due by the first attempt go first: the gate refuses this batch until they
-        // are processed. A retry passes the same time, so it doesn't also wait for later scheduled calls.
+        // The gate refuses this batch until the scheduled calls that were due by `first_attempt_at` are
+        // processed. Retries reuse that instant, so that they don't also wait for later scheduled calls.
         let first_attempt_at = *self.first_attempt_at.get_or_insert_with(Instant::now);
         let receipt = leading.gate.append_follow_ups(calls, first_attempt_at)?;
         self.first_attempt_at = None;
         self.in_flight = Some(InFlight { receipt, calls: calls.len() });
         Ok(())
     }
-
-    /// Makes the supervisor wake up once the batch in flight, if there is one, is processed. Returns a sleep
-    /// of zero if it is processed already, and otherwise `None`.
-    fn wake_after_batch<D: Declaration>(&self, leading: &Leading<'_, D>) -> Option<Duration> {
-        let batch = self.in_flight.as_ref()?;
-        leading.wake_after(batch.receipt.sequence() + 1)
-    }
 }
 
 /// Returns an effect's next batch of follow-up calls, after removing from its outbox the calls that are in
 /// the log already. `committed` is the number of calls in the batch that has just been committed.
-fn next_follow_ups<D: Declaration>(
+fn remove_logged_and_copy_next_batch<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,
     committed: usize,
@@ -337,24 +342,25 @@ fn next_follow_ups<D: Declaration>(
         // The batch is a copy, because its calls stay in the outbox until they are committed.
         outbox.calls.iter().take(max_calls).cloned().collect()
     });
-    // Store the effect's position. Calls in the outbox hold it back, so removing some may have advanced it.
-    if let Some(position) = &port.position {
+    // The effect's position in the log can't advance past an entry whose calls are still in the outbox. Some
+    // calls may just have been removed, so write the position again.
+    if let Some(position) = &port.stored_position {
         position.write().map_err(Failure::storage)?;
     }
     Ok(follow_up_entries(leading, port, calls))
 }
 
-/// Removes the calls that the log already has. These are the first `committed` calls, and duplicates from an
-/// effect that has run again for the same call.
-fn remove_logged_calls(outbox: &mut Outbox, committed: usize) {
-    // A follow-up's `cause` names the entry for which the effect ran, and has an index. The outbox is sorted
-    // by cause. `outbox.logged` is the cause of the last follow-up in the log.
-    let duplicates = match outbox.logged {
+/// Removes from the outbox the calls that the log already has: the batch that has just been committed, and
+/// duplicates from an effect that has run again for the same entry.
+fn remove_logged_calls(outbox: &mut Outbox, committed_calls: usize) {
+    // A call's `cause` is the entry for which the effect ran, plus an index. The outbox is sorted by cause.
+    let duplicate_calls = match outbox.last_logged_cause {
         Some(last_logged) => outbox.calls.partition_point(|call| call.cause <= last_logged),
         None => 0,
     };
     // Both numbers count from the front of the outbox, so the larger one includes the other.
-    outbox.calls.drain(..duplicates.max(committed));
+    let logged_calls = duplicate_calls.max(committed_calls);
+    outbox.calls.drain(..logged_calls);
 }
 
 /// Turns an effect's follow-up calls into entries of the log, with the current time.

@@ -30,13 +30,12 @@ pub(crate) struct SessionWriter {
     closing: Option<Receipt>,
     /// The time of the first attempt to log the next closing entries. Only the scheduled calls that were due
     /// by then come before them.
-    due_since: Option<Instant>,
+    first_attempt_at: Option<Instant>,
     /// Acknowledgements for which the log had no room.
-    received: Vec<u8>,
-    /// When `write_received` last ran.
+    unlogged_acks: Vec<u8>,
+    /// When `write_acks` last ran.
     last_acks_write: Option<Instant>,
-    /// The time of the last round.
-    ran_at: Option<u64>,
+    last_round_at: Option<u64>,
 }
 
 impl SessionWriter {
@@ -48,45 +47,45 @@ impl SessionWriter {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         let now = SystemTime::now();
-        self.make_up_for_pause(&leading.handle.ports, nanos(now));
+        self.extend_grace_periods_if_paused(&leading.handle.ports, nanos(now));
         if self.last_acks_write.is_none_or(|at| at.elapsed() >= RECEIVED_INTERVAL) {
             self.last_acks_write = Some(Instant::now());
-            self.write_received(leading, now);
+            self.write_acks(leading, now);
         }
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// Moves the ends of the grace periods by the time since the last round, if that time must not count
-    /// against the clients. That is so if the process was frozen, if the clock was set, or if the server
-    /// accepts no more connections (`is_unreachable`).
-    fn make_up_for_pause(&mut self, ports: &Ports, now: u64) {
-        let last_round = self.ran_at.unwrap_or(now);
-        self.ran_at = Some(now);
+    /// A disconnected client has a grace period in which to reconnect. The time since this method last ran
+    /// doesn't count if the process was frozen, the clock was set, or the server accepts no more connections.
+    /// In those cases, this shifts the end of each grace period by that time.
+    fn extend_grace_periods_if_paused(&mut self, ports: &Ports, now: u64) {
+        let last_round = self.last_round_at.unwrap_or(now);
+        self.last_round_at = Some(now);
         // This is negative if the clock was set back.
         let elapsed = now.wrapping_sub(last_round).cast_signed();
         let was_frozen_or_clock_set = !(0..MAX_PAUSE_NANOS).contains(&elapsed);
-        if was_frozen_or_clock_set || ports.signals.is_unreachable.get() {
-            lock(&ports.sessions).postpone(elapsed);
+        if was_frozen_or_clock_set || ports.signals.are_grace_periods_paused.get() {
+            lock(&ports.sessions).postpone_grace_periods(elapsed);
         }
     }
 
-    /// Logs the acknowledgements, as far as the log has room.
-    fn write_received<D: Declaration>(&mut self, leading: &Leading<'_, D>, now: SystemTime) {
+    /// Logs the clients' acknowledgements of the messages that they have received, while the log has room.
+    fn write_acks<D: Declaration>(&mut self, leading: &Leading<'_, D>, now: SystemTime) {
         let Leading { gate, handle, log } = leading;
         loop {
-            // What the log had no room for last time goes first.
-            if self.received.is_empty() {
+            // Take new acknowledgements only once those from an earlier attempt are logged.
+            if self.unlogged_acks.is_empty() {
                 let max_bytes = log.max_event_bytes().saturating_sub(ENVELOPE_BYTES);
-                self.received = lock(&handle.ports.sessions).take_received(max_bytes);
-                if self.received.is_empty() {
+                self.unlogged_acks = lock(&handle.ports.sessions).take_unlogged_acks(max_bytes);
+                if self.unlogged_acks.is_empty() {
                     return;
                 }
             }
-            if gate.append(Entry::Received(&self.received), now).is_err() {
-                // They stay in `received` for the next attempt.
+            if gate.append(Entry::Received(&self.unlogged_acks), now).is_err() {
+                // Keep `unlogged_acks` for the next attempt.
                 return;
             }
-            self.received.clear();
+            self.unlogged_acks.clear();
         }
     }
 
@@ -107,20 +106,20 @@ impl SessionWriter {
         }
         self.closing = None;
 
-        // `due` marks the sessions as closing, and returns their closing entries. A batch must fit into the
-        // log's queue, which holds `ring_size` entries.
-        let due = lock(&handle.ports.sessions).due(now, MAX_CLOSED_TOGETHER.min(log.ring_size()));
-        if due.is_empty() {
+        // A batch must fit into the log's queue, which holds `ring_size` entries.
+        let max_entries = MAX_CLOSED_TOGETHER.min(log.ring_size());
+        let closing_entries = lock(&handle.ports.sessions).begin_closing_due(now, max_entries);
+        if closing_entries.is_empty() {
             return Ok(time_to_next_deadline(&handle.ports, now, max_sleep));
         }
 
-        // Scheduled calls that were due by `due_since` go first: until they finish, the gate rejects the
-        // batch as `Busy`. A retry keeps the time of the first attempt, so that later scheduled calls can't
-        // delay the batch forever.
-        let due_since = *self.due_since.get_or_insert_with(Instant::now);
-        match gate.close_sessions(&due, due_since) {
+        // The gate rejects the batch as `Busy` until the scheduled calls that were due by `first_attempt_at`
+        // have finished. Retries reuse `first_attempt_at`, so that later scheduled calls can't delay the
+        // batch forever.
+        let first_attempt_at = *self.first_attempt_at.get_or_insert_with(Instant::now);
+        match gate.close_sessions(&closing_entries, first_attempt_at) {
             Ok(receipt) => {
-                self.due_since = None;
+                self.first_attempt_at = None;
                 let closing = self.closing.insert(receipt);
                 Ok(wake_when_processed(leading, closing, max_sleep))
             }
@@ -135,8 +134,8 @@ fn wake_when_processed<D: Declaration>(
     receipt: &Receipt,
     max_sleep: Duration,
 ) -> Duration {
-    // `wake_after` returns a zero duration if the entry is processed already, and otherwise `None`.
-    leading.wake_after(receipt.sequence() + 1).unwrap_or(max_sleep)
+    let after_entry = receipt.sequence() + 1;
+    leading.wake_after(after_entry, max_sleep)
 }
 
 /// Returns the time until the next session must close, but at most `max_sleep`.

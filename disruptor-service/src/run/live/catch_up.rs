@@ -25,24 +25,25 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind, RunError};
 use crate::base::status::Phase;
 use crate::base::sync::{lock, nanos};
-use crate::recovery::pending_effect;
+use crate::recovery::check_dropped_effects;
 use crate::recovery::watch::Watch;
 use crate::run::couriers::courier;
 use crate::run::effects;
 use crate::run::leader::Leading;
-use crate::snapshot::{NOTES, newest_snapshot};
+use crate::snapshot::{NOTES, read_newest_snapshot_end};
 use crate::stored::entry::Entry;
 use crate::stored::source::Source;
 
 impl<D: Declaration> Run<D> {
-    /// One turn of a run that isn't live. Once the replay has reached its target, the run goes live if this
+    /// One turn of a run that isn't live. Once the replay has reached `target.end`, the run goes live if this
     /// replica leads, and otherwise becomes a standby. Returns how long the supervisor may sleep.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
         self.retarget_if_elected();
-        self.follow_notes()?;
+        self.apply_leaders_notes()?;
         self.renew_target();
         if self.shared.gate.processed() < self.target.end {
-            // This empty slot makes the collector check the new target, even if no further entry arrives.
+            // The collector wakes the supervisor at `target.end`. A marker, which is an empty slot, makes the
+            // collector check that sequence even if no further entry arrives.
             self.handle.send_marker();
             return Ok(POLL_INTERVAL);
         }
@@ -51,7 +52,7 @@ impl<D: Declaration> Run<D> {
             self.go_live()?;
             return Ok(Duration::ZERO);
         }
-        self.adopt_snapshot()?;
+        self.replan_to_adopt_snapshot()?;
         // A standby gets here in every turn, and `update` wakes all waiters, so call it only for a change.
         if lock(&self.shared.current).status.phase != Phase::Standby {
             self.shared.update(|current| current.status.phase = Phase::Standby);
@@ -73,36 +74,33 @@ impl<D: Declaration> Run<D> {
 
     /// Applies what the leader has stored in the log's notes: its list of effects, its manifest, and the
     /// calls that it skips. Fails with `Replan` if the run can't go on with those.
-    fn follow_notes(&self) -> Result<(), RunError> {
+    fn apply_leaders_notes(&self) -> Result<(), RunError> {
         let ports = &self.handle.ports;
         let mut watch = lock(&self.handle.watch);
-        // Mark the effects that this build has and the leader's doesn't. On a standby, such an effect passes
-        // over its calls instead of waiting for the leader.
-        effects::compare(&self.log, ports, &watch.planned);
-        // Check for new decisions, such as a skip, and adopt the leader's manifest.
-        watch.follow(&self.log, ports, self.log.committed())?;
+        effects::mark_unknown_to_leader(&self.log, ports, &watch.planned);
+        watch.follow_decisions_and_manifest(&self.log, ports, self.log.committed())?;
         Ok(())
     }
 
-    /// Limits the target to the end of the log, and tells the collector to wake the supervisor there.
+    /// Tells the collector to wake the supervisor once the replay has reached `target.end`.
     fn renew_target(&mut self) {
-        // If the log's disk has failed since the target was set, the log may now be shorter.
+        // A disk failure may have shortened the log since `target.end` was set.
         self.target.end = self.log.next_sequence().min(self.target.end);
         self.handle.ports.wake_at_sequence.set(self.target.end);
     }
 
-    /// Cancels the wake-up at the target. Also reports the end of the recovery to the `Isolation`, if there
-    /// is one, with which a server finds out what has crashed its process.
+    /// Cancels the supervisor's wake-up at the end of the replay. Also tells the service's `Isolation`, if it
+    /// has one, that the recovery has ended. A server uses the `Isolation` to trace crashes of its process.
     fn end_replay(&self) {
         let ports = &self.handle.ports;
-        ports.wake_at_sequence.set(Sequence::MAX);
+        ports.cancel_wake_at_sequence();
         ports.signals.with_isolation(|it| it.end_recovery());
     }
 
     /// Ends a standby's run with [`RunError::Replan`] once the leader of a new build has stored a snapshot,
     /// so that the next run starts from the leader's states.
-    fn adopt_snapshot(&mut self) -> Result<(), RunError> {
-        let Some(new_build_from) = self.adopts_snapshot_after() else { return Ok(()) };
+    fn replan_to_adopt_snapshot(&mut self) -> Result<(), RunError> {
+        let Some(new_build_from) = self.standby_needs_snapshot_after() else { return Ok(()) };
         // With `ignores_snapshots`, the next run wouldn't load the snapshot anyway.
         if self.shared.config.ignores_snapshots {
             return Ok(());
@@ -113,34 +111,36 @@ impl<D: Declaration> Run<D> {
         if snapshot_end <= new_build_from {
             return Ok(());
         }
-        // This run must first produce the outputs up to the snapshot.
+        // Don't end this run until it has produced the outputs up to the snapshot.
         if self.shared.gate.processed() < snapshot_end {
             return Ok(());
         }
-        // Try each snapshot only once. If an earlier run has already ended for this one, it couldn't be
-        // used, so wait for a newer one.
-        if current.adopted_snapshot == snapshot_end {
+        // If an earlier run has ended in order to adopt the same snapshot, that snapshot was unusable. Wait
+        // for a newer snapshot then.
+        let was_already_tried = current.last_adopted_snapshot_end == snapshot_end;
+        if was_already_tried {
             return Ok(());
         }
-        current.adopted_snapshot = snapshot_end;
+        current.last_adopted_snapshot_end = snapshot_end;
         Err(RunError::Replan)
     }
 
-    /// Returns a sequence if the replicas may have different states since an upgrade to this build. Standbys
-    /// must then take their states from a snapshot that the leader writes after that sequence.
-    fn adopts_snapshot_after(&self) -> Option<Sequence> {
-        lock(&self.handle.watch).adopts_snapshot_after(self.shared.config.version)
+    /// After an upgrade to this build, the replicas' states may differ. The standbys must then adopt the
+    /// leader's states from a snapshot. Returns the sequence after which the leader must take that snapshot,
+    /// or `None` if there is nothing to adopt.
+    fn standby_needs_snapshot_after(&self) -> Option<Sequence> {
+        lock(&self.handle.watch).standby_needs_snapshot_after(self.shared.config.version)
     }
 
-    /// Returns the sequence at which the newest stored snapshot ends. It reads the snapshots again only if
-    /// their notes have changed.
+    /// Returns the sequence at which the newest stored snapshot ends. The log stores its snapshots in the
+    /// notes named `NOTES`, so the result is cached until the version of one of those notes changes.
     fn newest_snapshot_end(&mut self) -> Result<Sequence, Failure> {
         let note_versions = NOTES.map(|name| self.log.note_version(name));
-        let end = match self.stored_snapshot {
-            Some(known) if known.note_versions == note_versions => known.end,
-            _ => newest_snapshot(&self.log)?,
+        let end = match self.cached_snapshot {
+            Some(cached) if cached.note_versions == note_versions => cached.end,
+            _ => read_newest_snapshot_end(&self.log)?,
         };
-        self.stored_snapshot = Some(StoredSnapshot { note_versions, end });
+        self.cached_snapshot = Some(StoredSnapshot { note_versions, end });
         Ok(end)
     }
 
@@ -151,11 +151,11 @@ impl<D: Declaration> Run<D> {
         self.record_manifest(end)?;
         self.allow_own_entries(end);
         self.save_new_states();
-        // This empty slot moves the effects past the entries that aren't calls.
+        // A marker, which is an empty slot, moves the effects' positions past the entries that aren't calls.
         self.handle.send_marker();
         self.write_first_entries()?;
         self.start_sessions_and_channels()?;
-        self.shared.gate.accept_calls(true);
+        self.shared.gate.start_accepting_calls();
         self.shared.update(|current| current.status.phase = Phase::Live);
         Ok(())
     }
@@ -163,15 +163,15 @@ impl<D: Declaration> Run<D> {
     /// Lets the service write its own entries to the log, which ends at `end`, and marks the run as live.
     fn allow_own_entries(&self, end: Sequence) {
         let ports = &self.handle.ports;
-        // The gate needs the due time of the first scheduled call. A stage in another process might have
-        // scheduled that call, so first receive what such stages have reported.
-        ports.receive();
-        self.shared.gate.connect(&self.log, ports.due().call);
+        // The gate needs to know when the first scheduled call is due, and a stage in another process may
+        // have scheduled that call.
+        ports.receive_from_stage_processes();
+        self.shared.gate.connect(&self.log, ports.first_scheduled_call_due());
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
-        // `live_from` says that no other replica has answered a call from that sequence on. A value from an
-        // earlier run of the same leadership is still true, so keep it. `supervise` clears any older value.
-        lock(&self.shared.current).live_from.get_or_insert(end);
+        // No other replica answers the calls from `end` on. If an earlier run has recorded such a sequence,
+        // keep it. `supervise` clears the field whenever another replica may have led in between.
+        lock(&self.shared.current).sole_leader_from.get_or_insert(end);
     }
 
     /// Begins the leader's work for the sessions, and starts to deliver the messages of the channels.
@@ -179,9 +179,9 @@ impl<D: Declaration> Run<D> {
         let ports = &self.handle.ports;
         // Each open session gets a whole grace period to reconnect.
         lock(&ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
-        // No receiver has confirmed a delivery yet, so this logs nothing. But if a channel is full, it makes
-        // the gate refuse clients' calls, so it must precede the first call.
-        self.deliveries.write(&self.shared.gate, ports, self.shared.config.max_backlog);
+        // The limit on the channels' backlogs must apply before the first call arrives. This only applies
+        // that limit, because there is nothing to write yet.
+        self.deliveries.write_and_limit_backlog(&self.shared.gate, ports, self.shared.config.max_backlog);
         courier::start(&self.shared, ports).map_err(Failure::no_thread)?;
         Ok(())
     }
@@ -196,7 +196,7 @@ impl<D: Declaration> Run<D> {
             return Err(Failure::new(FailureKind::LogBehind, reason).at(end));
         }
         // This is `Sequence::MAX` unless the replay has found an entry whose outputs differ.
-        let first_mismatch = &self.handle.ports.mismatch;
+        let first_mismatch = &self.handle.ports.first_mismatch;
         if first_mismatch.get() < end {
             let reason = "the outputs differ from those in the output stream";
             return Err(Failure::new(FailureKind::Diverged, reason).at(first_mismatch.get()));
@@ -204,35 +204,41 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Stores the manifest and the list of effects, and waits until the standbys have both, so that no call
-    /// depends on a note that a failover could lose. Fails if the run's plan doesn't fit the log.
+    /// Stores the manifest and the list of effects as notes of the log, and waits until the standbys have
+    /// both, so that no call depends on a note that a failover could lose. Fails if the manifest doesn't fit
+    /// the log, which ends at `end`.
     fn record_manifest(&self, end: Sequence) -> Result<(), RunError> {
         let mut watch = lock(&self.handle.watch);
         self.check_plan(&watch, end)?;
         let has_changed = self.store_plan(&mut watch)?;
         drop(watch);
-        // `has_unreplicated_notes` is set if an earlier wait for the standbys was cut short, or if an
-        // operator has forced a skip since then.
+        // Even without a change, the standbys may lack a note: a stop may have cut the last wait short, or an
+        // operator may have forced a skip since that wait.
         let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
-        if must_wait && !self.shared.wait_for_standbys(&self.log) {
-            // The wait fails only if the service is stopping. `Replan` then starts no other run.
+        if !must_wait {
+            return Ok(());
+        }
+        let is_replicated = self.shared.wait_for_note_replication(&self.log);
+        if !is_replicated {
+            // The service is stopping. `Replan` ends this run, and the supervisor then starts no new one.
             return Err(RunError::Replan);
         }
         Ok(())
     }
 
-    /// Fails unless the run may go live with its planned manifest, and a log that ends at `end`.
+    /// Fails unless the run may go live with the manifest `watch.planned`. The log ends at `end`.
     fn check_plan(&self, watch: &Watch, end: Sequence) -> Result<(), RunError> {
-        // A change, such as a new stateful stage, must take effect at `end`. The plan can have another
-        // sequence for it if this replica planned as a standby, or if the log's end has moved since.
-        if watch.is_premature(end) {
+        // A newly planned change, such as a new stateful stage, must take effect at `end`. The manifest may
+        // have another sequence if this replica planned as a standby, or if the log's end has moved since.
+        if watch.needs_new_plan(end) {
             return Err(RunError::Replan);
         }
-        let was_planned_as_standby = watch.planned_at.is_none();
+        let was_planned_as_standby = watch.planned_for_log_end.is_none();
         if was_planned_as_standby {
-            // Fail if the plan removes an effect that still has calls to handle, unless the option
-            // `removed_stage` names it. A standby can't check that when it plans, because its positions lag.
-            pending_effect(&watch.stored, &watch.planned, &self.log.pending_effects()?, &self.shared.config)?;
+            // Check that the manifest drops no effect with unhandled calls by mistake. A standby can't check
+            // that, because its record of the effects' progress lags behind the leader's.
+            let pending = self.log.pending_effects()?;
+            check_dropped_effects(&watch.stored, &watch.planned, &pending, &self.shared.config)?;
         }
         Ok(())
     }
@@ -240,27 +246,28 @@ impl<D: Declaration> Run<D> {
     /// Stores the planned manifest and its list of effects. Returns true if either has changed.
     fn store_plan(&self, watch: &mut Watch) -> Result<bool, Failure> {
         let old_generation = watch.stored.generation;
-        watch.record(&self.log, &self.handle.ports, self.shared.config.version)?;
-        // `announce` stores the list of effects for the standbys, and removes the positions of all other
-        // effects.
-        let has_other_effects = effects::announce(&self.log, &watch.planned)?;
-        Ok(has_other_effects || watch.stored.generation != old_generation)
+        watch.store_manifest(&self.log, &self.handle.ports, self.shared.config.version)?;
+        let has_manifest_changed = watch.stored.generation != old_generation;
+        effects::remove_unused_positions(&self.log, &watch.planned)?;
+        let has_list_changed = effects::save_list(&self.log, &watch.planned)?;
+        Ok(has_list_changed || has_manifest_changed)
     }
 
     /// Writes or requests a snapshot, if the states with which the run goes live need one.
     fn save_new_states(&mut self) {
-        let standbys_must_adopt = self.adopts_snapshot_after().is_some();
+        let standbys_need_snapshot = self.standby_needs_snapshot_after().is_some();
         if self.preconditions.has_resharded {
             // This run has divided a shard's states among other workers, with this build's `reshard`. A later
             // build couldn't repeat that, so write the states now, and wait for the write.
-            self.write_snapshot(Instant::now().checked_add(self.shared.config.timeout));
+            self.write_unlogged_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {
-            // No stored snapshot has these states. The flag makes the leader request one in a later turn.
-            lock(&self.shared.commands).snapshot = true;
+            // No stored snapshot has the run's states. The leader requests a snapshot in a later turn.
+            lock(&self.shared.commands).wants_snapshot = true;
         }
-        if standbys_must_adopt {
-            // After this upgrade, the standbys wait for a snapshot from which to take the leader's states.
-            lock(&self.shared.commands).snapshot = true;
+        if standbys_need_snapshot {
+            // The build was upgraded, so the standbys' states may differ from the leader's. The standbys wait
+            // for a snapshot, from which they take the leader's states.
+            lock(&self.shared.commands).wants_snapshot = true;
         }
     }
 
@@ -274,11 +281,11 @@ impl<D: Declaration> Run<D> {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
         let has_channels = !D::TARGETS.is_empty();
-        let has_overdue_call = || self.handle.ports.due().call <= nanos(SystemTime::now());
+        let has_overdue_call = || self.handle.ports.first_scheduled_call_due() <= nanos(SystemTime::now());
         if has_channels && has_overdue_call() {
-            // The tick moves the log's time to the present. Without it, the messages that the overdue call
-            // sends would carry the call's old due time. That matters after a restore from a backup: a halted
-            // channel then resumes by skipping messages that are no newer than the receiver's last one.
+            // Without this tick, which moves the log's time to the present, the overdue call's messages would
+            // carry the call's old due time. They could then be lost after a restore from a backup: a halted
+            // channel that resumes skips every message that is no newer than the receiver's last one.
             drop(gate.append(Entry::Tick, SystemTime::now()));
         }
         // Overdue timers of all workers fire before the first call.

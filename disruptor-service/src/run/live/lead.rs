@@ -2,8 +2,8 @@
 //!
 //! A *run* lasts from a recovery to a failure or a stop. The service's supervisor thread calls `lead` in a
 //! loop, and each call is a *turn*. A *marker* is a slot that passes through the ring without an entry in the
-//! log. `work` is the number of calls and timer ticks that the collector has seen in this run. A *checkpoint*
-//! logs the hashes by which replicas detect a divergence, and stores the positions of the effects.
+//! log. A *checkpoint* logs the hashes by which replicas detect a divergence, and stores the positions of the
+//! effects.
 
 use std::time::{Duration, SystemTime};
 
@@ -25,24 +25,22 @@ const SNAPSHOTS_PER_RETENTION_AGE: u32 = 4;
 impl<D: Declaration> Run<D> {
     /// Does the leader's periodic work. Returns how long to sleep.
     pub(super) fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
-        // This starts the timeouts of the latest calls. It returns true if a disk failure has lost an entry
-        // for which a caller may be waiting.
-        if self.shared.gate.tend_callers() {
-            // The marker makes the collector fail the lost calls, even if no further entry arrives.
+        let has_lost_entry = self.shared.gate.start_timeouts_and_check_for_loss();
+        if has_lost_entry {
+            // A disk failure has lost an entry for which a caller may be waiting. A marker, which is an empty
+            // slot, makes the collector run and fail such callers.
             self.handle.send_marker();
         }
         self.request_snapshot();
-        if self.checkpoint.at.elapsed() >= CHECKPOINT_INTERVAL {
+        if self.last_checkpoint.at.elapsed() >= CHECKPOINT_INTERVAL {
             self.make_checkpoint()?;
             // The run works, so a later failure is retried after the shortest delay.
             backoff.reset();
         }
-        // Log the messages that the channels' receivers have confirmed. While a channel is full, this also
-        // makes the gate refuse the calls of clients.
-        self.deliveries.write(&self.shared.gate, &self.handle.ports, self.shared.config.max_backlog);
+        let max_backlog = self.shared.config.max_backlog;
+        self.deliveries.write_and_limit_backlog(&self.shared.gate, &self.handle.ports, max_backlog);
         let leading = Leading::new(&self.shared, &self.handle, &self.log);
-        // Log the service's own calls, which timers and effects have made, and then the sessions' entries.
-        // Each writer gets a limit for the sleep, and returns that limit or a shorter one.
+        // Both writers return how long to sleep, which is at most the duration that they are given.
         let max_sleep = self.own_calls.write(&leading, POLL_INTERVAL)?;
         self.sessions.write(&leading, max_sleep)
     }
@@ -52,46 +50,47 @@ impl<D: Declaration> Run<D> {
         let shared = &self.shared;
         let ports = &self.handle.ports;
         // Forget the last request once it has passed through the ring, or is lost.
-        self.snapshot_request.take_if(|receipt| !shared.gate.is_in_flight(receipt));
-        // Cancel any wake-up that the previous turn has asked the collector for.
-        ports.wake_at_work.set(i64::MAX);
-        let is_in_progress = self.snapshot_request.is_some() || ports.is_snapshotting.get();
+        if let Some(receipt) = &self.snapshot_request_in_flight
+            && !shared.gate.is_in_flight(receipt)
+        {
+            self.snapshot_request_in_flight = None;
+        }
+        // Cancel the wake-up that the previous turn may have asked the collector for.
+        ports.wake_at_calls_and_ticks.set(i64::MAX);
+        let is_in_progress = self.snapshot_request_in_flight.is_some() || ports.is_snapshotting.get();
         if is_in_progress {
             return;
         }
-        let work = ports.work.get();
-        // `commands.snapshot` is set by `Service::snapshot`, by a run that goes live with states that must be
-        // stored, and when a snapshot by replay has failed or was too slow.
-        let is_wanted = self.is_snapshot_due(work) || lock(&shared.commands).snapshot;
+        let calls_and_ticks = ports.calls_and_ticks.get();
+        let is_wanted = self.is_snapshot_due(calls_and_ticks) || lock(&shared.commands).wants_snapshot;
         if is_wanted {
-            self.log_snapshot_request(work);
+            self.log_snapshot_request(calls_and_ticks);
         } else {
-            // The collector wakes the supervisor once there have been enough calls for a snapshot.
-            ports.wake_at_work.set(self.snapshot_due_at_work());
+            ports.wake_at_calls_and_ticks.set(self.snapshot_due_at_count());
         }
     }
 
-    /// Returns the value of `work`, the count of this run's calls and ticks, at which a snapshot becomes due.
-    /// That is `snapshot_calls` more than at the last request for a snapshot.
-    fn snapshot_due_at_work(&self) -> i64 {
-        self.snapshot.work.saturating_add_unsigned(self.shared.config.snapshot_calls)
+    /// Returns the count of this run's calls and ticks at which a snapshot becomes due.
+    fn snapshot_due_at_count(&self) -> i64 {
+        self.last_snapshot_request.calls_and_ticks.saturating_add_unsigned(self.shared.config.snapshot_calls)
     }
 
-    /// Whether a snapshot is due, now that this run has seen `work` calls and ticks.
-    fn is_snapshot_due(&self, work: i64) -> bool {
-        let last_request = self.snapshot;
-        let has_new_work = work > last_request.work;
+    /// Whether a snapshot is due, now that this run has seen this many calls and ticks.
+    fn is_snapshot_due(&self, calls_and_ticks: i64) -> bool {
+        let last_request = self.last_snapshot_request;
+        let has_new_work = calls_and_ticks > last_request.calls_and_ticks;
         let is_late = has_new_work && last_request.at.elapsed() >= self.shared.config.snapshot_interval;
-        is_late || work >= self.snapshot_due_at_work() || self.is_snapshot_due_for_retention()
+        is_late || calls_and_ticks >= self.snapshot_due_at_count() || self.is_snapshot_due_for_retention()
     }
 
-    /// Appends a request for a snapshot to the log, and remembers that it was made at this count of `work`.
-    fn log_snapshot_request(&mut self, work: i64) {
+    /// Appends a request for a snapshot to the log, and remembers the time and `calls_and_ticks`, from which
+    /// the next due snapshot is determined.
+    fn log_snapshot_request(&mut self, calls_and_ticks: i64) {
         // If the log refuses the entry, the next turn tries again.
         let Ok(receipt) = self.shared.gate.append(Entry::Snapshot, SystemTime::now()) else { return };
-        lock(&self.shared.commands).snapshot = false;
-        self.snapshot_request = Some(receipt);
-        self.snapshot = Mark::now(work);
+        lock(&self.shared.commands).wants_snapshot = false;
+        self.snapshot_request_in_flight = Some(receipt);
+        self.last_snapshot_request = Mark::now(calls_and_ticks);
         self.has_requested_snapshot = true;
     }
 
@@ -102,12 +101,11 @@ impl<D: Declaration> Run<D> {
     fn is_snapshot_due_for_retention(&self) -> bool {
         let Some(age) = self.retention_age else { return false };
         let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
-        let has_interval_passed = self.snapshot.at.elapsed() >= interval;
-        // `self.snapshot.at` is the time of this run's last request, or else of the run's start. So the
-        // interval may never pass if the service often restarts. The run's first snapshot is therefore also
-        // due if the stored one is too old.
-        let is_due_from_earlier_run = self.lacks_snapshot_within(interval) && !self.has_requested_snapshot;
-        has_interval_passed || is_due_from_earlier_run
+        let has_interval_passed = self.last_snapshot_request.at.elapsed() >= interval;
+        // Each run starts the interval again, so frequent restarts could keep the interval from ever passing.
+        // A run's first snapshot is therefore also due if the stored snapshot is missing or too old.
+        let is_first_snapshot_due = self.lacks_snapshot_within(interval) && !self.has_requested_snapshot;
+        has_interval_passed || is_first_snapshot_due
     }
 
     /// Whether there is no stored snapshot, or the newest one is at least `age` old.
@@ -119,29 +117,30 @@ impl<D: Declaration> Run<D> {
     /// Asks the collector to log the hashes of any new calls, and syncs the positions of the effects.
     fn make_checkpoint(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
-        let work = ports.work.get();
-        let has_new_work = work > self.checkpoint.work;
-        // The collector clears `wants_hashes` once it has logged all hashes. If the flag is still set, for
-        // example because the log had no room, make the collector try again.
-        if has_new_work || ports.wants_hashes.get() {
-            ports.wants_hashes.set(true);
-            // This empty slot makes the collector run, even if no further entry arrives.
+        let calls_and_ticks = ports.calls_and_ticks.get();
+        let has_new_work = calls_and_ticks > self.last_checkpoint.calls_and_ticks;
+        // The collector clears the flag once it has logged all hashes. If the flag is still set, for example
+        // because the log had no room, make the collector try again.
+        if has_new_work || ports.must_log_all_hashes.get() {
+            ports.must_log_all_hashes.set(true);
+            // A marker, which is an empty slot, makes the collector run even if no further entry arrives.
             self.handle.send_marker();
         }
-        self.checkpoint = Mark::now(work);
-        self.store_positions()
+        self.last_checkpoint = Mark::now(calls_and_ticks);
+        self.store_effect_positions()
     }
 
     /// Stores the positions of all effects, if any of them has moved since the last time.
-    fn store_positions(&mut self) -> Result<(), Failure> {
-        let positions = || self.handle.ports.effects.iter().filter_map(|effect| effect.position.as_ref());
+    fn store_effect_positions(&mut self) -> Result<(), Failure> {
+        let positions =
+            || self.handle.ports.effects.iter().filter_map(|effect| effect.stored_position.as_ref());
         // Positions only grow, so their sum changes whenever one of them does.
         let sum = positions().map(|position| position.get()).sum();
-        if sum != self.stored_positions {
+        if sum != self.stored_position_sum {
             for position in positions() {
                 position.store().map_err(Failure::storage)?;
             }
-            self.stored_positions = sum;
+            self.stored_position_sum = sum;
         }
         Ok(())
     }

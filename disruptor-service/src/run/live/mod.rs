@@ -57,21 +57,21 @@ pub(super) struct Run<D: Declaration> {
     threads: Threads,
     /// The run that has the effects, if this one [doesn't](crate::ring::side_run).
     side_run: Option<Box<Self>>,
-    side_run_target: Option<Sequence>,
+    /// How far this run had got when it last checked whether its side run has caught up.
+    processed_at_last_check: Option<Sequence>,
     own_calls: OwnCalls,
     sessions: SessionWriter,
     deliveries: DeliveryWriter,
-    stored_snapshot: Option<StoredSnapshot>,
+    cached_snapshot: Option<StoredSnapshot>,
     /// The last snapshot request. `None` once that request has passed through the ring.
-    snapshot_request: Option<Receipt>,
+    snapshot_request_in_flight: Option<Receipt>,
     has_requested_snapshot: bool,
     /// The shorter one of the log's and the outputs' retention by age.
     retention_age: Option<Duration>,
-    /// The last request for a snapshot, and the last checkpoint.
-    snapshot: Mark,
-    checkpoint: Mark,
+    last_snapshot_request: Mark,
+    last_checkpoint: Mark,
     /// The sum of the effects' positions at the last checkpoint.
-    stored_positions: Sequence,
+    stored_position_sum: Sequence,
 }
 
 /// What a wait does with follow-up calls. Effects and snapshots wait for those.
@@ -95,16 +95,16 @@ struct StoredSnapshot {
     end: Sequence,
 }
 
-/// When something was done, and how much [work](crate::ring::ports::Ports::work) had been done by then.
+/// When something was done, and how many calls and ticks the run had seen by then.
 #[derive(Clone, Copy)]
 struct Mark {
     at: Instant,
-    work: i64,
+    calls_and_ticks: i64,
 }
 
 impl Mark {
-    fn now(work: i64) -> Self {
-        Self { at: Instant::now(), work }
+    fn now(calls_and_ticks: i64) -> Self {
+        Self { at: Instant::now(), calls_and_ticks }
     }
 }
 
@@ -117,9 +117,10 @@ impl<D: Declaration> Run<D> {
         preconditions: Preconditions,
     ) -> Self {
         let outputs_age = lock(&shared.current).streams.as_ref().and_then(|it| it.outputs.retention_age());
+        let shortest_age = [log.retention_age(), outputs_age].into_iter().flatten().min();
         Self {
             has_requested_snapshot: false,
-            retention_age: log.retention_age().into_iter().chain(outputs_age).min(),
+            retention_age: shortest_age,
             target: Target { leads: false, end: log.committed() },
             preconditions,
             shared,
@@ -127,15 +128,15 @@ impl<D: Declaration> Run<D> {
             handle,
             threads,
             side_run: None,
-            side_run_target: None,
+            processed_at_last_check: None,
             own_calls: OwnCalls::default(),
             sessions: SessionWriter::default(),
             deliveries: DeliveryWriter::default(),
-            stored_snapshot: None,
-            snapshot_request: None,
-            snapshot: Mark::now(0),
-            checkpoint: Mark::now(0),
-            stored_positions: 0,
+            cached_snapshot: None,
+            snapshot_request_in_flight: None,
+            last_snapshot_request: Mark::now(0),
+            last_checkpoint: Mark::now(0),
+            stored_position_sum: 0,
         }
     }
 
@@ -183,28 +184,28 @@ impl<D: Declaration> Run<D> {
         {
             ports.fail(side_run.handle.ports.error().expect("it has failed"));
         }
-        if lock(&ports.last_output).as_ref().is_some_and(Receipt::is_lost) {
+        if lock(&ports.last_output_receipt).as_ref().is_some_and(Receipt::is_lost) {
             ports.fail(outputs::unavailable("its disk failed"));
         }
+        // Keep this order: a stage in another process first sends its failure, and then stops the ring. So if
+        // the ring has stopped, the reason is received too.
         let stopped = self.handle.monitor.failure();
-        // Receive what the stages in other processes have sent, and do so only after reading `stopped`. Such
-        // a stage first sends its failure, and then stops the ring. In the other order, this could see the
-        // stop and miss its reason.
-        ports.receive();
+        ports.receive_from_stage_processes();
         if let Some(stopped) = stopped
             && ports.error().is_none()
         {
             // The ring has stopped, but no stage has recorded why.
-            ports.fail(self.explain(&stopped));
+            ports.fail(self.explain_stopped_ring(&stopped));
         }
     }
 
     /// Describes why a stage has stopped the ring without recording a failure. There are three causes: an
     /// effect has returned an error, a stage's process has died, or a hook has panicked.
-    fn explain(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
-        // An effect's port keeps its last error, even one that didn't stop the ring. So after a panic, that
-        // error isn't the cause.
-        if let Some(error) = self.take_effect_error(stopped.stage())
+    fn explain_stopped_ring(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
+        let effect_error = self.take_effect_error(stopped.stage());
+        // `effect_error` is the effect's last error, which didn't necessarily stop the ring. If the stage has
+        // panicked, the panic is the cause.
+        if let Some(error) = effect_error
             && !stopped.is_panic()
         {
             return error;
@@ -223,14 +224,13 @@ impl<D: Declaration> Run<D> {
 
     /// Takes a snapshot without appending an `Entry::Snapshot` to the log. Waits until the snapshot is
     /// written or has failed, or until the deadline.
-    fn write_snapshot(&mut self, deadline: Option<Instant>) {
+    fn write_unlogged_snapshot(&mut self, deadline: Option<Instant>) {
         let shared = Arc::clone(&self.shared);
         // The status reports the result: either its count of snapshots rises, or it names a problem. So note
         // the count, and clear any earlier problem.
         let count_before = lock(&shared.current).status.snapshots;
         shared.update(|current| current.status.snapshot_problem = None);
-        // Request the snapshot directly from the feeder, the thread that fills the ring.
-        self.handle.ask(|requests| requests.snapshot = true);
+        self.handle.ask_feeder(|requests| requests.unlogged_snapshot = true);
         self.wait(deadline, FollowUps::Write, &|| {
             let status = &lock(&shared.current).status;
             status.snapshots > count_before || status.snapshot_problem.is_some()
@@ -240,7 +240,11 @@ impl<D: Declaration> Run<D> {
     /// Waits until `is_done` returns true, the deadline passes or the run fails. With `FollowUps::Write`, it
     /// keeps logging the effects' follow-up calls meanwhile, because effects and snapshots wait for those.
     fn wait(&mut self, deadline: Option<Instant>, follow_ups: FollowUps, is_done: &dyn Fn() -> bool) {
-        while !is_done() && !self.has_failed() && deadline.is_none_or(|it| Instant::now() < it) {
+        let is_past_deadline = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        loop {
+            if is_done() || self.has_failed() || is_past_deadline() {
+                return;
+            }
             let leading = Leading::new(&self.shared, &self.handle, &self.log);
             if follow_ups == FollowUps::Write
                 && let Err(failure) = self.own_calls.write_follow_ups(&leading)
@@ -249,7 +253,7 @@ impl<D: Declaration> Run<D> {
             }
             self.shared.wait_until(Instant::now() + STOP_POLL_INTERVAL, is_done);
             // Keep track of how long each effect has made no progress, so that a stuck one is noticed.
-            self.observe_effects();
+            self.note_effect_stalls();
         }
     }
 }

@@ -3,8 +3,7 @@
 //! A *run* lasts from a recovery to a failure or a stop. It is *live* once this replica leads and has
 //! replayed its log. A *follow-up call* is a call that an effect makes to its own service, and `FollowUps`
 //! says whether a wait keeps logging such calls. A *marker* is a slot that passes through the ring without an
-//! entry in the log. The collector logs *hashes*, by which replicas detect a divergence. `work` counts the
-//! calls and timer ticks that the collector has seen in this run.
+//! entry in the log. The collector logs *hashes*, by which replicas detect a divergence.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +13,6 @@ use disruptor_journal::Sequence;
 use super::{FollowUps, Run, STOP_POLL_INTERVAL};
 use crate::base::declaration::Declaration;
 use crate::base::failure::RunError;
-use crate::base::sync::lock;
 use crate::calls::gate::Gate;
 use crate::ring::ports::Ports;
 use crate::ring::side_run::STUCK_HALT_TIMEOUT;
@@ -42,7 +40,7 @@ enum EffectsWait {
 impl<D: Declaration> Run<D> {
     /// Ends the run. `stop` is the kind of stop that was requested, or `None` if the run has failed.
     pub(crate) fn stop(mut self, stop: Option<Stop>) -> Result<(), RunError> {
-        self.shared.gate.accept_calls(false);
+        self.shared.gate.stop_accepting_calls();
         if let Some(stop) = stop
             && self.handle.ports.is_live.get()
         {
@@ -97,8 +95,8 @@ impl<D: Declaration> Run<D> {
         let are_stages_done = || gate.processed() >= end;
         self.wait(deadline, FollowUps::Write, &|| are_stages_done() || watchdog.is_stuck());
 
-        // An effect's position may stay before entries that aren't calls. A marker, which is a slot without
-        // an entry, moves the effects past those entries.
+        // If the last entries aren't calls, an effect's position may stop short of `end`. A marker, which is
+        // a slot without an entry, moves the effects past those entries.
         self.handle.send_marker();
         let are_effects_done = || is_all_handled(gate, ports, end);
         self.wait(deadline, FollowUps::Write, &|| are_effects_done() || watchdog.is_stuck());
@@ -109,8 +107,11 @@ impl<D: Declaration> Run<D> {
     /// Waits until the calls that the effects have made are handled, so that the snapshot includes them too.
     fn wait_for_follow_ups(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
         // Wait only briefly, because a chain of such calls may never end.
-        let soon = Instant::now() + DRAIN_TIMEOUT;
-        let earlier_deadline = deadline.map_or(soon, |deadline| deadline.min(soon));
+        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
+        let earlier_deadline = match deadline {
+            Some(stop_deadline) => stop_deadline.min(drain_deadline),
+            None => drain_deadline,
+        };
         // `changes_end` is the sequence after the last entry that can change a state. It is read at each
         // check, because the wait logs further follow-up calls.
         let is_done = || is_all_handled(gate, ports, gate.changes_end());
@@ -120,9 +121,8 @@ impl<D: Declaration> Run<D> {
     /// Logs how many messages the receivers of this service's channels have confirmed, and waits until those
     /// entries are handled.
     fn log_channel_deliveries(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
-        // A channel's messages stay in the outbox until their delivery is logged. The next start may run
-        // another build, which must not find delivered messages there: that build may lack their target, or
-        // give the service another name.
+        // The service keeps each message until its delivery is logged. Leave no delivered message behind,
+        // because the next start may run a build that lacks the message's receiver, or renames this service.
         let Some(end) = self.deliveries.write_now(gate, ports) else { return };
         self.wait(deadline, FollowUps::Write, &|| gate.processed() >= end);
     }
@@ -139,42 +139,42 @@ impl<D: Declaration> Run<D> {
         self.wait_for_hashes(ports, deadline);
     }
 
-    /// Asks the collector to log its hashes if the run has done work since the last checkpoint. An earlier
-    /// request stays in force.
+    /// Asks the collector to log its hashes if there were calls or ticks since the last checkpoint. An
+    /// earlier request stays in force.
     fn ask_for_new_hashes(&self, ports: &Ports) {
-        let has_new_work = ports.work.get() > self.checkpoint.work;
-        ports.wants_hashes.set(has_new_work || ports.wants_hashes.get());
+        let has_new_work = ports.calls_and_ticks.get() > self.last_checkpoint.calls_and_ticks;
+        ports.must_log_all_hashes.set(has_new_work || ports.must_log_all_hashes.get());
     }
 
     /// Waits while a snapshot in progress replays the log to compute its states. Returns how long that took.
     fn wait_for_snapshot_replay(&mut self, ports: &Ports) -> Duration {
         let wait_began = Instant::now();
-        // A replay gives up at its next entry once the service is stopping. But it can't be interrupted while
-        // it loads its first states from a snapshot, so this wait has no deadline.
+        // This wait has no deadline, because the replay can't be interrupted while it loads the snapshot from
+        // which it starts. After that, the replay gives up at its next entry if the service is stopping.
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
         wait_began.elapsed()
     }
 
-    /// Waits for any snapshot in progress, and then takes a new one if the run has done any work.
+    /// Waits for any snapshot in progress, and then takes a new one if the run has seen a call or a tick.
     fn write_last_snapshot(&mut self, ports: &Ports, deadline: Option<Instant>) {
         self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
-        if ports.work.get() > 0 {
-            self.write_snapshot(deadline);
+        if ports.calls_and_ticks.get() > 0 {
+            self.write_unlogged_snapshot(deadline);
         }
     }
 
     /// Waits until the collector has logged the hashes that it was asked for.
     fn wait_for_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
-        // A slot without an entry makes the collector run. It logs the hashes, and clears `wants_hashes`.
+        // A marker is an empty slot. It makes the collector run, log the hashes, and clear the flag.
         self.handle.send_marker();
-        self.wait(deadline, FollowUps::Write, &|| !ports.wants_hashes.get());
+        self.wait(deadline, FollowUps::Write, &|| !ports.must_log_all_hashes.get());
     }
 
     /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
     /// error if the run has failed.
     pub(super) fn end(self) -> Result<(), RunError> {
-        // A recovery that got past a stuck effect runs its effects in a second run, the side run. If an
-        // effect is still stuck, the side run won't finish its slots, so it gets only a short timeout.
+        // `side_run` is an earlier run that was held up by a stuck effect, and still runs the effects. If an
+        // effect is stuck now, the side run won't finish its slots, so wait for it only briefly.
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
@@ -196,13 +196,16 @@ impl<D: Declaration> Run<D> {
         // From here on, the gate rejects the service's own entries too. This also closes the clients'
         // connections.
         shared.gate.disconnect();
-        error.map_or(Ok(()), Err)
+        match error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 }
 
 /// Whether the stages and all effects have handled the entries below `end`.
 fn is_all_handled<R>(gate: &Gate<R>, ports: &Ports, end: Sequence) -> bool {
-    gate.processed() >= end && ports.effects.iter().all(|effect| effect.next() >= end)
+    gate.processed() >= end && ports.effects.iter().all(|effect| effect.position() >= end)
 }
 
 /// On the leader, stores how far each effect has got.
@@ -210,7 +213,7 @@ fn store_effect_positions(ports: &Ports) {
     if !ports.signals.leads.get() {
         return;
     }
-    for position in ports.effects.iter().filter_map(|effect| effect.position.as_ref()) {
+    for position in ports.effects.iter().filter_map(|effect| effect.stored_position.as_ref()) {
         // If a position can't be stored, the next run repeats the effect for the last calls.
         drop(position.store());
     }
@@ -220,13 +223,12 @@ fn store_effect_positions(ports: &Ports) {
 /// such a follow-up call isn't in the log, the next run repeats its effect.
 fn write_last_follow_ups<D: Declaration>(own_calls: &mut OwnCalls, leading: &Leading<'_, D>, ports: &Ports) {
     let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
-    // `is_live` is false on a standby and during a recovery, which skip this loop.
+    // Only a live leader logs calls, so a standby or a recovering run never enters this loop.
     while ports.is_live.get() {
         if own_calls.write_follow_ups(leading).is_err() {
             return;
         }
-        // An effect's `outbox` is its queue of follow-up calls. A call stays there until it is committed.
-        let are_all_committed = ports.effects.iter().all(|effect| lock(&effect.outbox).calls.is_empty());
+        let are_all_committed = ports.effects.iter().all(|effect| effect.are_follow_ups_committed());
         if are_all_committed || Instant::now() >= deadline {
             return;
         }

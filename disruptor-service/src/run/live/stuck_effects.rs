@@ -19,26 +19,25 @@ use crate::run::shared::{Stall, Stop};
 const MAX_STALL_IN_RECOVERY: Duration = Duration::from_millis(500);
 
 impl<D: Declaration> Run<D> {
-    /// Notes since when each effect has had work without making progress.
-    pub(crate) fn observe_effects(&mut self) {
+    /// Updates each effect's `Stall`, which records how long the effect has had work but made no progress.
+    pub(crate) fn note_effect_stalls(&mut self) {
         let ports = &self.handle.ports;
-        let processed = self.shared.gate.processed();
-        for (port, stall) in ports.effects.iter().zip(&mut *lock(&self.handle.stalls)) {
-            let next = port.next();
-            // Effects run only on the leader. They come after the collector, so an effect has work if its
-            // position, `next`, is behind the collector's, `processed`.
-            let has_work = ports.signals.leads.get() && next < processed;
+        let processed_by_collector = self.shared.gate.processed();
+        for (effect, stall) in ports.effects.iter().zip(&mut *lock(&self.handle.stalls)) {
+            let next = effect.position();
+            // Effects run only on the leader, and handle an entry after the collector has.
+            let has_work = ports.signals.leads.get() && next < processed_by_collector;
             if !has_work {
                 *stall = None;
-            } else if stall.is_none_or(|known| known.next != next) {
+            } else if stall.is_none_or(|recorded| recorded.next != next) {
                 // The effect has just got work, or has made progress, so its wait begins now.
                 *stall = Some(Stall { next, since: Instant::now() });
             }
         }
     }
 
-    /// Whether an effect has had work without progress for `MAX_STALL_IN_RECOVERY`, as `observe_effects` has
-    /// recorded.
+    /// Whether an effect has had work without progress for `MAX_STALL_IN_RECOVERY`, according to the recorded
+    /// stalls.
     pub(super) fn has_stuck_effect(&self) -> bool {
         let stalls = lock(&self.handle.stalls);
         stalls.iter().flatten().any(|stall| stall.since.elapsed() >= MAX_STALL_IN_RECOVERY)
@@ -46,7 +45,7 @@ impl<D: Declaration> Run<D> {
 
     /// Whether this run isn't live yet, and waits for a stuck effect of its own.
     fn is_recovery_held_up(&self) -> bool {
-        // If this run has a side run, the effects run there, and can't hold this run up.
+        // If there is a `side_run`, that earlier run has all the effects, so no effect can hold this run up.
         let has_own_effects = self.side_run.is_none();
         !self.handle.ports.is_live.get() && has_own_effects && self.has_stuck_effect()
     }
@@ -56,23 +55,23 @@ impl<D: Declaration> Run<D> {
     ///
     /// If the run's recovery plan is outdated, this makes the run fail with `Replan` instead, and returns
     /// `None`.
-    pub(crate) fn set_aside_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
+    pub(crate) fn become_side_run_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         if !self.is_recovery_held_up() {
             return None;
         }
         let ports = &self.handle.ports;
-        // A change such as a new stateful stage or a reshard must take effect at the end of the log. The plan
-        // is outdated if it has another sequence for that change, and the run then can't go live.
-        let needs_new_plan = lock(&self.handle.watch).is_premature(self.log.next_sequence());
+        // A planned change, such as a new stateful stage or a reshard, must take effect at the end of the
+        // log. If the plan names another sequence, it is outdated, and the run can't go live.
+        let needs_new_plan = lock(&self.handle.watch).needs_new_plan(self.log.next_sequence());
         if needs_new_plan {
             // The supervisor then plans the recovery again.
             ports.fail(RunError::Replan);
             return None;
         }
-        let is_set_aside = ports.side_run.set_aside(|| self.shared.gate.processed());
-        if !is_set_aside {
-            // A run can be set aside only between two batches of its collector, so that two collectors never
-            // answer calls. The collector is in a batch now, or the run is aside already.
+        let has_become_side_run = ports.side_run.set_aside(|| self.shared.gate.processed());
+        if !has_become_side_run {
+            // Either this is a side run already, or its collector is in the middle of a batch. The switch
+            // happens only between batches, so that two runs' collectors never answer calls at once.
             return None;
         }
         // Stop this run's snapshots, because the new main run stores them from now on.
@@ -86,20 +85,20 @@ impl<D: Declaration> Run<D> {
         Self { side_run: Some(Box::new(side_run)), ..self }
     }
 
-    /// Whether the effects in the side run have caught up with this live run.
+    /// Whether the effects, which a separate side run executes, have caught up with this live run. Call this
+    /// once in each turn of the supervisor's loop.
     ///
-    /// This run keeps moving, so the effects need only reach the position that this run had when this method
-    /// was last called. The first check only records that position. Call this once in each turn of the
-    /// supervisor's loop.
+    /// This run keeps moving, so the effects need only have reached where it was at the previous check.
     pub(crate) fn has_side_run_caught_up(&mut self) -> bool {
         let ports = &self.handle.ports;
         if self.side_run.is_none() || !ports.is_live.get() {
             return false;
         }
-        let previous_target = self.side_run_target;
-        self.side_run_target = Some(self.shared.gate.processed());
-        let Some(target) = previous_target else { return false };
-        ports.effects.iter().all(|effect| effect.next() >= target)
+        let processed = self.shared.gate.processed();
+        let Some(previously_processed) = self.processed_at_last_check.replace(processed) else {
+            return false;
+        };
+        ports.effects.iter().all(|effect| effect.position() >= previously_processed)
     }
 
     /// Stops this run gracefully, and ends its side run, so that one ordinary run can replace both.
@@ -110,15 +109,14 @@ impl<D: Declaration> Run<D> {
         let shared = Arc::clone(&self.shared);
         // In this phase, new queries wait for the next run.
         shared.update(|current| current.status.phase = Phase::Recovering);
-        shared.gate.accept_calls(false);
+        shared.gate.stop_accepting_calls();
         self.finish_calls(Stop::Graceful);
         // Answer the queries that are already queued.
         for port in &self.handle.ports.workers {
-            port.desk.serve();
+            port.query_desk.run_if_parked();
         }
         self.end()?;
-        // Fail the callers that are still waiting for a reply.
-        shared.gate.interrupt(&"the service has restarted, because its effects have caught up", None);
+        shared.gate.interrupt_callers(&"the service has restarted, because its effects have caught up");
         Err(RunError::Replan)
     }
 }

@@ -15,9 +15,12 @@ use serde::de::DeserializeOwned;
 
 use super::counted::Counted;
 use super::fingerprint::Refusal;
-use super::trace::describe;
-use super::{Format, HAS_WRITTEN_JSON, LAST_UNCHECKED_BINARY, MODE, Mode, Trace, checked, encode_reply};
-use crate::base::sync::catch;
+use super::trace::name_in_message;
+use super::{
+    Format, HAS_WRITTEN_JSON, LAST_UNCHECKED_BINARY, MODE, Mode, Trace, encode_and_check_reply,
+    with_read_back,
+};
+use crate::base::sync::catch_panic;
 
 const FIX: &str = "the binary format stores no names or types, so remove serde's `tag`, `untagged`, \
                    `flatten` and `skip_serializing_if` and any `serde_json::Value`, or use JSON";
@@ -35,8 +38,8 @@ const MIN_ELEMENTS: usize = 1 << 16;
 pub struct Binary;
 
 impl Binary {
-    /// Like [`Format::read`], for bytes from a client, which may be nested deeply enough to overflow the
-    /// stack, or may claim an endless sequence.
+    /// Decodes one value from a client's bytes. Such bytes may be nested deeply enough to overflow the stack,
+    /// or may claim an endless sequence. So this limits both the stack and the number of elements.
     ///
     /// # Errors
     /// Fails unless the bytes are exactly one value.
@@ -55,12 +58,12 @@ impl Binary {
         }
     }
 
-    /// Runs `encode` for a value that will be sent as postcard, and refuses a type that is stored as JSON.
-    /// `encode` must encode the value with the type's codec, and check that the value reads back.
+    /// Runs `encode`, and fails if it writes JSON. Use this for a value that travels as postcard. `encode`
+    /// must write the value in its type's stored format, and check that the value reads back.
     ///
     /// # Errors
-    /// Fails if the codec writes JSON, because a check of the JSON says nothing about postcard. For example,
-    /// postcard confuses the variants of an enum if one has `#[serde(skip)]`.
+    /// Fails if the stored format is JSON, because a value that reads back from JSON may not do so from
+    /// postcard. For example, postcard confuses an enum's variants if one of them has `#[serde(skip)]`.
     #[inline]
     pub fn refusing_json<T>(encode: impl FnOnce() -> T) -> Result<T, &'static str> {
         // A type's generated `encode` sets this thread-local flag if it writes JSON.
@@ -78,9 +81,8 @@ impl Binary {
     ///
     /// The postcard bytes that a client has sent for such a value can then be logged as they are.
     pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
-        // Encode the value as a trial, to learn which type skips the check. That must be `T` itself: an
-        // unchecked type that is only a part of the value doesn't count.
-        last_unchecked_type(value) == type_name::<T>()
+        // The unchecked type must be `T` itself, and not just the type of one of the value's fields.
+        last_unchecked_type_when_encoding(value) == type_name::<T>()
     }
 
     /// Checks a reply before it travels in this format.
@@ -89,23 +91,21 @@ impl Binary {
     /// Fails if it wouldn't read back the same, or as [`refusing_json`](Self::refusing_json) does.
     #[inline]
     pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
-        // Encode the reply only for the sake of the check. The bytes aren't used.
-        let is_checked = true;
-        match Self::refusing_json(|| encode_reply(buffer, reply, is_checked)) {
-            Ok(Ok(_bytes)) => Ok(()),
+        match Self::refusing_json(|| encode_and_check_reply(buffer, reply)) {
+            Ok(Ok(_unused_bytes)) => Ok(()),
             Ok(Err(failed_check)) => Err(failed_check.into()),
             Err(stored_as_json) => Err(stored_as_json.into()),
         }
     }
 }
 
-/// Encodes the value as a trial, and returns the name of the last type that has skipped the check because it
-/// has `stored_as_binary!(unchecked: …)`. Returns `""` if none has.
-fn last_unchecked_type(value: &impl Encode) -> &'static str {
+/// Encodes the value, only to see which types with `stored_as_binary!(unchecked: …)` skip their read-back
+/// check along the way. Returns the name of the last such type, or `""` if there is none.
+fn last_unchecked_type_when_encoding(value: &impl Encode) -> &'static str {
     // `Encode` has no way to ask for this, so the `encode` of such a type leaves its name in a thread-local.
     LAST_UNCHECKED_BINARY.set("");
     // Only that name matters, so ignore the bytes, an error and a panic.
-    let _ = catch(|| checked(|| EncodeBuffer::new().encode(value).is_ok()));
+    let _ = catch_panic(|| with_read_back(|| EncodeBuffer::new().encode(value).is_ok()));
     LAST_UNCHECKED_BINARY.get()
 }
 
@@ -122,14 +122,14 @@ fn read_with<T>(
         Shallow { bytes: Slice::new(bytes), base: None, max_stack_bytes, is_too_deep: &mut is_too_deep };
     let mut deserializer = Deserializer::from_flavor(source);
     let value = read(&mut deserializer);
-    let rest = deserializer.finalize()?.len();
+    let unread_bytes = deserializer.finalize()?.len();
     // Check this first, because `read` reports the stack limit as an unexpected end of the input.
     if is_too_deep {
         return Err(Refusal::TooDeep.into());
     }
     let value = value?;
-    if rest > 0 {
-        return Err(format!("{rest} bytes follow the value").into());
+    if unread_bytes > 0 {
+        return Err(format!("{unread_bytes} bytes follow the value").into());
     }
     Ok(value)
 }
@@ -162,7 +162,7 @@ impl Format for Binary {
             Ok(read) => {
                 format!(
                     "{} would read back as a different value: {FIX}",
-                    describe(written.difference(read).path)
+                    name_in_message(written.deepest_difference(read).path)
                 )
             }
             Err(error) => format!("it wouldn't read back ({error}): {FIX}"),

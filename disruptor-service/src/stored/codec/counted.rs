@@ -29,8 +29,9 @@ impl<'a, T> Counted<'a, T> {
     /// Counts one element, and fails once the limit is reached.
     #[inline]
     fn count<E: Error>(&self) -> Result<(), E> {
-        self.left.set(self.left.get().saturating_sub(1));
-        if self.left.get() == 0 { Err(E::custom("too many elements")) } else { Ok(()) }
+        let left = self.left.get().saturating_sub(1);
+        self.left.set(left);
+        if left == 0 { Err(E::custom("too many elements")) } else { Ok(()) }
     }
 }
 
@@ -165,7 +166,7 @@ impl<'a, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Counted<'a, A> {
 
     #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
-        // This seed reads only which variant it is, so it needs no wrapper.
+        // `seed` only identifies the variant and reads no elements, so it needs no `Counted` around it.
         let (name, variant) = self.inner.variant_seed(seed)?;
         Ok((name, Counted::new(variant, self.left)))
     }

@@ -18,7 +18,7 @@ use super::trace::{Field, Trace};
 const MAX_DEPTH: usize = 127;
 
 /// The same limit if options and newtypes count too. A type can recurse through those alone.
-const MAX_LEVELS: usize = 4 * (MAX_DEPTH + 1);
+const MAX_TOTAL_DEPTH: usize = 4 * (MAX_DEPTH + 1);
 
 const MAX_SHORT_TEXT_BYTES: usize = 16;
 
@@ -71,20 +71,21 @@ fn mix(hash: u64, value: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Hashes a name or a text together with its kind. Most are short, and take only a few inlined steps. That
-/// lets the compiler hash the short names of types and fields at compile time.
+/// Hashes a text together with its kind. Most texts are short, and take only a few inlined steps. That lets
+/// the compiler hash the short names of types and fields at compile time.
 #[inline(always)]
-fn hash_text(kind: Kind, name: &str) -> u64 {
-    if name.len() > MAX_SHORT_TEXT_BYTES {
-        return XxHash64::oneshot(kind as u64, name.as_bytes());
+fn hash_text(kind: Kind, text: &str) -> u64 {
+    if text.len() > MAX_SHORT_TEXT_BYTES {
+        return XxHash64::oneshot(kind as u64, text.as_bytes());
     }
-    let bytes = name.as_bytes();
-    let kind_and_length = kind as u64 | (name.len() as u64) << 8;
+    let bytes = text.as_bytes();
+    let kind_and_length = kind as u64 | (text.len() as u64) << 8;
     match (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
-        // The first and the last 8 bytes may overlap, and with the length they determine the text.
+        // 8 to 16 bytes: the first 8 and the last 8 cover them all.
         (Some(start), Some(end)) => {
             mix(mix(kind_and_length, u64::from_le_bytes(*start)), u64::from_le_bytes(*end))
         }
+        // Up to 7 bytes.
         _ => mix(kind_and_length, pack(bytes)),
     }
 }
@@ -120,11 +121,11 @@ pub(super) struct Walk {
     /// The type of the value that is being visited.
     type_name: &'static str,
     /// The number of structs, enums and collections around the current value.
-    depth: usize,
+    container_depth: usize,
     /// The nesting of the current value if options and newtypes count too.
-    levels: usize,
-    /// True if the most recent primitive was a number or a `bool`.
-    was_number: bool,
+    total_depth: usize,
+    /// True if the most recent primitive was a number or a `bool`. It shows the type of a map's keys.
+    saw_number_or_bool: bool,
     trace: Option<Box<Trace>>,
 }
 
@@ -135,9 +136,9 @@ impl Walk {
             is_human_readable,
             keeps_order: false,
             type_name: "",
-            depth: 0,
-            levels: 0,
-            was_number: false,
+            container_depth: 0,
+            total_depth: 0,
+            saw_number_or_bool: false,
             trace: None,
         }
     }
@@ -147,59 +148,60 @@ impl Walk {
         Self { keeps_order: true, ..self }
     }
 
-    /// Returns the hash. The order of a map's entries never counts. The order of a sequence's elements counts
-    /// only after `keeping_order`, because to serde a `HashSet` is a sequence too.
+    /// Returns the value's hash. It ignores the order of a map's entries. By default, it also ignores the
+    /// order of a sequence's elements, because to serde a `HashSet` is a sequence too. Call `keeping_order`
+    /// first to make the order of elements count.
     #[inline(always)]
     pub(super) fn fingerprint(mut self, value: &impl Serialize) -> Hashed {
-        self.part(None, value)
+        self.hash_nested(None, value)
     }
 
     /// Hashes the value field by field, so that an error can name the field that doesn't read back. If
     /// serializing fails, the trace has the fields up to that point.
     pub(super) fn trace(mut self, value: &impl Serialize) -> Trace {
         self.trace = Some(Box::default());
-        drop(self.part(None, value));
+        drop(self.hash_nested(None, value));
         *self.trace.unwrap_or_default()
     }
 
     /// Hashes a nested value. `step` extends the path in the trace: it is a field's name, or `[]` for an
     /// element. It is `None` for a value that has no path of its own, such as the content of a `Some`.
     #[inline(always)]
-    fn part<T: Serialize + ?Sized>(&mut self, step: Option<&str>, value: &T) -> Hashed {
-        let parent = self.enter(step)?;
-        // If the value is a sequence, `open` recognises a hash set by this name.
+    fn hash_nested<T: Serialize + ?Sized>(&mut self, step: Option<&str>, value: &T) -> Hashed {
+        let parent_path_length = self.enter(step)?;
+        // Serde presents a hash set as an ordinary sequence, so only the type's name tells the two apart.
         self.type_name = type_name::<T>();
         let hash = value.serialize(&mut *self)?;
-        self.leave(parent, hash);
+        self.leave(parent_path_length, hash);
         Ok(hash)
     }
 
-    /// Descends into a nested value, and appends `step` to the trace's path, such as `.orders[].limit`.
-    /// Returns the path's former length, to which `leave` cuts it back, or 0 without a trace.
+    /// Descends into a nested value. If a trace is being recorded, this appends `step` to its path (such as
+    /// `.orders[].limit`), and returns the path's former length for `leave`. Otherwise it returns 0.
     #[inline]
     fn enter(&mut self, step: Option<&str>) -> Result<usize, Refusal> {
-        self.levels += 1;
-        if self.levels > MAX_LEVELS {
+        self.total_depth += 1;
+        if self.total_depth > MAX_TOTAL_DEPTH {
             return Err(Refusal::TooDeep);
         }
         Ok(self.trace.as_mut().map_or(0, |trace| trace.enter(step)))
     }
 
-    /// Returns from a nested value, whose hash is added to its field in the trace. `parent` is the length of
-    /// the parent's path, as `enter` has returned it.
+    /// Undoes `enter`, which has returned `parent_path_length`. If a trace is being recorded, this also adds
+    /// the nested value's `hash` to the current field.
     #[inline]
-    fn leave(&mut self, parent: usize, hash: u64) {
-        self.levels -= 1;
+    fn leave(&mut self, parent_path_length: usize, hash: u64) {
+        self.total_depth -= 1;
         // All elements of a collection share one path in the trace, so their hashes are summed.
-        self.note(|field| field.sum = field.sum.wrapping_add(hash));
+        self.update_trace(|field| field.hash_sum = field.hash_sum.wrapping_add(hash));
         if let Some(trace) = &mut self.trace {
-            trace.path.truncate(parent);
+            trace.path.truncate(parent_path_length);
         }
     }
 
     /// Changes the current field's record in the trace, if a trace is being recorded.
     #[inline]
-    fn note(&mut self, change: impl FnOnce(&mut Field)) {
+    fn update_trace(&mut self, change: impl FnOnce(&mut Field)) {
         if let Some(trace) = &mut self.trace {
             change(trace.field());
         }
@@ -208,8 +210,7 @@ impl Walk {
     /// Hashes a number, a `bool` or a `char` by its kind, its size in bytes, and its value.
     #[inline]
     fn number(&mut self, kind: Kind, bytes: usize, bits: u128) -> Hashed {
-        // `serialize_key` reads this, to recognise maps whose keys are numbers or `bool`s.
-        self.was_number = kind != Kind::Char;
+        self.saw_number_or_bool = kind != Kind::Char;
         let kind_and_size = kind as u64 | ((bytes as u64) << 8);
         let hash = mix(kind_and_size, bits as u64);
         // Only a 128-bit number has an upper half.
@@ -218,8 +219,8 @@ impl Walk {
 
     #[inline]
     fn float(&mut self, bytes: usize, value: f64) -> Hashed {
-        // JSON can't store NaN or infinity, so the error message names a field that has one.
-        self.note(|field| field.has_non_finite |= !value.is_finite());
+        // JSON can't store NaN or infinity. Mark the current field, so that an error message can name it.
+        self.update_trace(|field| field.has_non_finite |= !value.is_finite());
         // All NaNs count as one value, whatever their bits.
         let canonical = if value.is_nan() { f64::NAN } else { value };
         self.number(Kind::Float, bytes, canonical.to_bits().into())
@@ -227,9 +228,9 @@ impl Walk {
 
     /// Begins a struct, an enum or a collection, and decides whether the order of its parts counts.
     #[inline(always)]
-    fn open(&mut self, kind: Kind, name: &str) -> Result<Parts<'_>, Refusal> {
-        self.depth += 1;
-        if self.depth > MAX_DEPTH {
+    fn open_container(&mut self, kind: Kind, name: &str) -> Result<Parts<'_>, Refusal> {
+        self.container_depth += 1;
+        if self.container_depth > MAX_DEPTH {
             return Err(Refusal::TooDeep);
         }
         let is_ordered = match kind {
@@ -238,7 +239,7 @@ impl Walk {
             Kind::Sequence => self.keeps_order && !is_hash_set(self.type_name),
             _ => true,
         };
-        Ok(Parts { walk: self, hash: hash_text(kind, name), is_ordered, key: 0 })
+        Ok(Parts { walk: self, hash: hash_text(kind, name), is_ordered, key_hash: 0 })
     }
 }
 
@@ -299,10 +300,10 @@ impl<'a> Serializer for &'a mut Walk {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
-        // JSON stores `Some(None)` as `null`, which reads back as `None`. The error message detects that by
-        // comparing the counts of the written value and of the value that was read back.
-        self.note(|field| field.somes += 1);
-        Ok(mix(Kind::Some as u64, self.part(None, value)?))
+        // JSON stores `Some(None)` as `null`, which reads back as `None`. Count each field's `Some`s, so that
+        // an error message can name a field that has fewer of them after it was read back.
+        self.update_trace(|field| field.some_count += 1);
+        Ok(mix(Kind::Some as u64, self.hash_nested(None, value)?))
     }
 
     fn serialize_unit(self) -> Hashed {
@@ -318,7 +319,7 @@ impl<'a> Serializer for &'a mut Walk {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: &'static str, value: &T) -> Hashed {
-        Ok(mix(hash_text(Kind::Newtype, name), self.part(None, value)?))
+        Ok(mix(hash_text(Kind::Newtype, name), self.hash_nested(None, value)?))
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -328,32 +329,33 @@ impl<'a> Serializer for &'a mut Walk {
         variant: &'static str,
         value: &T,
     ) -> Hashed {
-        // The variant's name enters the hash, and the trace's path, as the name of the only field.
-        let mut parts = self.open(Kind::Variant, "")?;
+        // Treat `value` as a field that is named `variant`. This adds the name to the hash, and to the path
+        // that an error message shows.
+        let mut parts = self.open_container(Kind::Variant, "")?;
         parts.field(variant, value)?;
         parts.close()
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Refusal> {
-        self.open(Kind::Sequence, "")
+        self.open_container(Kind::Sequence, "")
     }
 
-    /// Hashes a sequence, and takes its type's name from `I`, so that `open` can recognise a hash set. The
-    /// standard collections call this method themselves. So `I` names the collection even inside a `Box` or a
-    /// transparent wrapper, where `part` sees only the wrapper's type.
+    /// Hashes a sequence. The standard collections call this method with themselves as `elements`.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Hashed {
+        // A hash set, whose order must not count, is recognised by `type_name`. So far, that may name a
+        // wrapper such as a `Box`, so replace it with the name of the collection itself.
         self.type_name = type_name::<I>();
-        let mut parts = self.open(Kind::Sequence, "")?;
+        let mut parts = self.open_container(Kind::Sequence, "")?;
         elements.into_iter().try_for_each(|element| parts.element(&element))?;
         parts.close()
     }
 
     fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Refusal> {
-        self.open(Kind::Tuple, "")
+        self.open_container(Kind::Tuple, "")
     }
 
     fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Refusal> {
-        self.open(Kind::Tuple, name)
+        self.open_container(Kind::Tuple, name)
     }
 
     fn serialize_tuple_variant(
@@ -363,16 +365,16 @@ impl<'a> Serializer for &'a mut Walk {
         variant: &'static str,
         _: usize,
     ) -> Result<Parts<'a>, Refusal> {
-        self.open(Kind::Variant, variant)
+        self.open_container(Kind::Variant, variant)
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Parts<'a>, Refusal> {
-        self.open(Kind::Map, "")
+        self.open_container(Kind::Map, "")
     }
 
     #[inline(always)]
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Refusal> {
-        self.open(Kind::Struct, name)
+        self.open_container(Kind::Struct, name)
     }
 
     fn serialize_struct_variant(
@@ -382,7 +384,7 @@ impl<'a> Serializer for &'a mut Walk {
         variant: &'static str,
         _: usize,
     ) -> Result<Parts<'a>, Refusal> {
-        self.open(Kind::Variant, variant)
+        self.open_container(Kind::Variant, variant)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -392,35 +394,39 @@ impl<'a> Serializer for &'a mut Walk {
 
 /// Hashes formatted text like [`hash_text`], without allocating it.
 struct Text {
-    long: XxHash64,
-    start: [u8; MAX_SHORT_TEXT_BYTES],
+    long_hasher: XxHash64,
+    short_buffer: [u8; MAX_SHORT_TEXT_BYTES],
     length: usize,
 }
 
 impl Default for Text {
     fn default() -> Self {
-        Self { long: XxHash64::with_seed(Kind::Text as u64), start: [0; _], length: 0 }
+        Self { long_hasher: XxHash64::with_seed(Kind::Text as u64), short_buffer: [0; _], length: 0 }
     }
 }
 
 impl Text {
-    /// Returns the hash that `hash_text` gives the same text. A text that fits into `start` is hashed from
-    /// there, and a longer one has been hashed piece by piece in `long`.
+    /// Returns the hash of the text that was written, which equals what `hash_text` returns for that text. A
+    /// short text is complete in `short_buffer`. A longer one has gone through `long_hasher` piece by piece.
     fn finish(&self) -> u64 {
-        let short = self.start.get(..self.length).and_then(|text| str::from_utf8(text).ok());
-        short.map_or_else(|| self.long.finish(), |text| hash_text(Kind::Text, text))
+        if let Some(bytes) = self.short_buffer.get(..self.length)
+            && let Ok(short_text) = str::from_utf8(bytes)
+        {
+            return hash_text(Kind::Text, short_text);
+        }
+        self.long_hasher.finish()
     }
 }
 
 impl Write for Text {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         // Short and long texts are hashed differently, and the final length is still unknown. So prepare for
-        // both: copy each piece to the buffer `start` if it fits, and also feed it to the hasher `long`.
-        if let Some(room) = self.start.get_mut(self.length..self.length + text.len()) {
+        // both: copy each piece to `short_buffer` if it fits, and also feed it to `long_hasher`.
+        if let Some(room) = self.short_buffer.get_mut(self.length..self.length + text.len()) {
             room.copy_from_slice(text.as_bytes());
         }
         self.length += text.len();
-        self.long.write(text.as_bytes());
+        self.long_hasher.write(text.as_bytes());
         Ok(())
     }
 }
@@ -431,7 +437,7 @@ pub(super) struct Parts<'a> {
     hash: u64,
     is_ordered: bool,
     /// The hash of the key whose value comes next.
-    key: u64,
+    key_hash: u64,
 }
 
 impl Parts<'_> {
@@ -442,22 +448,23 @@ impl Parts<'_> {
         self.hash = if self.is_ordered { mix(self.hash, part) } else { self.hash.wrapping_add(part) };
     }
 
-    /// Adds an element of a sequence or a tuple, or a value of a map. `self.key` is 0, except in a map.
+    /// Adds an element of a sequence or a tuple, or a value of a map. `self.key_hash` is 0, except in a map.
     fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refusal> {
-        self.walk.part(Some("[]"), value).map(|hash| self.add(self.key, hash))
+        self.walk.hash_nested(Some("[]"), value).map(|hash| self.add(self.key_hash, hash))
     }
 
     #[inline(always)]
     fn field<T: Serialize + ?Sized>(&mut self, name: &str, value: &T) -> Result<(), Refusal> {
-        // This uses `?` rather than a closure, so that the name's hash is computed at compile time.
-        let hash = self.walk.part(Some(name), value)?;
+        let hash = self.walk.hash_nested(Some(name), value)?;
+        // Call `hash_text` directly, and not in a closure for `Result::map`, so that the compiler can hash
+        // `name` at compile time.
         self.add(hash_text(Kind::Text, name), hash);
         Ok(())
     }
 
     #[inline]
     fn close(self) -> Hashed {
-        self.walk.depth -= 1;
+        self.walk.container_depth -= 1;
         Ok(self.hash)
     }
 }
@@ -499,13 +506,13 @@ impl ser::SerializeMap for Parts<'_> {
     type Error = Refusal;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refusal> {
-        // Only hashing a key shows its type: the walk sets `was_number` when it meets a number or a `bool`.
-        self.walk.was_number = false;
-        self.key = self.walk.part(None, key)?;
-        let is_number = self.walk.was_number;
-        // serde can't read such keys from JSON inside `tag`, `untagged` or `flatten`. The error message
-        // therefore names the maps that have them.
-        self.walk.note(|field| field.has_number_keys |= is_number);
+        // The only way to learn whether the key is a number or a `bool` is to hash it, which sets this flag.
+        self.walk.saw_number_or_bool = false;
+        self.key_hash = self.walk.hash_nested(None, key)?;
+        let is_number = self.walk.saw_number_or_bool;
+        // Serde can't read such keys from JSON inside `tag`, `untagged` or `flatten`. Mark the map, so that
+        // an error message can name it.
+        self.walk.update_trace(|field| field.has_number_keys |= is_number);
         Ok(())
     }
 

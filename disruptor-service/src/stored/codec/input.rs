@@ -8,9 +8,9 @@ use std::fmt::Display;
 use disruptor_journal::{BoxError, EncodeBuffer};
 use serde_json::Value;
 
-use super::{LAST_CHECKED, Mode, checked, in_mode};
+use super::{LAST_CHECKED_TYPE, Mode, in_mode, with_read_back, with_stack_limit};
 use crate::base::declaration::Declaration;
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 
 /// Encodes an input, or says why it can't be stored.
 pub(crate) fn encode_input<'b, D: Declaration>(
@@ -30,8 +30,8 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
         let Some(fingerprint) = fingerprint_of::<D>(one) else { return false };
         fingerprint_of::<D>(other) == Some(fingerprint)
     };
-    // Bytes that don't decode, or whose decoder panics, equal no others.
-    catch(compare).unwrap_or(false)
+    // If a decoder or an encoder panics, the inputs count as different.
+    catch_panic(compare).unwrap_or(false)
 }
 
 /// Decodes an input, and returns its fingerprint: bytes that are equal for equal inputs, whatever the order
@@ -39,8 +39,7 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
 fn fingerprint_of<D: Declaration>(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut checker = InputChecker::<D>::new();
     let mut buffer = EncodeBuffer::new();
-    // `checked` limits the stack that decoding a deeply nested binary input may use.
-    let input = checked(|| checker.decode(bytes)).ok()?;
+    let input = with_stack_limit(|| checker.decode(bytes)).ok()?;
     // In this mode, the generated `encode` writes the fingerprint instead of the value.
     in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
 }
@@ -128,12 +127,10 @@ impl<D: Declaration> InputChecker<D> {
         if TypeId::of::<D::Input>() == TypeId::of::<Vec<u8>>() {
             return Ok(());
         }
-        // `catch` turns a panic into its description. `checked` limits the stack that decoding a deeply
-        // nested binary input may use.
-        match catch(|| checked(|| self.decode(bytes).map(drop))) {
+        match catch_panic(|| with_stack_limit(|| self.decode(bytes).map(drop))) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(error)) => Err(refuse(format_args!("its `Decode` rejects its bytes: {error}"))),
-            Err(panic) => Err(refuse(format_args!("its decoder {panic}"))),
+            Err(panicked) => Err(refuse(format_args!("its decoder {panicked}"))),
         }
     }
 
@@ -151,30 +148,29 @@ struct Encoded<'b> {
     is_known_to_decode: bool,
 }
 
-/// Encodes an input, and finds out whether the encoder itself has checked that the value reads back the same.
-/// An error or a panic becomes the reason why the input can't be stored.
+/// Encodes an input. An error or a panic becomes the reason why the input can't be stored.
 ///
-/// Inside `checked`, an `encode` that this crate's macros have generated makes that check, and fails if the
-/// value wouldn't read back the same. A hand-written `encode` has no such check.
+/// A macro-generated `encode` can also check that the value reads back the same, but a hand-written `encode`
+/// doesn't. The result says whether the input has passed that check.
 #[inline]
 fn encode_checked<'b, D: Declaration>(
     buffer: &'b mut EncodeBuffer,
     input: &D::Input,
 ) -> Result<Encoded<'b>, String> {
     // An `encode` whose check passes leaves its type's name in this thread-local. Clear any earlier name.
-    LAST_CHECKED.set("");
-    let bytes = match catch(|| checked(|| buffer.encode(input))) {
+    LAST_CHECKED_TYPE.set("");
+    let bytes = match catch_panic(|| with_read_back(|| buffer.encode(input))) {
         Ok(Ok(bytes)) => bytes,
         Ok(Err(error)) => return Err(refuse(error)),
-        Err(panic) => return Err(refuse(format_args!("its encoder {panic}"))),
+        Err(panicked) => return Err(refuse(format_args!("its encoder {panicked}"))),
     };
     // Another type's name means that only a field of the input was checked. An empty name means that nothing
     // was checked.
-    let is_known_to_decode = LAST_CHECKED.get() == type_name::<D::Input>();
+    let is_known_to_decode = LAST_CHECKED_TYPE.get() == type_name::<D::Input>();
     Ok(Encoded { bytes, is_known_to_decode })
 }
 
-/// Whether `T` is one of the types whose encoding the journal's crate implements. Every value of these types
+/// Whether `T` is one of the types whose encoding `disruptor_journal` implements. Every value of these types
 /// can be decoded again, so it needs no check.
 #[inline]
 fn always_reads_back<T: 'static>() -> bool {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fingerprint::Refusal;
-use super::trace::{Difference, describe};
+use super::trace::{Difference, name_in_message};
 use super::{Format, Trace};
 
 const OR_BINARY: &str = "or use the binary format";
@@ -41,10 +41,10 @@ impl Format for Json {
     }
 
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {
-        // JSON stores NaN and infinity as `null`. That can make reading fail or give another value, so look
-        // for it before telling these two cases apart.
-        if let Some(path) = written.paths(|field| field.has_non_finite).next() {
-            let field = describe(path);
+        // JSON stores NaN and infinity as `null`. Reading `null` back may fail or give another value, so look
+        // for these numbers first, whether `read` is `Ok` or `Err`.
+        if let Some(path) = written.paths_where(|field| field.has_non_finite).next() {
+            let field = name_in_message(path);
             return format!(
                 "{field} is NaN or infinite, which JSON can't store: use a finite number, {OR_BINARY}"
             );
@@ -58,16 +58,16 @@ impl Format for Json {
 
 /// Says why a value reads back as another one, and how to fix that.
 fn explain_difference(written: &Trace, read: &Trace) -> String {
-    match written.difference(read) {
+    match written.deepest_difference(read) {
         Difference { path, has_lost_some: true } => format!(
             "{} is a `Some` that JSON stores as `null`, so it would read back as `None`: use an enum \
              instead of the `Option`, {OR_BINARY}",
-            describe(path)
+            name_in_message(path)
         ),
         Difference { path, has_lost_some: false } => format!(
             "{} would read back as a different value: give an untagged enum a tag, and check that \
              serde's other attributes read what they write",
-            describe(path)
+            name_in_message(path)
         ),
     }
 }
@@ -85,7 +85,7 @@ fn explain_error(written: &Trace, error: &str) -> String {
 
 /// Says how to fix the maps with numbers as keys, if the value has any and they may have caused this error.
 fn fix_for_number_keys(written: &Trace, error: &str) -> Option<String> {
-    let maps: Vec<_> = written.paths(|field| field.has_number_keys).map(describe).collect();
+    let maps: Vec<_> = written.paths_where(|field| field.has_number_keys).map(name_in_message).collect();
     // JSON stores a number key as a string, and reading normally converts it back. Inside `tag`, `untagged`
     // and `flatten`, serde buffers the content first, and doesn't convert buffered keys. It then fails with
     // one of these errors.

@@ -158,7 +158,9 @@ macro_rules! __state_as {
                     id: u64,
                     context: &mut $crate::Context,
                 ) {
-                    // Calls the state's own `on_timer` if it has one, and otherwise reports the timer.
+                    // Two traits provide `fire`. The compiler picks `Forward`, which calls `on_timer`, if the
+                    // state has that method with the right signature. Otherwise it picks `Report`, which
+                    // reports the timer as unhandled.
                     Method(state, <<Stage as Keeps>::State>::on_timer).fire(id, context);
                 }
             }

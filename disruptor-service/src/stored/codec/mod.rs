@@ -29,7 +29,7 @@ use fingerprint::Walk;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 
 pub use binary::Binary;
 pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
@@ -66,7 +66,7 @@ pub trait Format {
 enum Mode {
     /// They only write the value.
     Plain,
-    /// They write the value, and fail unless it reads back the same.
+    /// They write the value, and fail unless it reads back the same. `Binary::read` limits its stack.
     Checked,
     /// `encode` writes a fingerprint instead of the value, so that equal values give equal bytes.
     Fingerprint,
@@ -74,23 +74,30 @@ enum Mode {
 
 thread_local! {
     static MODE: Cell<Mode> = const { Cell::new(Mode::Plain) };
-    /// The name of the type whose `encode` has most recently passed the check.
-    static LAST_CHECKED: Cell<&'static str> = const { Cell::new("") };
+    /// The name of the type whose `encode` has most recently passed the check. `input` reads it.
+    static LAST_CHECKED_TYPE: Cell<&'static str> = const { Cell::new("") };
     /// The name of the type with `stored_as_binary!(unchecked: …)` that has most recently skipped the check.
+    /// `binary` reads it.
     static LAST_UNCHECKED_BINARY: Cell<&'static str> = const { Cell::new("") };
-    /// Set by each generated `encode` that writes JSON.
+    /// Set by each generated `encode` that writes JSON. [`Binary::refusing_json`] reads it.
     static HAS_WRITTEN_JSON: Cell<bool> = const { Cell::new(false) };
     /// True while a simulation runs, which also checks the types that have opted out.
     static CHECKS_ALL_TYPES: Cell<bool> = const { Cell::new(false) };
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Runs `encode` with the check turned on. The `Encode` and `State::save` implementations that this crate's
-/// macros generate then return an error for a value that wouldn't read back the same. They write the same
-/// bytes as without the check.
+/// Runs `encode` with the read-back check turned on. The check makes the macro-generated `Encode` and
+/// `State::save` implementations fail for a value that wouldn't read back the same. It doesn't change the
+/// bytes that they write.
 #[inline]
-pub(crate) fn checked<T>(encode: impl FnOnce() -> T) -> T {
+pub(crate) fn with_read_back<T>(encode: impl FnOnce() -> T) -> T {
     in_mode(Mode::Checked, encode)
+}
+
+/// Runs `decode` with a limit on the stack that reading a deeply nested binary value may use.
+#[inline]
+fn with_stack_limit<T>(decode: impl FnOnce() -> T) -> T {
+    in_mode(Mode::Checked, decode)
 }
 
 /// Runs a closure in this mode, and restores the previous mode even after a panic.
@@ -109,7 +116,7 @@ fn in_mode<T>(mode: Mode, run: impl FnOnce() -> T) -> T {
     run()
 }
 
-/// While `simulate` runs, [`checked`] also applies to the types that have opted out.
+/// While `simulate` runs, [`with_read_back`] also applies to the types that have opted out.
 pub(crate) fn checking_all_types<T>(simulate: impl FnOnce() -> T) -> T {
     struct Restore(bool);
 
@@ -123,16 +130,15 @@ pub(crate) fn checking_all_types<T>(simulate: impl FnOnce() -> T) -> T {
     simulate()
 }
 
-/// If `F` is JSON, the human-readable format, records that JSON was written. [`Binary::refusing_json`] reads
-/// that, to refuse a type that is stored as JSON where binary is expected.
+/// Notes that JSON was written, if `F` is that format. It is the only human-readable one.
 #[inline]
-fn note_format<F: Format>() {
+fn note_if_json<F: Format>() {
     if F::IS_HUMAN_READABLE {
         HAS_WRITTEN_JSON.set(true);
     }
 }
 
-/// Implements `Encode::encode` for a type that has opted out of the check.
+/// Implements `Encode::encode` for a type that has opted out of checking that its values read back the same.
 #[inline]
 pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
@@ -143,9 +149,9 @@ pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
     if !skips_check {
         return encode::<F, T>(value, into);
     }
-    note_format::<F>();
+    note_if_json::<F>();
     if !F::IS_HUMAN_READABLE {
-        // The module `binary` reads this to learn that the type has opted out.
+        // `Binary::is_stored_unchecked` reads this name.
         LAST_UNCHECKED_BINARY.set(type_name::<T>());
     }
     F::write(value, into)
@@ -161,8 +167,8 @@ pub fn encode<F: Format, T: Serialize + DeserializeOwned>(
         Mode::Plain => F::write(value, into),
         Mode::Checked => encode_with_check::<F, T>(value, into),
         Mode::Fingerprint => {
-            // This mode serves to compare two inputs. Lists in another order make another input, so use
-            // `keeping_order`: by default, a fingerprint ignores the order of elements.
+            // Write a hash of the value, so that two inputs can be compared. `[1, 2]` and `[2, 1]` are
+            // different inputs, but would get the same hash without `keeping_order`.
             into.put(&Walk::new(F::IS_HUMAN_READABLE).keeping_order().fingerprint(value)?.to_le_bytes());
             Ok(())
         }
@@ -175,9 +181,8 @@ fn encode_with_check<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
     into: &mut Encoder<'_>,
 ) -> Result<(), BoxError> {
-    note_format::<F>();
-    // The check must read the bytes back, but an `Encoder` can only be written. So they go to the thread's
-    // buffer first.
+    note_if_json::<F>();
+    // The bytes must be read back, but `into` is write-only. So write them to a reusable buffer first.
     let mut buffer = BUFFER.take();
     buffer.clear();
     write_checked::<F, T>(value, &mut buffer)?;
@@ -185,21 +190,27 @@ fn encode_with_check<F: Format, T: Serialize + DeserializeOwned>(
     if buffer.capacity() <= MAX_KEPT_BUFFER_BYTES {
         BUFFER.set(buffer);
     }
-    // The module `input` reads this to learn that the type's `encode` has done the check.
-    LAST_CHECKED.set(type_name::<T>());
+    LAST_CHECKED_TYPE.set(type_name::<T>());
     Ok(())
 }
 
-/// Encodes a reply. If `is_checked`, it fails unless the reply would read back the same.
+/// Encodes a reply. Fails if the encoder fails or panics.
 #[inline(always)]
 pub(crate) fn encode_reply<'b>(
     buffer: &'b mut EncodeBuffer,
     reply: &impl Encode,
-    is_checked: bool,
 ) -> Result<&'b [u8], String> {
-    // `catch` fails with a description if the encoder panics. `encoded` has the encoder's own result.
-    let encoded =
-        catch(move || if is_checked { checked(|| buffer.encode(reply)) } else { buffer.encode(reply) })?;
+    let encoded = catch_panic(move || buffer.encode(reply))?;
+    encoded.map_err(|error| error.to_string())
+}
+
+/// Like `encode_reply`, but also fails unless the reply would read back the same.
+#[inline(always)]
+pub(crate) fn encode_and_check_reply<'b>(
+    buffer: &'b mut EncodeBuffer,
+    reply: &impl Encode,
+) -> Result<&'b [u8], String> {
+    let encoded = catch_panic(move || with_read_back(|| buffer.encode(reply)))?;
     encoded.map_err(|error| error.to_string())
 }
 
@@ -221,9 +232,8 @@ fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
     let fingerprint = Walk::new(F::IS_HUMAN_READABLE).fingerprint(value)?;
     let start = into.len();
     F::write(value, &mut *into)?;
-    // The description of a panic begins with "panicked", which completes the message.
     let read_result =
-        catch(|| F::read::<T>(&into[start..])).map_err(|panic| format!("its decoder {panic}"))?;
+        catch_panic(|| F::read::<T>(&into[start..])).map_err(|panicked| format!("its decoder {panicked}"))?;
     let reads_back_same = match &read_result {
         Ok(copy) => Walk::new(F::IS_HUMAN_READABLE).fingerprint(copy)? == fingerprint,
         Err(_) => false,

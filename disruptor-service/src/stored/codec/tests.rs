@@ -14,7 +14,7 @@ use crate::{Context, State};
 fn store<F: Format, T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
     let mut bytes = vec![7];
     let mut plain = vec![7];
-    checked(|| save::<F, T>(value, &mut bytes)).map_err(|error| error.to_string())?;
+    with_read_back(|| save::<F, T>(value, &mut bytes)).map_err(|error| error.to_string())?;
     save::<F, T>(value, &mut plain).expect("it has passed the check");
     assert_eq!(bytes, plain);
     Ok(bytes.split_off(1))
@@ -119,7 +119,7 @@ fn no_depth_overflows_the_stack() {
     while let Some(inner) = rest.0 {
         rest = *inner;
     }
-    let error = checked(|| Binary::read::<Chain>(&vec![1; 1 << 20])).expect_err("too deep");
+    let error = with_stack_limit(|| Binary::read::<Chain>(&vec![1; 1 << 20])).expect_err("too deep");
     assert!(error.to_string().contains("nested too deeply"), "{error}");
 }
 
@@ -139,11 +139,12 @@ fn the_check_reaches_nested_values_and_ends_with_its_closure() {
     let mut buffer = EncodeBuffer::new();
     let mut read = Order::default();
     let order = || Order { limit: Some(2.5), note: None };
-    read.decode(checked(|| buffer.encode(&Wrapper(order()))).expect("it reads back")).expect("decoded");
+    read.decode(with_read_back(|| buffer.encode(&Wrapper(order()))).expect("it reads back"))
+        .expect("decoded");
     assert_eq!(read, order());
     let lossy = Wrapper(Order { limit: Some(f64::NAN), note: None });
-    checked(|| (checked(|| ()), buffer.encode(&lossy)).1).expect_err("it is still checked");
-    catch(|| checked(|| panic!("in an encoder"))).expect_err("it panics");
+    with_read_back(|| (with_read_back(|| ()), buffer.encode(&lossy)).1).expect_err("it is still checked");
+    catch_panic(|| with_read_back(|| panic!("in an encoder"))).expect_err("it panics");
     assert_eq!(buffer.encode(&lossy).expect("unchecked"), br#" {"limit":null,"note":null}"#);
 }
 

@@ -15,10 +15,9 @@ pub struct Trace {
 /// All values with one path.
 #[derive(Debug, Default)]
 pub(super) struct Field {
-    /// The sum of the values' hashes.
-    pub(super) sum: u64,
+    pub(super) hash_sum: u64,
     /// How many of the values are a `Some`.
-    pub(super) somes: u64,
+    pub(super) some_count: u64,
     pub(super) has_non_finite: bool,
     pub(super) has_number_keys: bool,
 }
@@ -55,7 +54,7 @@ impl Trace {
     }
 
     /// Returns the paths of the fields for which `has` is true.
-    pub(super) fn paths(&self, has: impl Fn(&Field) -> bool) -> impl Iterator<Item = &str> {
+    pub(super) fn paths_where(&self, has: impl Fn(&Field) -> bool) -> impl Iterator<Item = &str> {
         self.fields.iter().filter(move |(_, field)| has(field)).map(|(path, _)| path.as_str())
     }
 
@@ -64,16 +63,16 @@ impl Trace {
     ///
     /// A differing field makes the values that contain it differ too, so the longest path is the most
     /// precise.
-    pub(super) fn difference(&self, read: &Self) -> Difference<'_> {
+    pub(super) fn deepest_difference(&self, read: &Self) -> Difference<'_> {
         let mut longest = Difference::default();
         for (path, as_written) in &self.fields {
             // Only the fields that both traces have are compared.
             let Some(as_read) = read.fields.get(path) else { continue };
-            let differs = as_read.sum != as_written.sum;
+            let differs = as_read.hash_sum != as_written.hash_sum;
             if differs && path.len() >= longest.path.len() {
                 // JSON stores a value such as `Some(None)` as `null`, which reads back as `None`. The error
                 // message has its own advice for that case.
-                longest = Difference { path, has_lost_some: as_read.somes < as_written.somes };
+                longest = Difference { path, has_lost_some: as_read.some_count < as_written.some_count };
             }
         }
         longest
@@ -81,6 +80,6 @@ impl Trace {
 }
 
 /// Names a path in a message.
-pub(super) fn describe(path: &str) -> String {
+pub(super) fn name_in_message(path: &str) -> String {
     if path.is_empty() { "the value".to_owned() } else { format!("`{}`", path.trim_start_matches('.')) }
 }

@@ -23,16 +23,18 @@ const MAX_LISTED_BREAKS: usize = 10;
 /// For each part, the types that it has had, oldest first. The log may still hold data of the first one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct History(pub(crate) BTreeMap<String, Vec<Written>>);
+pub(crate) struct History(pub(crate) BTreeMap<String, Vec<RecordedType>>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Written {
+// The error for a damaged contract file shows this text.
+#[serde(expecting = "struct Written")]
+pub(crate) struct RecordedType {
     #[serde(flatten)]
     stored: StoredType,
     /// The breaks of this type's data that later builds have confirmed, each as its path and its reason.
     /// Reasons are compared as text, so rewording a reason makes users confirm that break again.
-    #[serde(default, skip_serializing_if = "Breaks::is_empty")]
-    accepted: Breaks,
+    #[serde(rename = "accepted", default, skip_serializing_if = "Breaks::is_empty")]
+    confirmed_breaks: Breaks,
 }
 
 /// What becomes of a build that goes back to an earlier type.
@@ -49,19 +51,20 @@ impl History {
         self.0.is_empty()
     }
 
-    /// Returns true if the newest recorded input type isn't this build's, as after a rollback. The log may
-    /// then hold inputs with fields that this build would ignore.
-    pub(crate) fn has_later_input(&self, contract: &Contract) -> bool {
-        let Some((_, describe)) = contract.parts.iter().find(|(name, _)| *name == INPUT) else {
+    /// Returns true if the newest input type in the history differs from the one in this build's `contract`,
+    /// as after a rollback. The log may then hold inputs with fields that this build would ignore.
+    pub(crate) fn newest_input_differs_from(&self, contract: &Contract) -> bool {
+        let Some((_, input_type_for)) = contract.parts.iter().find(|(name, _)| *name == INPUT) else {
             return false;
         };
-        let last = self.0.get(INPUT).and_then(|types| types.last());
-        last.is_some_and(|last| describe(Direction::Written) != last.stored)
+        let Some(newest_recorded) = self.0.get(INPUT).and_then(|types| types.last()) else { return false };
+        let own_type = input_type_for(Direction::Written);
+        own_type != newest_recorded.stored
     }
 
-    /// Adds a build's types to the history. Fails if they can't read the data of an earlier type, unless the
-    /// build has confirmed that change. `key_of` maps the name of a part of the contract, such as `input`, to
-    /// its key in the history.
+    /// Adds a build's stored types, its `contract`, to the history. Fails if one of them can't read the data
+    /// of an earlier type, unless the build has confirmed that change with `accept_type_change`. `key_of`
+    /// turns a name in the contract, such as `input`, into its key in the history.
     ///
     /// The types are added even on failure, so a refused build's history must not be stored.
     pub(crate) fn admit(
@@ -71,14 +74,14 @@ impl History {
         rollback: Rollback,
     ) -> Result<(), String> {
         let mut admission = Admission { contract, rollback, refused: BTreeMap::new() };
-        for (name, describe) in &contract.parts {
+        for (name, type_for) in &contract.parts {
             let new =
-                NewType { name, written: describe(Direction::Written), read: describe(Direction::Read) };
+                NewType { name, written: type_for(Direction::Written), read: type_for(Direction::Read) };
             let types = self.0.entry(key_of(name)).or_default();
             admission.check(&new, types);
-            record(new, types);
+            record_as_current(new, types);
         }
-        refuse(&admission.refused)
+        fail_if_any(&admission.refused)
     }
 }
 
@@ -94,20 +97,22 @@ struct NewType<'a> {
 
 impl NewType<'_> {
     /// Whether this part is the JSON inside an input of bytes or text, which is logged as the client sent it.
-    fn is_raw(&self) -> bool {
+    fn is_raw_input(&self) -> bool {
         self.name == RAW_INPUT
     }
 
-    fn is_among(&self, types: &[Written]) -> bool {
+    fn is_among(&self, types: &[RecordedType]) -> bool {
         types.iter().any(|old| old.stored == self.written)
     }
 
-    /// Returns the changes that keep this type from reading the data of an old type. `is_previous` says that
-    /// no build lies between the two. Only then is a field that replaces another one reported as a rename.
-    fn breaks(&self, old: &StoredType, is_previous: bool) -> Breaks {
+    /// Returns the changes that keep this type from reading the data of the type `old`.
+    ///
+    /// If `old` comes directly before this type in the history, possible renames of fields are reported too.
+    fn breaks(&self, old: &StoredType, is_direct_predecessor: bool) -> Breaks {
         let mut breaks = Breaks::new();
         if *old != self.written {
-            compare(old, &self.read, self.name, OldData { is_previous, is_raw: self.is_raw() }, &mut breaks);
+            let data = OldData { is_direct_predecessor, is_written_by_clients: self.is_raw_input() };
+            compare(old, &self.read, self.name, data, &mut breaks);
         }
         breaks
     }
@@ -123,47 +128,51 @@ struct Admission<'a> {
 
 impl Admission<'_> {
     /// Compares a part's new type with its old `types`, and judges each change that breaks their data.
-    fn check(&mut self, new: &NewType<'_>, types: &mut [Written]) {
-        let confirmed: BTreeSet<_> = types.iter().flat_map(|old| old.accepted.clone()).collect();
-        // Renamed fields are detected only against the type that directly precedes the new one. That is the
-        // last type in the history. A type that the history has already isn't checked for renames.
-        let predecessor_index = if new.is_among(types) { None } else { types.len().checked_sub(1) };
+    fn check(&mut self, new: &NewType<'_>, types: &mut [RecordedType]) {
+        let all_confirmed: BTreeSet<_> = types.iter().flat_map(|old| old.confirmed_breaks.clone()).collect();
+        let will_be_appended = !new.is_among(types);
+        let type_count = types.len();
         for (index, old) in self.types_to_compare(new, types).iter_mut().enumerate() {
-            let is_previous = predecessor_index == Some(index);
-            let breaks = new.breaks(&old.stored, is_previous);
-            self.judge(breaks, old, &confirmed);
+            let is_last = index + 1 == type_count;
+            let is_direct_predecessor = is_last && will_be_appended;
+            let breaks = new.breaks(&old.stored, is_direct_predecessor);
+            self.judge(breaks, old, &all_confirmed);
         }
     }
 
-    /// Returns the old `types` that the new type must be able to read. Usually these are all of them. In a
-    /// rollback, the new type equals one in the history, the *target*. Under the two conditions below, only
-    /// the types before the target are returned.
-    fn types_to_compare<'t>(&self, new: &NewType<'_>, types: &'t mut [Written]) -> &'t mut [Written] {
-        // First, the data of the later types must be checked elsewhere. With `JudgedByData`, the sequencer
-        // decodes the log during recovery, and stops at a value that the build can't read. It can't check a
-        // raw input, which only a stage parses.
-        let relies_on_sequencer = self.rollback == Rollback::JudgedByData && !new.is_raw();
-        if !relies_on_sequencer {
+    /// Returns the old `types` (oldest first) whose data the `new` type must be able to read. Usually these
+    /// are all of them. But in a rollback, `new` equals an old type, and the later types may be left out.
+    fn types_to_compare<'t>(
+        &self,
+        new: &NewType<'_>,
+        types: &'t mut [RecordedType],
+    ) -> &'t mut [RecordedType] {
+        // Leaving types out relies on recovery, which decodes the log and stops at a value that this build
+        // can't read. That doesn't cover a raw input (JSON inside bytes or text), which only a stage parses.
+        let recovery_checks_data = self.rollback == Rollback::JudgedByData && !new.is_raw_input();
+        if !recovery_checks_data {
             return types;
         }
-        // Second, the target must have no confirmed break. The later types then differ only by allowing
-        // more values. After a confirmed break, this build could misread a later value without an error.
-        let is_safe_rollback = |old: &Written| old.stored == new.written && old.accepted.is_empty();
-        let end = types.iter().position(is_safe_rollback).unwrap_or(types.len());
-        &mut types[..end]
+        // If the user has confirmed a change that breaks `old`'s data, this build could misread later data
+        // without an error. Otherwise the later types only allow more values, so the rollback is safe.
+        let is_safe_rollback =
+            |old: &RecordedType| old.stored == new.written && old.confirmed_breaks.is_empty();
+        match types.iter().position(is_safe_rollback) {
+            Some(rollback_target) => &mut types[..rollback_target],
+            None => types,
+        }
     }
 
-    /// Accepts or refuses each of the `breaks` of the type `old`. A break that this build confirms, or that
-    /// was accepted for `old` before, is recorded in `old.accepted`. Any other goes into `self.refused`.
+    /// Records each of the `breaks` of `old`'s data as either confirmed or refused.
     ///
-    /// `confirmed` accepts nothing, and serves only to number the confirmations (see `confirmation`). It has
-    /// the path and the reason of each break that earlier builds have confirmed, for any type of this part.
-    fn judge(&mut self, breaks: Breaks, old: &mut Written, confirmed: &BTreeSet<(String, String)>) {
+    /// `all_confirmed` has the path and the reason of each break that earlier builds have confirmed.
+    fn judge(&mut self, breaks: Breaks, old: &mut RecordedType, all_confirmed: &BTreeSet<(String, String)>) {
         for (path, reason) in breaks {
-            let confirmation = confirmation(&path, &reason, confirmed);
-            let was_accepted = old.accepted.get(&path) == Some(&reason);
-            if was_accepted || self.contract.accepted_paths.contains(&confirmation) {
-                old.accepted.insert(path, reason);
+            let confirmation = required_confirmation(&path, &reason, all_confirmed);
+            let was_confirmed_before = old.confirmed_breaks.get(&path) == Some(&reason);
+            let is_confirmed_now = self.contract.accepted_paths.contains(&confirmation);
+            if was_confirmed_before || is_confirmed_now {
+                old.confirmed_breaks.insert(path, reason);
             } else {
                 self.refused.entry(path).or_insert(Refused { reason, confirmation });
             }
@@ -171,16 +180,16 @@ impl Admission<'_> {
     }
 }
 
-/// Records in a part's `types` that data of the new type is written from now on.
-fn record(new: NewType<'_>, types: &mut Vec<Written>) {
+/// Records in `types`, the history of one stored type, that the `new` version is written from now on.
+fn record_as_current(new: NewType<'_>, types: &mut Vec<RecordedType>) {
     if !new.is_among(types) {
-        types.push(Written { stored: new.written, accepted: Breaks::new() });
+        types.push(RecordedType { stored: new.written, confirmed_breaks: Breaks::new() });
         return;
     }
     for old in types.iter_mut().filter(|old| old.stored == new.written) {
-        // After a rollback, data of this old type is written again. The earlier confirmations didn't cover
-        // that data, so a later build must confirm its breaks again.
-        old.accepted.clear();
+        // This is a rollback to `old`, so more data of that type will be written. The user has confirmed
+        // breaking changes only for the data so far, so a later build must confirm them again.
+        old.confirmed_breaks.clear();
     }
 }
 
@@ -193,7 +202,7 @@ struct Refused {
 
 /// Returns what `accept_type_change` must be given for a change: `PATH` for the first change at its path,
 /// `PATH#2` for the second, and so on. `confirmed` has the path and the reason of each confirmed change.
-fn confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
+fn required_confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
     let at_path = confirmed.iter().filter(|(confirmed_path, _)| confirmed_path == path);
     let other_changes = at_path.filter(|(_, confirmed_reason)| confirmed_reason != reason).count();
     // Without the number, an old `accept_type_change` in the user's code would accept a new change too.
@@ -201,17 +210,20 @@ fn confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>
     if number == 1 { path.to_owned() } else { format!("{path}#{number}") }
 }
 
-/// Fails with a list of these paths, if there are any.
-fn refuse(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
-    let Some(Refused { confirmation: first, .. }) = refused.values().next() else { return Ok(()) };
-    let mut listed: Vec<_> =
-        refused.iter().take(MAX_LISTED_BREAKS).map(|(path, it)| format!("`{path}` {}", it.reason)).collect();
+/// Fails with a message that lists the refused changes by their paths, if there are any.
+fn fail_if_any(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
+    let Some(first_refused) = refused.values().next() else { return Ok(()) };
+    let confirmation = &first_refused.confirmation;
+    let mut listed = Vec::new();
+    for (path, Refused { reason, .. }) in refused.iter().take(MAX_LISTED_BREAKS) {
+        listed.push(format!("`{path}` {reason}"));
+    }
     if refused.len() > MAX_LISTED_BREAKS {
         listed.push(format!("{} more", refused.len() - MAX_LISTED_BREAKS));
     }
     Err(format!(
         "this build's types can't read the stored ones: {}; if the build does read that data, or none is \
-         stored, call `accept_type_change({first:?})`",
+         stored, call `accept_type_change({confirmation:?})`",
         listed.join("; ")
     ))
 }
@@ -234,7 +246,7 @@ fn compare(old: &StoredType, new: &StoredType, path: &str, data: OldData, breaks
         }
         (StoredType::Plain(old), StoredType::Plain(new)) if old == new => {}
         (old, new) => {
-            let [old, new] = [old, new].map(|it| match it {
+            let [old, new] = [old, new].map(|stored_type| match stored_type {
                 StoredType::Json(_) => "JSON".to_owned(),
                 StoredType::Binary(..) => "postcard".to_owned(),
                 StoredType::Plain(name) => format!("`{name}`"),

@@ -81,17 +81,26 @@ impl Form {
 
     /// Returns the schema of the fields that `properties` doesn't list. It is null if a struct ignores
     /// unknown fields, and false if it denies them.
-    fn others(&self) -> &Value {
+    fn unlisted_fields(&self) -> &Value {
         self.keywords.get("additionalProperties").unwrap_or(self.get("unevaluatedProperties"))
     }
 
+    fn ignores_unknown_fields(&self) -> bool {
+        self.unlisted_fields().is_null()
+    }
+
     fn denies_unknown_fields(&self) -> bool {
-        *self.others() == false
+        *self.unlisted_fields() == false
+    }
+
+    /// Whether the form is a map with the key pattern of integers: `^\d+$`, or `^-?\d+$` if they are signed.
+    fn has_integer_keys(&self) -> bool {
+        self.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"))
     }
 
     /// Returns the schema of a map's values, or `None` for a struct.
     fn map_values(&self) -> Option<&Value> {
-        match self.others() {
+        match self.unlisted_fields() {
             Value::Null | Value::Bool(false) => None,
             values => Some(values),
         }
@@ -101,10 +110,16 @@ impl Form {
     /// integer keys has the pattern `^\d+$`, or `^-?\d+$` if they are signed.
     fn values_for_keys(&self, pattern: &str) -> Option<&Value> {
         let own_patterns = self.get("patternProperties");
+        if let Some(values) = own_patterns.get(pattern) {
+            return Some(values);
+        }
         // A map with signed integers as keys also takes unsigned ones.
-        let signed = pattern.replacen(r"^\d", r"^-?\d", 1);
+        let signed_pattern = pattern.replacen(r"^\d", r"^-?\d", 1);
+        if let Some(values) = own_patterns.get(&signed_pattern) {
+            return Some(values);
+        }
         // A map without a pattern takes any key.
-        own_patterns.get(pattern).or(own_patterns.get(&signed)).or(self.map_values())
+        self.map_values()
     }
 
     /// Combines the keywords of two forms. The lists `properties` and `required` are joined, and for any
@@ -118,22 +133,31 @@ impl Form {
                 (Some(Value::Array(own)), Value::Array(more)) if keyword == "required" => {
                     own.extend(more.clone())
                 }
-                _ => _ = self.keywords.insert(keyword.clone(), value.clone()),
+                _ => {
+                    self.keywords.insert(keyword.clone(), value.clone());
+                }
             }
         }
-        let names: Vec<_> = self.variant.iter().chain(&other.variant).map(String::as_str).collect();
-        Self { variant: if names.is_empty() { None } else { Some(names.join(".")) }, ..self }
+        let variant = match (&self.variant, &other.variant) {
+            (Some(own_name), Some(other_name)) => Some(format!("{own_name}.{other_name}")),
+            (Some(name), None) | (None, Some(name)) => Some(name.clone()),
+            (None, None) => None,
+        };
+        Self { variant, ..self }
     }
 
     /// Returns the range of the integers that the form holds exactly: the limits of its `format`, such as
     /// `uint8`, narrowed by its `minimum` and `maximum`.
     fn range(&self) -> RangeInclusive<f64> {
-        let (low, high) = limits_of_format(self.get("format").as_str().unwrap_or_default());
-        // A constant is both the minimum and the maximum.
-        let constant = self.get("const").as_f64();
-        let minimum = constant.or(self.get("minimum").as_f64()).unwrap_or(low);
-        let maximum = constant.or(self.get("maximum").as_f64()).unwrap_or(high);
-        minimum.max(low)..=maximum.min(high)
+        let (format_min, format_max) = limits_of_format(self.get("format").as_str().unwrap_or_default());
+        let (minimum, maximum) = match self.get("const").as_f64() {
+            Some(constant) => (constant, constant),
+            None => (
+                self.get("minimum").as_f64().unwrap_or(format_min),
+                self.get("maximum").as_f64().unwrap_or(format_max),
+            ),
+        };
+        minimum.max(format_min)..=maximum.min(format_max)
     }
 
     /// Returns the number of an array's items that have a schema of their own, as in a tuple.
@@ -164,8 +188,8 @@ impl Form {
         self.variant.as_deref().filter(|name| self.field(name).is_none())
     }
 
-    /// Appends the variant's name to `path`, if the form is a named variant. For `{"A": ...}`, it appends
-    /// nothing, because the comparison of the fields appends `A`.
+    /// Appends the variant's name to `path`, if the form is a variant such as `{"type": "A"}` or `"A"`. In
+    /// `{"A": ...}`, the name is a field, and is appended later, when the fields are compared.
     fn extend_path(&self, path: &str) -> String {
         match self.name_from_tag() {
             Some(name) => format!("{path}.{name}"),
@@ -290,8 +314,10 @@ fn take_unions(root: &Value, keywords: &mut Map<String, Value>, depth: usize) ->
         // A value must fit all of these schemas, so each is a union of its own.
         unions.extend(schemas.iter().map(forms_of));
     }
-    // A reference that can't be resolved stays among the keywords, and so must not change.
-    if let Some(target) = keywords.get("$ref").and_then(|it| resolve(root, it.as_str()?)) {
+    // A reference that can't be resolved stays in `keywords`. Any change to it then counts as a break.
+    if let Some(Value::String(reference)) = keywords.get("$ref")
+        && let Some(target) = resolve(root, reference)
+    {
         unions.push(forms_of(target));
         keywords.remove("$ref");
     }
@@ -306,8 +332,8 @@ fn take_list(keywords: &mut Map<String, Value>, keyword: &str) -> Option<Vec<Val
     }
 }
 
-/// Gives a name to a variant that has none yet. Both `{"type": "A"}` and `{"A": ...}` get the name `A`: the
-/// tag's value if there is a tag, or else the only field.
+/// Gives a name to a variant that has none yet. The name is the value of the tag, such as `A` in
+/// `{"type": "A"}`. Without a tag, it is the name of the only field, such as `A` in `{"A": ...}`.
 fn name_variant(mut form: Form) -> Form {
     if form.variant.is_none() {
         form.variant = form.tag().or(form.only_field()).map(str::to_owned);
@@ -319,16 +345,16 @@ fn name_variant(mut form: Form) -> Form {
 #[derive(Clone, Copy)]
 pub(super) struct OldData {
     /// No build lies between the two, so a field that replaces another one was renamed.
-    pub(super) is_previous: bool,
+    pub(super) is_direct_predecessor: bool,
     /// Clients have written it, so it may have any field that the old type ignored.
-    pub(super) is_raw: bool,
+    pub(super) is_written_by_clients: bool,
 }
 
 /// Returns each change that keeps the new schema's type from reading the old one's data.
 pub(super) fn compare(old: &Value, new: &Value, path: &str, data: OldData) -> Breaks {
     let mut comparison =
         Comparison { old_root: old, new_root: new, data, seen: HashSet::new(), breaks: Breaks::new() };
-    comparison.schemas(old, new, path, Buffered { old: false, new: false });
+    comparison.compare_schemas(old, new, path, Buffered { old: false, new: false });
     comparison.breaks
 }
 
@@ -341,11 +367,12 @@ struct Buffered {
 }
 
 impl Buffered {
-    /// Returns the flags for the content of `form`, which is one of `olds`, and of its counterpart in `news`.
-    /// Once a flag is set, it stays set for everything nested inside.
-    fn inside(self, form: &Form, olds: &[Form], news: &[Form]) -> Self {
-        // Serde buffers the content of an enum that is untagged, or whose tag is the value of a field. The
-        // counterpart is assumed to have the same tag, so `has_tag_field` applies to both types.
+    /// Returns whether serde buffers the content of `form`, in the old type and in the new type. `olds` and
+    /// `news` are all the forms of these two types, and `form` is one of `olds`. Everything inside buffered
+    /// content is buffered too.
+    fn for_content_of(self, form: &Form, olds: &[Form], news: &[Form]) -> Self {
+        // Serde buffers the content of an untagged enum, and of an enum with a tag field, as in
+        // `{"type": "A"}`. The new type is assumed to have the same tag, so `has_tag_field` applies to both.
         let has_tag_field = form.name_from_tag().is_some();
         Self {
             old: self.old || has_tag_field || is_untagged(olds),
@@ -390,16 +417,20 @@ fn unchanged_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
     news.iter().position(|new| are_alike(new, old) && new.keywords == old.keywords)
 }
 
-/// Pairs alike forms in their order. For example, the second old number goes with the second new number.
+/// Returns the index of a form in `news` that has the same JSON type and variant name as `old`. Alike forms
+/// are paired in order: if `old` is the second old form that is a number, this finds the second new number.
+/// `earlier_olds` are the old forms that come before `old`.
 fn counterpart_by_order(old: &Form, earlier_olds: &[Form], news: &[Form]) -> Option<usize> {
-    let rank = earlier_olds.iter().filter(|earlier| are_alike(earlier, old)).count();
-    (0..news.len()).filter(|at| are_alike(&news[*at], old)).nth(rank)
+    let alike_before_old = earlier_olds.iter().filter(|earlier| are_alike(earlier, old)).count();
+    let mut alike_new_indices = (0..news.len()).filter(|&index| are_alike(&news[index], old));
+    alike_new_indices.nth(alike_before_old)
 }
 
-/// Finds a new form that isn't a named variant, and takes the old form's JSON type.
+/// Finds a plain form in `news` that accepts the JSON type of `old`. A form is plain if it isn't a named
+/// variant of an enum.
 fn plain_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
-    // If the new type still has named variants, an old variant must be among them. A plain form may take its
-    // data only if the whole enum was replaced, for example by a `String`.
+    // A plain form may take the data of an old variant only if the whole enum was replaced, for example by a
+    // `String`.
     let is_still_enum = news.iter().any(|new| new.variant.is_some());
     if old.variant.is_some() && is_still_enum {
         return None;
@@ -440,7 +471,7 @@ impl Comparison<'_> {
     }
 
     /// Compares each form of the old schema with its counterpart in the new one.
-    fn schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
+    fn compare_schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
         let pair = || Pair { old: old.to_string(), new: new.to_string(), buffered };
         // Skip a pair that has been seen, or a recursive type would be compared forever.
         let is_new_pair = self.seen.insert(pair());
@@ -450,7 +481,7 @@ impl Comparison<'_> {
         let olds = forms(self.old_root, old, 0);
         let news = forms(self.new_root, new, 0);
         for old_index in 0..olds.len() {
-            self.form_with_counterpart(&olds, old_index, &news, path, buffered);
+            self.compare_with_counterpart(&olds, old_index, &news, path, buffered);
         }
         let may_be_recursive = old.to_string().contains("$ref");
         if !may_be_recursive {
@@ -460,7 +491,7 @@ impl Comparison<'_> {
     }
 
     /// Checks that the data of `olds[old_index]` reaches its counterpart among `news`, and fits it.
-    fn form_with_counterpart(
+    fn compare_with_counterpart(
         &mut self,
         olds: &[Form],
         old_index: usize,
@@ -474,7 +505,8 @@ impl Comparison<'_> {
             return;
         };
         let path = old.extend_path(path);
-        self.compare_forms(old, &news[new_index], &path, buffered.inside(old, olds, news));
+        let content_buffered = buffered.for_content_of(old, olds, news);
+        self.compare_forms(old, &news[new_index], &path, content_buffered);
         // Serde tries untagged variants in order, so an earlier one could get the data first.
         if self.may_be_intercepted(old, &olds[..old_index], &news[..new_index]) {
             let reason = "has a new or changed untagged variant, which could take the data of a later one";
@@ -491,14 +523,14 @@ impl Comparison<'_> {
         } else {
             // The reason describes the new type by its first form that isn't the null of an `Option`.
             let new = news.iter().find(|new| new.kind() != "null");
-            self.refuse(path, changed(old, new.unwrap_or(&Form::default())));
+            self.refuse(path, type_change_reason(old, new.unwrap_or(&Form::default())));
         }
     }
 
-    /// Returns true if a new or changed variant could take the data of the old `form` before its counterpart
-    /// gets it. Serde picks the first untagged variant that fits.
+    /// Returns true if serde could read the data of the old `form` as the wrong variant of the new type.
     ///
-    /// `earlier_olds` come before `form`, and `earlier_news` come before its counterpart.
+    /// Serde picks the first untagged variant that fits. The old type tried `earlier_olds` before `form`. The
+    /// new type tries `earlier_news` before the variant that is meant to read the data.
     fn may_be_intercepted(&self, form: &Form, earlier_olds: &[Form], earlier_news: &[Form]) -> bool {
         // An unchanged variant is harmless, because the old type tried it before `form` too.
         let is_unchanged = |new: &Form| earlier_olds.iter().any(|old| self.is_same(old, new));
@@ -514,16 +546,20 @@ impl Comparison<'_> {
     /// different targets in the old and the new schema.
     fn refers_to_changed_type(&self, form: &Form) -> bool {
         let mut unvisited = vec![Value::Object(form.keywords.clone())];
-        let mut followed = HashSet::new();
+        let mut followed: HashSet<String> = HashSet::new();
         while let Some(value) = unvisited.pop() {
             if let Some(reference) = value["$ref"].as_str()
-                && followed.insert(reference.to_owned())
+                && !followed.contains(reference)
             {
-                let target = resolve(self.old_root, reference);
-                if target != resolve(self.new_root, reference) {
+                followed.insert(reference.to_owned());
+                let old_target = resolve(self.old_root, reference);
+                let new_target = resolve(self.new_root, reference);
+                if old_target != new_target {
                     return true;
                 }
-                unvisited.extend(target.cloned());
+                if let Some(target) = old_target {
+                    unvisited.push(target.clone());
+                }
             }
             push_children(value, &mut unvisited);
         }
@@ -533,7 +569,7 @@ impl Comparison<'_> {
     /// Compares an old form with its counterpart, and records a break wherever the new form takes fewer
     /// values.
     fn compare_forms(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        self.other_keywords(old, new, path);
+        self.check_other_keywords(old, new, path);
         // If the new form takes only one constant, the old form must have the same one. Null is exempt,
         // because that type has only one value anyway.
         if let Some(constant) = new.keywords.get("const")
@@ -543,21 +579,21 @@ impl Comparison<'_> {
             self.refuse(path, format!("must now be {constant}"));
         }
         match new.kind() {
-            "number" => self.numbers(old, new, path, buffered),
-            "array" => self.arrays(old, new, path, buffered),
-            "object" => self.objects(old, new, path, buffered),
+            "number" => self.compare_numbers(old, new, path, buffered),
+            "array" => self.compare_arrays(old, new, path, buffered),
+            "object" => self.compare_objects(old, new, path, buffered),
             _ => {}
         }
     }
 
-    /// Records a break for each keyword of the new form that isn't `UNDERSTOOD`, and is new or has changed.
-    /// The two exceptions are a number's range and the pattern of a `Caller`.
-    fn other_keywords(&mut self, old: &Form, new: &Form, path: &str) {
+    /// Refuses each added or changed JSON Schema keyword that isn't in `UNDERSTOOD`, because stored data may
+    /// not meet it. The two exceptions are a number's range and the pattern of a `Caller`.
+    fn check_other_keywords(&mut self, old: &Form, new: &Form, path: &str) {
         for (keyword, value) in &new.keywords {
             if UNDERSTOOD.contains(&keyword.as_str()) || old.get(keyword) == value {
                 continue;
             }
-            // `numbers` checks the range.
+            // `compare_numbers` checks the range.
             let is_range =
                 new.kind() == "number" && ["format", "minimum", "maximum"].contains(&keyword.as_str());
             // The pattern of a `Caller` can gain the prefix `service:`. Stored callers still match it then.
@@ -569,17 +605,18 @@ impl Comparison<'_> {
     }
 
     /// Checks that the new type reads every number of the old one.
-    fn numbers(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+    fn compare_numbers(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         let old_range = old.range();
         let new_range = new.range();
         let is_narrower = old_range.start() < new_range.start() || old_range.end() > new_range.end();
         let loses_fraction = old.get("type") == "number" && new.get("type") == "integer";
         if is_narrower || loses_fraction {
-            self.refuse(path, changed(old, new));
+            self.refuse(path, type_change_reason(old, new));
             return;
         }
-        // Serde can't read 128 bits from the buffer that it uses for some enums. That is a break only if the
-        // old type didn't have the same problem.
+        // Serde buffers the content of some enums, and can't read a 128-bit number from that buffer.
+        // `buffered` says whether the old and the new number are inside such an enum. Refuse only a problem
+        // that the old type didn't have.
         let was_unreadable = buffered.old && old.has_128_bits();
         let is_unreadable = buffered.new && new.has_128_bits();
         if is_unreadable && !was_unreadable {
@@ -588,72 +625,68 @@ impl Comparison<'_> {
     }
 
     /// Compares the items of two arrays: each position of a tuple, and then the schema of all further items.
-    fn arrays(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+    fn compare_arrays(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         // Skip the positions that no old array can have, such as index 2 of a pair.
         let max_stored_items = old.get("maxItems").as_u64().unwrap_or(u64::MAX);
         let may_be_stored = |index: usize| (index as u64) < max_stored_items;
         let tuple_length = old.tuple_length().max(new.tuple_length());
         for index in 0..tuple_length {
             if may_be_stored(index) {
-                self.schemas(old.item(index), new.item(index), &format!("{path}.{index}"), buffered);
+                self.compare_schemas(old.item(index), new.item(index), &format!("{path}.{index}"), buffered);
             }
         }
         if may_be_stored(tuple_length) {
-            self.schemas(old.get("items"), new.get("items"), &format!("{path}[]"), buffered);
+            self.compare_schemas(old.get("items"), new.get("items"), &format!("{path}[]"), buffered);
         }
     }
 
     /// Compares the fields of two structs, or the keys and values of two maps. It first checks for two
     /// changes that break the object as a whole.
-    fn objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
-        // True if the object has moved into an enum whose content serde buffers. That buffer can't produce
-        // integer keys.
+    fn compare_objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        // Serde buffers the content of some enums, and can't read integer keys from that buffer.
         let becomes_buffered = buffered.new && !buffered.old;
-        // The pattern for integer keys is `^\d+$`, or `^-?\d+$` if they are signed.
-        let has_integer_keys = new.entries("patternProperties").any(|(key, _)| key.ends_with(r"\d+$"));
-        // Data that is stored as a client sent it may have fields that the old type ignored.
-        let is_written_by_clients = self.data.is_raw;
-        let old_ignores_unknown_fields = old.others().is_null();
-        let may_have_unknown_fields = is_written_by_clients && old_ignores_unknown_fields;
-        if becomes_buffered && has_integer_keys {
+        let may_have_unknown_fields = self.data.is_written_by_clients && old.ignores_unknown_fields();
+        if becomes_buffered && new.has_integer_keys() {
             self.refuse(path, "has integer keys, which serde can't read inside a tagged or untagged enum");
         } else if may_have_unknown_fields && new.denies_unknown_fields() {
             self.refuse(path, "now denies unknown fields, which clients may have sent");
         }
-        self.current_fields(old, new, path, buffered);
-        self.removed_fields(old, new, path, buffered);
-        self.map_entries(old, new, path, buffered);
+        self.check_current_fields(old, new, path, buffered);
+        self.check_removed_fields(old, new, path, buffered);
+        self.check_map_entries(old, new, path, buffered);
     }
 
     /// Checks that each field of the new form can be read from the old data.
-    fn current_fields(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+    fn check_current_fields(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         for (name, new_field) in new.entries("properties") {
             let path = format!("{path}.{name}");
             if new.requires(name) && !old.requires(name) {
                 self.refuse(&path, "is required, but stored data can lack it: add `#[serde(default)]`");
-            } else if let Some(old_field) = old.field(name).or(old.map_values()) {
-                // The old data has this field, or is a map that may have it as a key. Any other field is new
-                // and optional, so it needs no check.
-                self.schemas(old_field, new_field, &path, buffered);
+            } else if let Some(old_field) = old.field(name) {
+                self.compare_schemas(old_field, new_field, &path, buffered);
+            } else if let Some(old_values) = old.map_values() {
+                // The old data is a map, which may have the field's name as a key.
+                self.compare_schemas(old_values, new_field, &path, buffered);
             }
+            // Any other field is new and optional, so it needs no check.
         }
     }
 
     /// Checks what becomes of each field that only the old form has.
-    fn removed_fields(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+    fn check_removed_fields(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         let first_added = new.entries("properties").find(|(name, _)| old.field(name).is_none());
-        for (name, old_field) in old.entries("properties").filter(|(name, _)| new.field(name).is_none()) {
+        let removed = old.entries("properties").filter(|(name, _)| new.field(name).is_none());
+        for (name, old_field) in removed {
             let path = format!("{path}.{name}");
             if let Some(new_values) = new.map_values() {
                 // The new type reads the field as an entry of a map.
-                self.schemas(old_field, new_values, &path, buffered);
+                self.compare_schemas(old_field, new_values, &path, buffered);
             } else if new.denies_unknown_fields() {
                 self.refuse(&path, "is in stored data, and the type now denies it");
-            } else if self.data.is_previous
+            } else if self.data.is_direct_predecessor
                 && let Some((added, _)) = first_added
             {
-                // Removing a field is allowed. But a build that also adds one may have renamed the field.
-                // With `is_previous`, no other type lies between the two, so one build has made both changes.
+                // Removing a field is allowed. But the same build has added a field, so this may be a rename.
                 self.refuse(
                     &path,
                     format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),
@@ -662,28 +695,29 @@ impl Comparison<'_> {
         }
     }
 
-    /// Checks that the new form takes the keys and the values of an old map. `patternProperties` describes a
-    /// map whose keys have a pattern, such as integers, and `map_values` a map with any keys.
-    fn map_entries(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+    /// If `old` is a map, checks that `new` accepts its keys and its values.
+    fn check_map_entries(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
+        // A map whose keys must match a pattern, as integer keys do.
         for (key_pattern, old_values) in old.entries("patternProperties") {
-            self.values_of_maps(old_values, new.values_for_keys(key_pattern), path, buffered);
+            self.compare_map_values(old_values, new.values_for_keys(key_pattern), path, buffered);
         }
+        // A map that allows any key.
         if let Some(old_values) = old.map_values() {
-            self.values_of_maps(old_values, new.map_values(), path, buffered);
+            self.compare_map_values(old_values, new.map_values(), path, buffered);
         }
     }
 
     /// Compares the schemas of two maps' values. `new` is `None` if the new type doesn't take the old keys.
-    fn values_of_maps(&mut self, old: &Value, new: Option<&Value>, path: &str, buffered: Buffered) {
+    fn compare_map_values(&mut self, old: &Value, new: Option<&Value>, path: &str, buffered: Buffered) {
         match new {
-            Some(new) => self.schemas(old, new, &format!("{path}[]"), buffered),
+            Some(new) => self.compare_schemas(old, new, &format!("{path}[]"), buffered),
             None => self.refuse(path, "is a map, and the type no longer takes all its keys"),
         }
     }
 }
 
 /// Returns the reason for a break in which a value's type has changed, or has become narrower.
-fn changed(old: &Form, new: &Form) -> String {
+fn type_change_reason(old: &Form, new: &Form) -> String {
     match (old.describe(), new.describe()) {
         (old, new) if old == new => format!("no longer takes every {old} that can be stored"),
         (old, new) => format!("is stored as {old}, and is now {new}"),

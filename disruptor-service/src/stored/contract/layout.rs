@@ -47,19 +47,21 @@ impl Place {
 }
 
 impl Layout {
-    /// Returns a type's layout, by asking its `Deserialize` what it expects for each part.
+    /// Returns a type's layout, by asking its `Deserialize` what it expects for each part. A part is a field,
+    /// a variant, or the content of a collection or an option.
     #[must_use]
     pub fn of<T: DeserializeOwned>() -> Self {
         let mut layout = BTreeMap::new();
-        // Visit the parts breadth first. A part is named by the positions that lead to it: the type itself by
-        // `[]`, and the third field of its first field by `[0, 2]`.
+        // Visit the parts breadth first. Each is identified by the positions that lead to it: `[]` is the
+        // type itself, and `[0, 2]` is the third field of its first field.
         let mut unvisited: VecDeque<Vec<usize>> = VecDeque::from([Vec::new()]);
         while let Some(positions) = unvisited.pop_front() {
-            // An unknown part has no parts of its own, so the search ends soon after the layout is full.
+            // Once the layout is full, use `Node::unknown()`. It has no `names`, so the queue stops growing.
             let is_full = layout.len() >= MAX_NODES;
             let Node { kind, names } = if is_full { Node::unknown() } else { trace::node::<T>(&positions) };
-            for inner in 0..names.len() {
-                unvisited.push_back([&positions[..], &[inner]].concat());
+            for inner_position in 0..names.len() {
+                let positions_of_inner = [&positions[..], &[inner_position]].concat();
+                unvisited.push_back(positions_of_inner);
             }
             let kind_and_names: Vec<_> = [kind].into_iter().chain(names).collect();
             layout.insert(key_of(&positions), kind_and_names);
@@ -69,12 +71,12 @@ impl Layout {
 
     /// Compares the layout of stored data, `self`, with a new build's. Returns the path of each part that the
     /// new build would misread, with the reason. All paths begin with `path`, which names the whole type.
-    pub(super) fn compare(&self, new: &Self, path: &str) -> Breaks {
+    pub(super) fn compare(&self, new_layout: &Self, path: &str) -> Breaks {
         let mut breaks = Breaks::new();
         let mut unvisited = vec![Place { key: String::new(), path: path.to_owned() }];
         while let Some(place) = unvisited.pop() {
             let Some(old) = self.part(&place.key) else { continue };
-            let Some(new) = new.part(&place.key) else { continue };
+            let Some(new) = new_layout.part(&place.key) else { continue };
             if old.kind != new.kind && !is_widened(old.kind, new.kind) {
                 breaks.insert(place.path, format!("is stored as {}, and is now {}", old.kind, new.kind));
             } else if let Some((name, reason)) = misread_part(old.names, new.names, new.kind) {
@@ -102,16 +104,17 @@ fn key_of(positions: &[usize]) -> String {
 
 /// Returns true if both kinds are integers, and the new one is wider and reads the old one's varint.
 fn is_widened(old_kind: &str, new_kind: &str) -> bool {
-    WIDTHS.iter().any(|widths| {
-        let rank = |kind: &str| widths.iter().position(|width| *width == kind);
-        matches!((rank(old_kind), rank(new_kind)), (Some(old), Some(new)) if old < new)
+    WIDTHS.iter().any(|narrow_to_wide| {
+        let Some(old_index) = narrow_to_wide.iter().position(|kind| *kind == old_kind) else { return false };
+        let wider_kinds = &narrow_to_wide[old_index + 1..];
+        wider_kinds.contains(&new_kind)
     })
 }
 
-/// Compares the old and the new names of a type's fields or variants. Returns one that breaks old data by
-/// being gone, added or moved, with the reason. `kind` is the kind of the type itself, such as `enum`.
+/// Finds a field or variant whose removal, addition or move breaks old data. Returns its name and the reason.
+/// `old` and `new` list the names of a type's fields or variants. `kind` describes the type, such as `enum`.
 fn misread_part<'a>(old: &'a [String], new: &'a [String], kind: &str) -> Option<(&'a String, &'static str)> {
-    // A renamed part counts as gone, because a rename looks the same as replacing the part with another.
+    // A rename is reported too, because it looks the same as replacing one field or variant with another.
     if let Some(gone) = old.iter().find(|name| !new.contains(name)) {
         return Some((gone, "is in stored data, and is gone or renamed"));
     }

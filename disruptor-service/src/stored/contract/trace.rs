@@ -16,7 +16,7 @@ use serde::de::{
     Visitor,
 };
 
-use crate::base::sync::catch;
+use crate::base::sync::catch_panic;
 
 /// The kind of a part that can't be reached.
 const UNKNOWN: &str = "unknown";
@@ -52,7 +52,8 @@ impl std::error::Error for Node {}
 
 impl de::Error for Node {
     fn custom<T: fmt::Display>(_: T) -> Self {
-        // The type has raised an error of its own, so the probe hasn't reached the part.
+        // A `Node` error normally describes a part of the type. But this error comes from the type's own
+        // `Deserialize`, before that part was reached, so the part stays unknown.
         Self::unknown()
     }
 }
@@ -60,9 +61,9 @@ impl de::Error for Node {
 /// Describes the part of `T` to which `path` leads. Each step of the path is the index of a field, a variant
 /// or an element.
 pub(super) fn node<T: DeserializeOwned>(path: &[usize]) -> Node {
-    let probe = Probe { path: Some(path), outer: Vec::new() };
+    let probe = Probe { path: Some(path), enclosing_types: Vec::new() };
     // The probe returns the description as the deserialization's error.
-    match catch(|| T::deserialize(probe).err()) {
+    match catch_panic(|| T::deserialize(probe).err()) {
         Ok(Some(description)) => description,
         // The deserialization has succeeded or panicked.
         Ok(None) | Err(_) => Node::unknown(),
@@ -75,7 +76,7 @@ struct Probe<'a> {
     /// value, as a tuple needs one for each element before the wanted one.
     path: Option<&'a [usize]>,
     /// The type names of the values around this one, outermost first. An unnamed type has an empty name.
-    outer: Vec<&'static str>,
+    enclosing_types: Vec<&'static str>,
 }
 
 /// The parts of a container, as they are handed to a visitor.
@@ -86,70 +87,73 @@ struct Parts<'a> {
     inner: Probe<'a>,
     names: Vec<String>,
     /// The index of the next element or key for which the visitor will ask.
-    next: usize,
+    next_index: usize,
 }
 
 impl<'a> Probe<'a> {
-    /// Takes one step along the path, into a value whose fields or variants have these `names`.
+    /// Steps into a value whose fields or variants have these `names`. `kind` is, for example, `enum` or
+    /// `u32`. `own_type` is the type's name, for a struct or an enum.
     ///
-    /// If the path ends here, this stops the deserialization with an error that describes the value.
-    /// `container` is the value's type name, if the value is a struct or an enum.
+    /// `self.path` holds the indices that lead from here to the value that must be described. If no index is
+    /// left, this is that value, and the description is returned as an error to stop the deserialization.
     fn enter(
         mut self,
         kind: &str,
         names: Vec<String>,
-        container: Option<&'static str>,
+        own_type: Option<&'static str>,
     ) -> Result<Parts<'a>, Node> {
-        if self.outer.len() >= MAX_DEPTH {
+        if self.enclosing_types.len() >= MAX_DEPTH {
             return Err(Node::unknown());
         }
         let (target, rest_of_path) = match self.path {
-            Some([]) => return Err(self.describe(kind, names, container)),
+            Some([]) => return Err(self.describe(kind, names, own_type)),
             Some([target, rest @ ..]) => (Some(*target), Some(rest)),
-            // This value is off the path, and is made only so that the visitor can continue.
+            // This value is off the path. The visitor only needs a made-up value, so that it can continue.
             None => (None, None),
         };
-        // An unnamed type is pushed too, as an empty name, so that `outer` has one item for each level.
-        self.outer.push(container.unwrap_or_default());
-        Ok(Parts { target, inner: Self { path: rest_of_path, outer: self.outer }, names, next: 0 })
+        self.enclosing_types.push(own_type.unwrap_or_default());
+        let inner = Self { path: rest_of_path, enclosing_types: self.enclosing_types };
+        Ok(Parts { target, inner, names, next_index: 0 })
     }
 
-    /// Describes the value at which the path ends. A type that contains itself is described by a reference to
-    /// its outer occurrence.
-    fn describe(&self, kind: &str, names: Vec<String>, container: Option<&'static str>) -> Node {
-        let levels_between = self.outer.iter().rev().position(|outer| Some(*outer) == container);
-        match levels_between {
-            Some(between) => Node { kind: format!("the type {} levels up", between + 1), names: vec![] },
-            None => Node { kind: kind.to_owned(), names },
+    /// Describes the value at which the path ends, by its `kind` and the `names` of its fields or variants.
+    /// If its type is recursive, the description only points to the enclosing value of the same type.
+    fn describe(&self, kind: &str, names: Vec<String>, own_type: Option<&'static str>) -> Node {
+        if let Some(own_type) = own_type
+            && let Some(levels_between) = self.enclosing_types.iter().rev().position(|it| *it == own_type)
+        {
+            let levels_up = levels_between + 1;
+            return Node { kind: format!("the type {levels_up} levels up"), names: Vec::new() };
         }
+        Node { kind: kind.to_owned(), names }
     }
 
-    /// Visits a tuple, whose fields are named by their indices. A visitor takes them only in order, so it
-    /// gets made-up values for the fields before the one into which the path leads.
-    fn tuple<'de, V: Visitor<'de>>(
+    /// Visits a tuple, whose fields are named by their indices. At most one field is of interest, but a
+    /// visitor takes a tuple's fields only in order. So the visitor gets made-up values for earlier fields.
+    fn visit_tuple<'de, V: Visitor<'de>>(
         self,
         length: usize,
-        name: Option<&'static str>,
+        own_type: Option<&'static str>,
         visitor: V,
     ) -> Result<V::Value, Node> {
         let positions = (0..length).map(|at| at.to_string()).collect();
-        visitor.visit_seq(self.enter("fields", positions, name)?)
+        visitor.visit_seq(self.enter("fields", positions, own_type)?)
     }
 
-    /// Visits a struct. If the path leads into a field, the visitor gets a map with only that field, and no
-    /// value is made up. If the struct is off the path, the visitor gets made-up values for all fields.
-    fn fields<'de, V: Visitor<'de>>(
+    /// Visits a struct. If `self.path` leads into a field, the visitor gets a map with only that field.
+    /// Otherwise the visitor gets a sequence with a made-up value for each field.
+    fn visit_struct<'de, V: Visitor<'de>>(
         self,
         fields: &[&str],
-        name: Option<&'static str>,
+        own_type: Option<&'static str>,
         visitor: V,
     ) -> Result<V::Value, Node> {
-        let parts = self.enter("fields", texts(fields), name)?;
-        if parts.target.is_some() { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
+        let parts = self.enter("fields", to_strings(fields), own_type)?;
+        if parts.path_leads_inside() { visitor.visit_map(parts) } else { visitor.visit_seq(parts) }
     }
 }
 
-fn texts(names: &[&str]) -> Vec<String> {
+fn to_strings(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
@@ -200,8 +204,10 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         self.deserialize_unit(visitor)
     }
 
-    /// Goes straight to the inner value. A newtype is no step of the path, because the codec stores only that
-    /// value. For a recursive newtype such as `struct A(Option<Box<A>>)`, `MAX_DEPTH` ends the recursion.
+    /// Treats a newtype as its inner value, because the binary codec stores only that value.
+    ///
+    /// A recursive newtype such as `struct A(Option<Box<A>>)` can't loop forever: the `Option` calls `enter`,
+    /// which fails at `MAX_DEPTH`.
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
         _: &'static str,
@@ -211,27 +217,27 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
-        // An option has one part, which has no name.
-        let parts = self.enter("option", texts(&[""]), None)?;
-        let path_leads_inside = parts.target.is_some();
-        if path_leads_inside { visitor.visit_some(parts.inner) } else { visitor.visit_none() }
+        // An option has one part, its content, whose name is empty.
+        let parts = self.enter("option", to_strings(&[""]), None)?;
+        if parts.path_leads_inside() { visitor.visit_some(parts.inner) } else { visitor.visit_none() }
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
-        let parts = self.enter("sequence", texts(&["[]"]), None)?;
-        // The visitor gets one element if the path leads into the sequence. Otherwise, `next` starts past
-        // that element, and the sequence looks empty.
-        let path_leads_inside = parts.target.is_some();
-        let next = if path_leads_inside { 0 } else { 1 };
-        visitor.visit_seq(Parts { next, ..parts })
+        // A sequence has one part, named `[]`, which stands for all its elements.
+        let mut parts = self.enter("sequence", to_strings(&["[]"]), None)?;
+        if !parts.path_leads_inside() {
+            // Skip that part, so that the visitor sees an empty sequence, and no element must be made up.
+            parts.next_index = parts.names.len();
+        }
+        visitor.visit_seq(parts)
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Node> {
-        visitor.visit_map(Entries(self.enter("map", texts(&["key", "[]"]), None)?))
+        visitor.visit_map(Entries(self.enter("map", to_strings(&["key", "[]"]), None)?))
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Node> {
-        self.tuple(length, None, visitor)
+        self.visit_tuple(length, None, visitor)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -240,7 +246,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         length: usize,
         visitor: V,
     ) -> Result<V::Value, Node> {
-        self.tuple(length, Some(type_name::<V::Value>()), visitor)
+        self.visit_tuple(length, Some(type_name::<V::Value>()), visitor)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -249,7 +255,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Node> {
-        self.fields(fields, Some(type_name::<V::Value>()), visitor)
+        self.visit_struct(fields, Some(type_name::<V::Value>()), visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -258,22 +264,27 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Node> {
-        visitor.visit_enum(self.enter("enum", texts(variants), Some(type_name::<V::Value>()))?)
+        visitor.visit_enum(self.enter("enum", to_strings(variants), Some(type_name::<V::Value>()))?)
     }
 }
 
 impl Parts<'_> {
+    fn path_leads_inside(&self) -> bool {
+        self.target.is_some()
+    }
+
     /// Deserializes the name of the `target` field or variant. Without a target, it uses the first name.
     fn name<'de, S: DeserializeSeed<'de>>(&self, seed: S) -> Result<S::Value, Node> {
-        let name = self.names.get(self.target.unwrap_or(0)).ok_or_else(Node::unknown)?;
+        let index = self.target.unwrap_or(0);
+        let name = self.names.get(index).ok_or_else(Node::unknown)?;
         seed.deserialize(StrDeserializer::new(name))
     }
 
-    /// Returns the probe for the part with this index. If the path leads into that part, the probe follows
-    /// the rest of the path. Otherwise it only makes a minimal value, so that the visitor can continue.
-    fn part(&self, index: usize) -> Probe<'_> {
+    /// Returns the deserializer for the field or element with this index. Only the one for `self.target` gets
+    /// the remaining `path` to follow. Any other just makes up a value, so that the visitor can continue.
+    fn probe_for(&self, index: usize) -> Probe<'_> {
         let path = if self.target == Some(index) { self.inner.path } else { None };
-        Probe { path, outer: self.inner.outer.clone() }
+        Probe { path, enclosing_types: self.inner.enclosing_types.clone() }
     }
 }
 
@@ -281,12 +292,12 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
     type Error = Node;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
-        let index = self.next;
-        self.next += 1;
+        let index = self.next_index;
+        self.next_index += 1;
         if index >= self.names.len() {
             return Ok(None);
         }
-        seed.deserialize(self.part(index)).map(Some)
+        seed.deserialize(self.probe_for(index)).map(Some)
     }
 }
 
@@ -295,8 +306,10 @@ impl<'de> MapAccess<'de> for Parts<'_> {
     type Error = Node;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
-        self.next += 1;
-        if self.next == 1 { self.name(seed).map(Some) } else { Ok(None) }
+        // The visitor gets only one key: the name of the field with the index `self.target`.
+        let is_first_key = self.next_index == 0;
+        self.next_index += 1;
+        if is_first_key { self.name(seed).map(Some) } else { Ok(None) }
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Node> {
@@ -311,21 +324,22 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = Node;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Node> {
-        let index = self.0.next;
-        self.0.next += 1;
-        // The map has one entry if the path leads into it.
-        let entries = usize::from(self.0.target.is_some());
-        if index >= entries {
-            return Ok(None);
+        let Self(parts) = self;
+        let is_first_key = parts.next_index == 0;
+        parts.next_index += 1;
+        // The map has one entry if the path leads into it, and is empty otherwise.
+        if is_first_key && parts.path_leads_inside() {
+            return seed.deserialize(parts.probe_for(KEY_PART)).map(Some);
         }
-        seed.deserialize(self.0.part(KEY_PART)).map(Some)
+        Ok(None)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Node> {
-        seed.deserialize(self.0.part(VALUE_PART))
+        seed.deserialize(self.0.probe_for(VALUE_PART))
     }
 
-    /// Probes the map's key or its value, whichever the path leads into.
+    /// Inspects the type of the map's keys or of its values, as `target` says. A `Probe` returns its findings
+    /// as an error, so this never returns an entry. Without a `target`, the map is empty.
     fn next_entry_seed<K: DeserializeSeed<'de>, S: DeserializeSeed<'de>>(
         &mut self,
         key: K,
@@ -333,13 +347,12 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     ) -> Result<Option<(K::Value, S::Value)>, Node> {
         let Some(target) = self.0.target else { return Ok(None) };
         if target == KEY_PART {
-            key.deserialize(self.0.part(KEY_PART))?;
+            key.deserialize(self.0.probe_for(KEY_PART))?;
         } else {
-            // No key is made first, because the key's type might reject it.
-            value.deserialize(self.0.part(VALUE_PART))?;
+            // Go straight to the value, because the key's type might reject a made-up key.
+            value.deserialize(self.0.probe_for(VALUE_PART))?;
         }
-        // A probe that reaches the end of the path fails with a description, which `?` has returned above.
-        // Here the key or value was deserialized without an error, so there is no description.
+        // There was no error, so the probe has found nothing to report.
         Err(Node::unknown())
     }
 }
@@ -349,8 +362,10 @@ impl<'de, 'a> EnumAccess<'de> for Parts<'a> {
     type Variant = Probe<'a>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Probe<'a>), Node> {
-        // Choose the variant into which the path leads. Off the path, choose the first variant.
-        Ok((self.name(seed)?, self.inner))
+        // Choose the variant with the index `self.target`, or the first variant if there is no target.
+        let variant = self.name(seed)?;
+        let content_deserializer = self.inner;
+        Ok((variant, content_deserializer))
     }
 }
 
@@ -358,7 +373,8 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
     type Error = Node;
 
     fn unit_variant(self) -> Result<(), Node> {
-        // If the path ends at this variant, `enter` returns its description as the error.
+        // A unit variant has nothing to visit. But it may be the value that this probe must describe, and
+        // `enter` then returns the description as an error.
         self.enter("unit", Vec::new(), None).map(drop)
     }
 
@@ -367,7 +383,7 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Node> {
-        self.tuple(length, None, visitor)
+        self.visit_tuple(length, None, visitor)
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -375,6 +391,6 @@ impl<'de> VariantAccess<'de> for Probe<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Node> {
-        self.fields(fields, None, visitor)
+        self.visit_struct(fields, None, visitor)
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::run::Run;
 use super::{Group, HOST_RETRY_DELAY};
 use crate::raft::formats::message::Report;
-use crate::raft::running::heal::Case;
+use crate::raft::running::heal::Unhealed;
 use crate::replication::repair::Part;
 use crate::replication::{Readiness, Task};
 
@@ -38,13 +38,19 @@ impl Fitness {
         if let Some(problem) = host.problem {
             return Self { readiness: Barred(problem.clone()), problem: Some(problem) };
         }
-        // `Barred` wins over `NotReady`. Among the reasons for `NotReady`, the host's comes last.
-        let readiness = match (host.readiness, files, &disk_problem) {
-            (Barred(reason), _, _) | (_, Barred(reason), _) => Barred(reason),
-            (_, _, Some(problem)) => NotReady(problem.clone()),
-            (_, NotReady(reason), _) => NotReady(reason),
-            _ if is_leaving_or_catching_up => NotReady("its replica is leaving, or catching up".to_owned()),
-            (host_readiness, _, _) => host_readiness,
+        let readiness = match (host.readiness, files) {
+            (Barred(reason), _) | (_, Barred(reason)) => Barred(reason),
+            (host_readiness, files) => {
+                if let Some(problem) = &disk_problem {
+                    NotReady(problem.clone())
+                } else if let NotReady(damage) = files {
+                    NotReady(damage)
+                } else if is_leaving_or_catching_up {
+                    NotReady("its replica is leaving, or catching up".to_owned())
+                } else {
+                    host_readiness
+                }
+            }
         };
         Self { readiness, problem: disk_problem }
     }
@@ -75,10 +81,11 @@ struct DiskState {
 }
 
 impl DiskState {
+    /// Returns the disk's current state. A stalled disk is reported in place of any problem of the journal.
     fn of(run: &Run<'_>) -> Self {
         let journal_problem = run.store.stream.unavailable();
         let has_room = journal_problem.is_none();
-        let problem = if run.replica.is_stalled() { Some(STALLED.to_owned()) } else { journal_problem };
+        let problem = if run.replica.is_disk_stalled() { Some(STALLED.to_owned()) } else { journal_problem };
         Self { has_room, problem }
     }
 }
@@ -87,10 +94,10 @@ impl DiskState {
 /// error ends the run, and the next run offers the stream to the host again.
 fn track_host_problem(run: &mut Run<'_>, problem: Option<&str>) -> io::Result<()> {
     let Some(problem) = problem else {
-        run.host_problem = None;
+        run.host_problem_since = None;
         return Ok(());
     };
-    let since = run.host_problem.get_or_insert_with(Instant::now);
+    let since = run.host_problem_since.get_or_insert_with(Instant::now);
     if since.elapsed() >= HOST_RETRY_DELAY {
         return Err(io::Error::other(format!("this server can't run the pipeline: {problem}")));
     }
@@ -98,28 +105,27 @@ fn track_host_problem(run: &mut Run<'_>, problem: Option<&str>) -> io::Result<()
 }
 
 impl Group {
-    /// Returns how fit the replica is to lead, judging by its host, its disk and its files, and updates the
-    /// report that the leader gets. Fails once the host has had a problem for [`HOST_RETRY_DELAY`], so that
-    /// the replica starts over, and offers the stream to the host again.
-    pub(super) fn assess(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
+    /// Returns how fit the replica is to lead, judging by its application (`host`), its disk and its files.
+    /// Also updates the replica's `Report` for the leader. Fails once the application has had a problem for
+    /// [`HOST_RETRY_DELAY`], so that the replica reopens, and offers the stream to the application again.
+    pub(super) fn assess_and_report_fitness(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
         let last_report = run.replica.report.borrow().clone();
         let host = self.ask_host(last_report.is_complete);
         track_host_problem(run, host.problem.as_deref())?;
         let is_host_complete = host.is_complete;
         let disk = DiskState::of(run);
-        let leaves = self.wishes.leave.is_some();
-        // This updates `self.case`, which `files_readiness` reads below.
+        let is_leaving = self.wishes.leave.is_some();
         self.track_damage(run);
-        // `is_restored` is set once the stream has the notes and saved states that belong to its events.
-        let is_leaving_or_catching_up = leaves || !run.is_restored;
-        let fitness = Fitness::combine(host, self.files_readiness(), disk.problem, is_leaving_or_catching_up);
+        let file_readiness = self.readiness_by_recorded_damage();
+        let is_catching_up = !run.is_restored;
+        let fitness = Fitness::combine(host, file_readiness, disk.problem, is_leaving || is_catching_up);
 
         let report = Report {
             replica: last_report.replica,
             is_ready: fitness.is_ready(),
-            is_complete: is_host_complete && run.is_restored,
+            is_complete: is_host_complete && !is_catching_up,
             has_room: disk.has_room,
-            leaves,
+            leaves: is_leaving,
         };
         if report != last_report {
             run.replica.report.send_replace(report);
@@ -127,8 +133,8 @@ impl Group {
         Ok(fitness)
     }
 
-    /// Returns the host's state, without blocking. The host is locked while another call to it is running. It
-    /// then counts as not ready, and `is_complete` keeps its last value, `was_complete`.
+    /// Asks the application (the *host*) for its state, without blocking. If the host is busy with another
+    /// call, it counts as not ready, and `is_complete` keeps its last value, `was_complete`.
     fn ask_host(&self, was_complete: bool) -> HostState {
         match self.try_host() {
             Some(host) => HostState {
@@ -144,32 +150,31 @@ impl Group {
         }
     }
 
-    /// Records the open stream's damage in `self.case`. While there is damage, a task in `run.healing` waits
-    /// until it can be repaired.
+    /// Records the stream's current damage. While there is damage, this keeps the task `run.cure_search`
+    /// running, which waits until a repair is possible, and then has the replica reopened for the repair.
     fn track_damage(&mut self, run: &mut Run<'_>) {
         let damage = run.store.stream.damage();
-        let known_damage = self.case.as_ref().map(|case| &case.damage);
+        let known_damage = self.unhealed.as_ref().map(|unhealed| &unhealed.damage);
         if damage.as_ref() != known_damage {
             // The damage has changed or is gone, so cancel the task for the earlier damage by dropping it.
-            run.healing = None;
+            run.cure_search = None;
         }
-        let stream_opens = true;
-        self.note_damage(damage, stream_opens);
-        if let Some(case) = &self.case
-            && run.healing.is_none()
+        self.record_damage_of_open_stream(damage);
+        if let Some(unhealed) = &self.unhealed
+            && run.cure_search.is_none()
         {
-            let awaiting = self.healer().await_cure(case.clone(), Arc::clone(&run.replica));
-            run.healing = Some(Task(tokio::spawn(awaiting)));
+            let awaiting = self.healer().await_cure(unhealed.clone(), Arc::clone(&run.replica));
+            run.cure_search = Some(Task(tokio::spawn(awaiting)));
         }
     }
 
     /// Returns how fit the replica is to lead, judging only by the recorded damage of its files.
-    fn files_readiness(&self) -> Readiness {
-        let Some(Case { damage, .. }) = &self.case else { return Readiness::Ready };
+    fn readiness_by_recorded_damage(&self) -> Readiness {
+        let Some(Unhealed { damage, .. }) = &self.unhealed else { return Readiness::Ready };
         let is_consumer_file = matches!(Part::of(&self.site.directory, damage), Part::Consumer(_));
-        // A damaged consumer file bars the replica: as the leader, it would replace the other replicas'
-        // intact consumer states with its damaged one. The exception is a file that a crash may have torn.
-        // That file is one of two copies, and the stream uses the other.
+        // A replica with a damaged consumer file is `Barred` from leading, because it would replace the other
+        // replicas' intact consumer states with its damaged one. That doesn't apply if a crash may have torn
+        // the file: such a file is one of two copies, and the stream uses the other copy.
         if is_consumer_file && !damage.may_be_torn {
             Readiness::Barred(damage.message.clone())
         } else {
@@ -177,20 +182,30 @@ impl Group {
         }
     }
 
-    /// Publishes the damage that the stream has now, and records it in `self.case`. `opens` says whether the
-    /// stream can be opened in spite of the damage.
-    pub(super) fn note_damage(&mut self, damage: Option<Damage>, opens: bool) {
-        self.status_publisher.publish_damage(damage.as_ref());
-        let Some(damage) = damage else {
-            self.case = None;
-            return;
-        };
-        let since = match &self.case {
+    /// Publishes and records the damage that the open stream has now, or that it has none.
+    pub(super) fn record_damage_of_open_stream(&mut self, damage: Option<Damage>) {
+        let stream_opens = true;
+        match damage {
+            Some(damage) => self.record_damage(damage, stream_opens),
+            None => self.clear_damage(),
+        }
+    }
+
+    /// Publishes and records that the stream has no damage.
+    pub(super) fn clear_damage(&mut self) {
+        self.status_publisher.publish_damage(None);
+        self.unhealed = None;
+    }
+
+    /// Publishes and records the stream's damage. `stream_opens` is true if the stream can still be opened.
+    pub(super) fn record_damage(&mut self, damage: Damage, stream_opens: bool) {
+        self.status_publisher.publish_damage(Some(&damage));
+        let found_at = match &self.unhealed {
             // The same file was already damaged, so keep the time of that finding. The wait for other
             // replicas to supply the data is measured from that time.
-            Some(earlier) if earlier.damage.path == damage.path => earlier.since,
+            Some(earlier) if earlier.damage.path == damage.path => earlier.found_at,
             _ => Instant::now(),
         };
-        self.case = Some(Case { damage, opens, since });
+        self.unhealed = Some(Unhealed { damage, stream_opens, found_at });
     }
 }

@@ -37,7 +37,9 @@ impl Ends {
     /// Returns how many events are known to exist beyond the committed ones: in the snapshot that is being
     /// installed, in this replica's log, or on the leader.
     fn lag(self, snapshot_end: Option<Sequence>, log_end: Option<Sequence>) -> u64 {
-        let furthest_end = snapshot_end.max(log_end).max(self.leader).unwrap_or(0);
+        let known_ends = [snapshot_end, log_end, self.leader].into_iter().flatten();
+        let furthest_end = known_ends.max().unwrap_or(0);
+        // Sequences are signed, and this replica may be ahead of all known ends.
         (furthest_end - self.committed).max(0) as u64
     }
 }
@@ -54,11 +56,17 @@ struct Contact {
 
 impl Contact {
     /// Records what the leader has reported: the end of its events, and whether it can connect to this
-    /// replica. Without a leader, the last known end stays, and nothing counts as a failure to connect.
+    /// replica.
     fn update(&mut self, leader: &Following) {
-        self.leader_end = leader.end().or(self.leader_end);
-        let leader_fails_to_connect = leader.view().is_some_and(|view| !view.is_reached);
-        if !leader_fails_to_connect {
+        if let Some(end) = leader.end() {
+            self.leader_end = Some(end);
+        }
+        let counts_as_reached = match leader.view() {
+            Some(view) => view.is_reached,
+            // There is no leader that could fail to connect.
+            None => true,
+        };
+        if counts_as_reached {
             self.reached_at = Instant::now();
         }
     }
@@ -76,27 +84,26 @@ fn add_leader(status: &mut Status, leader: Following) {
             status.url = Some(url);
         }
         // A problem that the status already has takes precedence.
-        Following::Nobody(reason) => status.problem = status.problem.take().or(reason),
+        Following::Nobody { .. } if status.problem.is_some() => {}
+        Following::Nobody { reason } => status.problem = reason,
     }
 }
 
 impl Group {
     /// Runs until the replica must stop or be opened again, and leads whenever Raft elects it.
-    pub(super) async fn follow(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
+    pub(super) async fn follow_or_lead(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
         let replica = Arc::clone(&run.replica);
         let mut following = replica.following.subscribe();
         let mut contact = Contact { asked_at: None, reached_at: Instant::now(), leader_end: None };
         loop {
-            // This is in the loop because the host can't always get the stream at once. After a migration
-            // from NATS, the stream might have uncommitted events. The host then gets it only once the
-            // replica has a *history*: a Raft log that the replica has founded or joined.
-            self.offer_stream(run).await;
+            // Offer the stream on every pass: after a migration from NATS, the application (the *host*) gets
+            // the stream only once the replica has joined a Raft log (a *history*).
+            self.offer_stream_to_host(run).await;
             if let Some(vote) = replica.leading() {
                 assert!(self.host_has_stream, "a leader has a history, so its host has the stream");
-                // `lead` returns when the leadership ends. `None` means that the replica hasn't begun to
-                // serve as the leader, so it can follow again without reopening its files.
                 match Box::pin(self.lead(run, vote)).await? {
                     Some(next) => return Ok(next),
+                    // The replica never served as the leader, so it can follow without being reopened.
                     None => continue,
                 }
             }
@@ -127,11 +134,8 @@ impl Group {
         contact: &mut Contact,
     ) -> io::Result<()> {
         let has_caught_up = leader.end().is_some_and(|end| committed >= end);
-        // Tell the host, once in each run, when the stream has the notes and states that belong to its
-        // events.
-        self.report_restored(run, has_caught_up).await;
-        // This also updates the report that the leader gets about this replica.
-        let fitness = self.assess(run)?;
+        self.tell_host_once_restored(run, has_caught_up).await;
+        let fitness = self.assess_and_report_fitness(run)?;
 
         // While an operator's request is open, run the loop at its faster rate.
         if self.wishes.promote.is_some() || self.wishes.leave.is_some() || self.wishes.resolve.is_some() {
@@ -152,15 +156,19 @@ impl Group {
     /// 1. The cluster's list of pipelines has a *rival*, a second and conflicting Raft log, and the rival
     ///    prevails. This server must then take no events.
     /// 2. `own_problem`, which concerns the replica's host or disk.
-    /// 3. The leader can't connect to this replica.
+    /// 3. The leader has been unable to connect to this replica since `reached_at`, and that is too long.
     fn worst_problem(
         &self,
         replica: &Replica,
         own_problem: Option<String>,
         reached_at: Instant,
     ) -> Option<String> {
-        let rival_alert = replica.rival(&self.node).filter(|it| it.prevails).map(|it| it.alert);
-        rival_alert.or(own_problem).or_else(|| self.describe_unreached(reached_at))
+        if let Some(rival) = replica.rival(&self.node)
+            && rival.prevails
+        {
+            return Some(rival.alert);
+        }
+        own_problem.or_else(|| self.describe_unreached(reached_at))
     }
 
     /// Whether the replica was told to stop, or has finished leaving. Leaving ends once the leader has
@@ -175,10 +183,12 @@ impl Group {
     /// hasn't passed. The leader ignores a request that comes too early, so it is repeated every
     /// `HANDOVER_INTERVAL`.
     fn ask_for_handover(&self, replica: &Replica, asked_at: &mut Option<Instant>) {
-        if self.wishes.promote.is_some_and(|until| Instant::now() < until)
-            && asked_at.is_none_or(|at| at.elapsed() >= HANDOVER_INTERVAL)
-            && let Ok(leader) = replica.leader()
-        {
+        let wants_to_lead = self.wishes.promote.is_some_and(|until| Instant::now() < until);
+        if !wants_to_lead {
+            return;
+        }
+        let has_just_asked = asked_at.is_some_and(|at| at.elapsed() < HANDOVER_INTERVAL);
+        if !has_just_asked && let Ok(leader) = replica.leader() {
             *asked_at = Some(Instant::now());
             // `call` queues the request at once. Only the future of the reply is dropped.
             drop(replica.call(&leader, Call::HandOver(replica.id)));
@@ -198,8 +208,7 @@ impl Group {
     /// Publishes the status of a follower, and whether it counts as available.
     fn show_following(&mut self, run: &Run<'_>, leader: Following, ends: Ends, problem: Option<String>) {
         let replica = &run.replica;
-        // This is `Some` only while the replica copies the leader's stream, as when it installs a snapshot.
-        let snapshot_end = replica.machine.state().installing;
+        let snapshot_end = replica.machine.state().copying_up_to;
         let log_end = replica.machine.log.state().events_end();
         let lag = ends.lag(snapshot_end, log_end);
         let epoch = replica.vote().term;
@@ -207,16 +216,16 @@ impl Group {
         let leader_view = leader.view();
         add_leader(&mut status, leader);
 
-        // `status.leader` stays `None` for a former leader, whose view doesn't count. A current leader must
-        // report that it accepts events, and that the group has this replica.
-        let is_served =
-            status.leader.is_some() && leader_view.is_some_and(|view| view.is_serving && view.is_member);
+        // `add_leader` sets `status.leader` only for a current leader, and not for one of an earlier term.
+        let has_current_leader = status.leader.is_some();
+        let is_member_under_serving_leader =
+            has_current_leader && leader_view.is_some_and(|view| view.is_serving && view.is_member);
         let is_voter = replica.members().is_voter(replica.id);
-        let is_installing = snapshot_end.is_some();
-        let is_available = is_served && is_voter && !is_installing && status.problem.is_none();
-        // The details, such as the voters, are published separately. `None` means no warning of the
-        // follower's own.
-        self.show_details(run, None);
+        let is_installing_snapshot = snapshot_end.is_some();
+        let is_available =
+            is_member_under_serving_leader && is_voter && !is_installing_snapshot && status.problem.is_none();
+        let warning = None;
+        self.show_details(run, warning);
         self.publish_status(is_available, |old| *old = status);
     }
 }

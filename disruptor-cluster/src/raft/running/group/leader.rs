@@ -33,15 +33,17 @@ use crate::raft::decisions::rivals::Rival;
 use crate::raft::decisions::voters::MAX_ABSENCE;
 use crate::raft::formats::types::{Applied, Ballot, Id, Key, Members, ReplicaId, next_index};
 use crate::raft::running::node::Node;
-use crate::raft::running::replica::Replica;
+use crate::raft::running::replica::{Phase, Replica};
 use crate::raft::storage::machine::Shared;
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::watchers::Watcher;
 use crate::replication::{Host, Readiness, Role, Status, Task};
 
-/// How long a leader that isn't ready continues, and how long it tries to finish its events when it hands
-/// over.
+/// How long a leader that isn't ready continues.
 const UNFIT_TIME: Duration = Duration::from_secs(1);
+
+/// How long a handover waits for the accepted events to commit, unless the operator has set a deadline.
+const DRAIN_TIME: Duration = UNFIT_TIME;
 
 /// How long the next leader has for its election.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,8 +72,10 @@ struct Handover {
 impl Handover {
     /// Returns the follower that has asked to lead, if it is among `successors`, or else the first of them.
     fn choose_successor(self, successors: &[ReplicaId]) -> Option<ReplicaId> {
-        let requested = self.to.filter(|to| successors.contains(to));
-        requested.or(successors.first().copied())
+        match self.to {
+            Some(requester) if successors.contains(&requester) => Some(requester),
+            _ => successors.first().copied(),
+        }
     }
 }
 
@@ -81,21 +85,20 @@ struct Leadership {
     vote: Ballot,
     elected_at: Instant,
     /// Set once the stream leads. The task proposes until the stream is closed, and all of it is committed.
-    proposing: Option<Task<io::Result<()>>>,
-    /// Whether that task has ended.
-    is_drained: bool,
+    proposing_task: Option<Task<io::Result<()>>>,
+    has_proposing_ended: bool,
     handover: Option<Handover>,
     /// The follower that has just asked to take over.
     requester: Option<ReplicaId>,
-    /// When the replica was last ready, and when it last had a majority.
-    ready_at: Instant,
-    majority_at: Instant,
-    /// The last applied entry.
-    applied: Option<Id>,
+    last_ready_at: Instant,
+    /// When a majority was last connected. A connected voter that doesn't follow this leader counts too, but
+    /// only for `MAX_ABSENCE`.
+    majority_connected_at: Instant,
+    last_applied: Option<Id>,
     /// When an entry was last applied, or the leader last had none left to apply.
-    progress_at: Instant,
+    last_progress_at: Instant,
     /// When the last applied entry changed.
-    applied_at: Instant,
+    last_commit_at: Instant,
 }
 
 /// What a leader finds at the beginning of a turn.
@@ -115,37 +118,37 @@ struct Subscriptions {
     /// The sequence after the last applied event.
     applied: watch::Receiver<Sequence>,
     watchers: watch::Receiver<BTreeMap<ReplicaId, Watcher>>,
-    serving: watch::Receiver<Option<bool>>,
+    phase: watch::Receiver<Phase>,
 }
 
 impl Subscriptions {
     fn new(replica: &Replica) -> Self {
         Self {
-            serving: replica.is_serving.subscribe(),
+            phase: replica.phase.subscribe(),
             watchers: replica.watchers.subscribe(),
-            applied: replica.machine.next.subscribe(),
+            applied: replica.machine.applied_end.subscribe(),
         }
     }
 }
 
 impl Replica {
-    /// Returns the voters that could take over at once, the highest `rank` first. The rank is pseudo-random,
-    /// and differs between groups, which spreads their leaders over the servers.
+    /// Returns the voters that could take over at once, sorted by `tie_breaker`, highest first. That number
+    /// is pseudo-random and differs between groups, so the groups' leaders spread over the servers.
     fn successors(&self, members: &Members) -> Vec<ReplicaId> {
-        // For each replica, the index of the first entry that it isn't known to have.
-        let matched = self.matched();
+        let log_ends = self.known_log_ends();
         let watchers = self.watchers.borrow();
         let log = self.machine.log.state();
         let mut ranked = Vec::new();
-        for (id, watcher) in watchers.iter() {
-            if !watcher.is_present() || !watcher.report.is_ready || !members.is_voter(*id) {
+        for (id, follower) in watchers.iter() {
+            let is_ready_voter = follower.is_present() && follower.report.is_ready && members.is_voter(*id);
+            if !is_ready_voter {
                 continue;
             }
+            let Some(&first_lacking) = log_ends.get(id) else { continue };
             // The entries that the voter lacks must still be in the log, and must be quick to send.
-            let Some(&first_lacking) = matched.get(id) else { continue };
             let is_in_log = first_lacking >= next_index(log.purged);
             if is_in_log && log.bytes_from(first_lacking) <= MAX_SUCCESSOR_LAG_BYTES {
-                ranked.push((self.key.rank(watcher.member.disk), *id));
+                ranked.push((self.key.tie_breaker(follower.member.disk), *id));
             }
         }
         ranked.sort_unstable();
@@ -161,21 +164,20 @@ impl Replica {
         }
     }
 
-    /// Returns why publishers must be refused, if followers' full disks leave no majority with room for new
-    /// events. Only events are refused: the consumers' progress still commits, so that retention can make
-    /// room.
+    /// Returns a reason to refuse new events if, because of full disks, no majority of the voters has room
+    /// for them. The consumers' progress still commits meanwhile, so that retention can make room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
-        let watchers = self.watchers.borrow();
-        // Refuse only if some disk is really full. The count below isn't enough for that, because it also
-        // fails if too many followers are merely absent.
-        if !watchers.values().any(is_full) {
+        let followers = self.watchers.borrow();
+        // Refuse events only if some disk is really full. The check for a majority below isn't enough,
+        // because it also counts an absent follower as having no room.
+        if !followers.values().any(is_full) {
             return None;
         }
-        let counts_as_having_room = |id| id == self.id || watchers.get(&id).is_some_and(has_room);
+        let counts_as_having_room = |id| id == self.id || followers.get(&id).is_some_and(has_room);
         if members.is_majority(counts_as_having_room) {
             return None;
         }
-        let names: Vec<_> = watchers.values().filter(|it| is_full(it)).map(|it| &*it.member.name).collect();
+        let names: Vec<_> = followers.values().filter(|it| is_full(it)).map(|it| &*it.member.name).collect();
         Some(format!("the disks of these servers are full: {}", names.join(", ")))
     }
 
@@ -191,8 +193,8 @@ impl Replica {
     /// Returns the message for a leader that has no majority. It includes the known failures to connect, but
     /// doesn't list the missing voters.
     fn describe_minority(&self) -> String {
-        // Without members and replies, the message says "the other servers" instead of names.
-        self.describe_absence(&Members::default(), &[])
+        // Given no members and no responses, the message says "the other servers" and names no voter.
+        self.describe_unavailability(&Members::default(), &[])
     }
 
     /// Asks openraft to transfer the leadership to `to`, and returns whether another replica has been elected
@@ -204,9 +206,12 @@ impl Replica {
             let vote = self.vote();
             vote.is_won && vote != own
         };
-        self.raft.trigger().transfer_leader(to).await.is_ok()
-            && tokio::time::timeout_at(deadline, self.wait_until(is_decided)).await.is_ok()
-            && self.vote().leader != self.id
+        let has_begun = self.raft.trigger().transfer_leader(to).await.is_ok();
+        if !has_begun {
+            return false;
+        }
+        let is_decided_in_time = tokio::time::timeout_at(deadline, self.wait_until(is_decided)).await.is_ok();
+        is_decided_in_time && self.vote().leader != self.id
     }
 }
 
@@ -227,36 +232,37 @@ impl Leadership {
             replica,
             vote,
             elected_at: now,
-            proposing: None,
-            is_drained: false,
+            proposing_task: None,
+            has_proposing_ended: false,
             handover: None,
             requester: None,
-            ready_at: now,
-            majority_at: now,
-            applied: None,
-            progress_at: now,
-            applied_at: now,
+            last_ready_at: now,
+            majority_connected_at: now,
+            last_applied: None,
+            last_progress_at: now,
+            last_commit_at: now,
         }
     }
 
     fn has_served(&self) -> bool {
-        self.proposing.is_some()
+        self.proposing_task.is_some()
     }
 
     /// Whether the task that proposes the stream's changes has begun, and hasn't ended yet.
     fn is_proposing(&self) -> bool {
-        self.has_served() && !self.is_drained
+        self.has_served() && !self.has_proposing_ended
     }
 
-    /// Whether a member counts towards this leader's majority. A member's absence is the time for which it
-    /// hasn't followed this leader, counted from the election at the earliest.
+    /// Whether the member `id` counts towards this leader's majority. `absence` is how long the member hasn't
+    /// followed this leader. The time before the election doesn't count.
     fn counts_for_majority(&self, members: &Members, id: ReplicaId) -> bool {
         match self.replica.absence(id, self.elected_at) {
             // It is the leader, or follows it.
             None => true,
             // It has been absent only briefly, and may still begin to follow, so being connected is enough.
             Some(absence) if absence < MAX_ABSENCE => {
-                members.all.get(&id).is_some_and(|it| self.replica.endpoint.peers.get(it.disk).is_ok())
+                let peers = &self.replica.endpoint.peers;
+                members.all.get(&id).is_some_and(|member| peers.connected_by_disk(member.disk).is_ok())
             }
             Some(_) => false,
         }
@@ -266,49 +272,51 @@ impl Leadership {
     /// connections don't, because the connected servers may follow a newer leader.
     fn is_followed(&self, turn: &Turn) -> bool {
         let limit = MAX_UNFOLLOWED_TIME.max(self.replica.endpoint.settings.lease);
-        let follows = |id| self.replica.absence(id, self.elected_at).is_none_or(|absence| absence < limit);
-        let has_recent_commit = turn.now - self.applied_at < limit;
-        has_recent_commit || turn.members.is_majority(follows)
+        let has_followed_lately = |id| match self.replica.absence(id, self.elected_at) {
+            Some(absence) => absence < limit,
+            // It is the leader, or follows it now.
+            None => true,
+        };
+        let has_recent_commit = turn.now - self.last_commit_at < limit;
+        has_recent_commit || turn.members.is_majority(has_followed_lately)
     }
 
     /// Whether the status must say that the leader has no majority. Before the leader serves, a connected
     /// majority is enough. Once it serves, a majority must also follow it.
     fn lacks_majority(&self, turn: &Turn, is_serving: bool) -> bool {
-        // `majority_at` is when a majority last either followed this leader, or was connected and only
-        // briefly absent.
-        let is_cut_off = turn.now - self.majority_at >= self.replica.endpoint.settings.lease;
+        let is_cut_off = turn.now - self.majority_connected_at >= self.replica.endpoint.settings.lease;
         is_cut_off || (is_serving && !self.is_followed(turn))
     }
 
     /// Records when the leader last had a majority, made progress and was ready. Fails if it must give up.
     fn record_health(&mut self, turn: &Turn, last_applied: Option<Id>) -> io::Result<()> {
         if turn.has_majority {
-            self.majority_at = turn.now;
+            self.majority_connected_at = turn.now;
         }
         self.record_progress(last_applied, turn.now);
         self.give_up_if_stuck(turn)?;
         if turn.fitness.is_ready() {
-            self.ready_at = turn.now;
+            self.last_ready_at = turn.now;
         }
         Ok(())
     }
 
     /// Records progress if a new entry has been applied, or if none is left to apply.
     fn record_progress(&mut self, last_applied: Option<Id>, now: Instant) {
-        if last_applied != self.applied {
-            self.applied = last_applied;
-            self.applied_at = now;
-            self.progress_at = now;
+        if last_applied != self.last_applied {
+            self.last_applied = last_applied;
+            self.last_commit_at = now;
+            self.last_progress_at = now;
         } else if last_applied == self.replica.machine.log.state().last() {
             // A leader that has applied its whole log is idle, and not stuck.
-            self.progress_at = now;
+            self.last_progress_at = now;
         }
     }
 
     /// Fails if the leader has long had no majority, or has long had entries of which none commits.
     fn give_up_if_stuck(&self, turn: &Turn) -> io::Result<()> {
-        let without_majority = turn.now - self.majority_at;
-        let without_progress = turn.now - self.progress_at;
+        let without_majority = turn.now - self.majority_connected_at;
+        let without_progress = turn.now - self.last_progress_at;
         if without_majority >= MAX_MINORITY_TIME || without_progress >= MAX_COMMIT_TIME {
             tracing::debug!(group = self.replica.key.name, turn.has_majority, "the leader gives up");
             return Err(io::Error::other(self.replica.describe_minority()));
@@ -316,25 +324,29 @@ impl Leadership {
         Ok(())
     }
 
-    /// Whether this replica isn't ready to lead, and has used up any time that it gets to become ready.
+    /// Whether this leader isn't ready to lead, and its grace period for becoming ready is over.
     fn is_unfit(&self, node: &Node, turn: &Turn) -> bool {
         let is_awaited = self.is_awaited(node);
         if turn.fitness.is_ready() {
             return false;
         }
-        // An awaited leader has just restarted with new settings, and the others have left the election to
-        // it. It has only just been opened, so it gets time for as long as they wait, unless it is barred.
+        // If a leader has just restarted with new settings, its grace period lasts while the group awaits its
+        // return. That doesn't apply to a *barred* leader, which would give wrong results.
         if is_awaited && !turn.fitness.is_barred() {
             return false;
         }
-        // Any other leader gets `UNFIT_TIME` if it has served, and no time if it hasn't.
-        !self.has_served() || turn.now - self.ready_at >= UNFIT_TIME
+        // Otherwise the grace period is `UNFIT_TIME`, and only a leader that has already served gets it.
+        if !self.has_served() {
+            return true;
+        }
+        let not_ready_for = turn.now - self.last_ready_at;
+        not_ready_for >= UNFIT_TIME
     }
 
     /// Whether the group still awaits this replica's return. When a leader restarts with other settings, the
     /// others leave the next election to it for a while.
     fn is_awaited(&self, node: &Node) -> bool {
-        let awaited = node.returns.awaited(&node.endpoint, &self.replica.key);
+        let awaited = node.returning_leaders.awaited(&node.endpoint, &self.replica.key);
         awaited.is_some_and(|leader| leader.disk == node.endpoint.identity.id())
     }
 
@@ -349,8 +361,8 @@ impl Leadership {
             return true;
         }
         if turn.successors.is_empty() {
-            // No other replica can take over, so even an unfit leader stays. It goes only if it is barred and
-            // already serves.
+            // No other replica can take over, so an unfit leader normally stays. The exception is a leader
+            // that already serves and is *barred*, which means that it would give wrong results.
             let may_serve_wrong_results = turn.fitness.is_barred() && self.has_served();
             return is_unfit && may_serve_wrong_results;
         }
@@ -364,15 +376,17 @@ impl Leadership {
     }
 
     /// Whether the stream should begin to accept events in this turn. The leader must have applied an entry
-    /// of its own term. A replica that isn't ready first waits for one lease after its election, so that a
-    /// ready replica can take over instead.
+    /// of its own term. If the leader isn't ready, it also waits for one lease after its election, so that a
+    /// ready replica has time to take over.
     fn should_serve(&self, turn: &Turn) -> bool {
         let has_waited = turn.now - self.elected_at >= self.replica.endpoint.settings.lease;
-        !self.has_served()
-            && self.handover.is_none()
-            && turn.has_applied_own_entry
-            && !turn.fitness.is_barred()
-            && (turn.fitness.is_ready() || has_waited)
+        if self.has_served() || self.handover.is_some() {
+            return false;
+        }
+        if !turn.has_applied_own_entry || turn.fitness.is_barred() {
+            return false;
+        }
+        turn.fitness.is_ready() || has_waited
     }
 
     /// Returns the handover that has begun, unless it must still wait for the accepted events to commit.
@@ -381,14 +395,6 @@ impl Leadership {
         // Without a majority, the events can't be committed, so waiting wouldn't help.
         let must_wait = self.is_proposing() && turn.has_majority && turn.now < handover.commit_deadline;
         if must_wait { None } else { Some(handover) }
-    }
-
-    /// Lets the followers know whether this leader lacks a majority. If it does, returns the message for the
-    /// status.
-    fn announce_majority(&self, turn: &Turn, is_serving: bool) -> Option<String> {
-        let lacks_majority = self.lacks_majority(turn, is_serving);
-        self.replica.set_lacks_majority(lacks_majority);
-        if lacks_majority { Some(self.replica.describe_minority()) } else { None }
     }
 
     /// Returns the status with this problem. A leader that doesn't serve yet shows as a standby.
@@ -405,53 +411,56 @@ impl Leadership {
     }
 
     /// Waits until the proposing task ends, which must be running.
-    async fn proposals_end(&mut self) -> io::Result<()> {
-        let task = self.proposing.as_mut().expect("it runs");
+    async fn join_proposing_task(&mut self) -> io::Result<()> {
+        let task = self.proposing_task.as_mut().expect("it runs");
         (&mut task.0).await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
     }
 }
 
-/// Returns the problem of a leader's host or disk, for its status. If there is none, but the leader is barred
-/// and doesn't serve, this returns why it is barred, because that is what keeps it from serving.
+/// Returns the problem that a leader's status shows about the leader itself. A problem of its application or
+/// disk comes first. Otherwise the leader may be `Barred`, because it would give wrong results. That is shown
+/// only while the leader doesn't serve, to explain why it doesn't.
 fn own_problem(fitness: Fitness, is_serving: bool) -> Option<String> {
+    if let Some(problem) = fitness.problem {
+        return Some(problem);
+    }
     match fitness.readiness {
-        Readiness::Barred(reason) if !is_serving => fitness.problem.or(Some(reason)),
-        _ => fitness.problem,
+        Readiness::Barred(reason) if !is_serving => Some(reason),
+        _ => None,
     }
 }
 
-/// Tells the stream which positions and large saved states of its consumers the replicas already have,
-/// according to `applied`, so that a new leader doesn't propose them again. Returns the names of the stream's
-/// consumers.
+/// Tells `source`, from which a new leader reads the changes to propose, which consumer data is already
+/// replicated. `applied` lists that data: the consumers' positions and their large saved states. Returns the
+/// names of the stream's consumers.
 fn skip_replicated(machine: &Shared, applied: Applied) -> io::Result<Vec<String>> {
     let Applied { positions, large_states, .. } = applied;
     machine.read(|source| {
         source.resume_progress(positions);
-        for (consumer, next) in &large_states {
-            source.skip_state(consumer, *next);
+        for (consumer, state_position) in &large_states {
+            source.skip_state(consumer, *state_position);
         }
         Ok::<_, io::Error>(source.consumers())
     })
 }
 
-/// Tells the host that it leads, and then marks the replica as serving. Does neither if the run is ending.
+/// Tells the application (`host`) that it leads, and then marks the replica as serving. Each step is skipped
+/// if the replica is closing by then.
 async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
     let this = Arc::clone(replica);
     let lead = move || {
         let mut host = lock(&host);
         // `unblock` runs this job on another thread, perhaps only after the run has ended. The host may then
-        // have the next run's stream, and must not be told to lead. `is_serving` is `None` once the run is
-        // ending.
-        let is_running = this.is_serving.borrow().is_some();
+        // have the next run's stream, and must not be told to lead.
+        let is_running = *this.phase.borrow() != Phase::Closing;
         if is_running {
             host.lead();
         }
     };
     replica.endpoint.world.unblock(lead).await;
-    replica.is_serving.send_modify(|is_serving| {
-        let is_running = is_serving.is_some();
-        if is_running {
-            *is_serving = Some(true);
+    replica.phase.send_modify(|phase| {
+        if *phase != Phase::Closing {
+            *phase = Phase::Serving;
         }
     });
 }
@@ -474,9 +483,8 @@ impl Group {
         let replica = Arc::clone(&run.replica);
         let node = &replica.endpoint.settings.node;
         tracing::info!(node, group = replica.key.name, term = vote.term, "elected");
-        // These tasks keep the voters up to date, and look for rivals. They are cancelled when they are
-        // dropped, at the end of this function.
-        let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_voters(Arc::clone(&self.node))));
+        // These tasks are cancelled when they are dropped, at the end of this function.
+        let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_updating_voters(Arc::clone(&self.node))));
         let _rivals = spawn_search_for_rivals(&replica);
         let mut subscriptions = Subscriptions::new(&replica);
         let mut leadership = Leadership::new(Arc::clone(&replica), vote);
@@ -484,7 +492,7 @@ impl Group {
             let turn = self.begin_turn(run, &mut leadership).await?;
             self.begin_handover_if_due(run, &mut leadership, &turn);
             if leadership.should_serve(&turn) {
-                leadership.proposing = Some(self.serve(run, vote));
+                leadership.proposing_task = Some(self.spawn_serving(run, vote));
             }
             if let Some(handover) = leadership.due_handover(&turn) {
                 return Ok(self.step_down(&leadership, &turn, handover).await);
@@ -518,7 +526,7 @@ impl Group {
         let rival = replica.rival(&self.node);
         run.refuse_events(replica.reason_to_refuse_events(rival.as_ref(), &turn.members));
         // Mark the value as seen, so that `wait_as_leader` wakes only for a later change.
-        let is_serving = *subscriptions.serving.borrow_and_update() == Some(true);
+        let is_serving = *subscriptions.phase.borrow_and_update() == Phase::Serving;
         // An operator's request to promote this replica, or to resolve, is complete only once the replica
         // serves. Until then it can lose its term, and then needs the request in order to try again.
         if is_serving {
@@ -527,8 +535,9 @@ impl Group {
         self.show_leading(run, leadership, turn, rival, is_serving);
     }
 
-    /// Waits for the next turn, or for something that ends the run. In addition to what `wait` waits for,
-    /// this returns when the proposing task ends, or a subscribed value changes.
+    /// Waits until the next pass (*turn*) of the leader's loop is due, or until the replica must close. This
+    /// extends `self.wait`: it also returns when the task that proposes the stream's changes ends, or when
+    /// one of the `subscriptions` changes.
     async fn wait_as_leader(
         &mut self,
         run: &mut Run<'_>,
@@ -537,48 +546,46 @@ impl Group {
         has_applied_own_entry: bool,
     ) -> Woken {
         let is_proposing = leadership.is_proposing();
-        let Subscriptions { applied, watchers, serving } = subscriptions;
+        let Subscriptions { applied, watchers, phase } = subscriptions;
         tokio::select! {
             biased;
             woken = self.wait(run) => woken,
-            ended = leadership.proposals_end(), if is_proposing => match ended {
+            ended = leadership.join_proposing_task(), if is_proposing => match ended {
                 Ok(()) => {
-                    leadership.is_drained = true;
+                    leadership.has_proposing_ended = true;
                     Woken::Turn
                 }
                 Err(error) => Woken::End(Err(error)),
             },
-            _ = serving.changed() => Woken::Turn,
+            _ = phase.changed() => Woken::Turn,
             _ = watchers.changed() => Woken::Turn,
-            // A new leader can't serve before it has applied an entry of its own term.
+            // A new leader can serve only once it has applied an entry of its own term, so wake up for that.
             _ = applied.changed(), if !has_applied_own_entry => Woken::Turn,
         }
     }
 
-    /// Gathers the facts for a turn. Fails if the leadership can't continue.
+    /// Gathers the facts for a *turn*, one pass of the leader's loop. Fails if the leadership can't continue.
     async fn begin_turn(&mut self, run: &mut Run<'_>, leadership: &mut Leadership) -> io::Result<Turn> {
         let replica = &leadership.replica;
         let now = Instant::now();
-        let applied = replica.machine.state().applied.last;
+        let last_applied = replica.machine.state().applied.last;
         let members = replica.members();
-        let has_applied_own_entry = applied.is_some_and(|id| id.is_from(leadership.vote));
+        let has_applied_own_entry = last_applied.is_some_and(|id| id.is_from(leadership.vote));
         if has_applied_own_entry {
-            // `is_partial` marks a catch-up, in which the replica copies the stream from another one. A
-            // replica can win an election in the middle of that only if it has founded the group. There is
-            // then nothing left to copy, so the catch-up ends here.
-            if replica.machine.state().is_partial {
+            // A replica with an unfinished catch-up (a copy of a leader's stream) can be elected only if it
+            // has founded the group. A founder has nothing left to copy, so end the catch-up.
+            if replica.machine.state().is_mid_catch_up {
                 replica.machine.unblock(Shared::end_catch_up).await?;
             }
-            // Tell the host, once in each run, that the stream has its notes and saved states. This leader
-            // has applied all entries of earlier leaders, so it has nobody to catch up with.
+            // This leader has applied all entries of earlier leaders, so it has nobody to catch up with.
             let has_caught_up = true;
-            self.report_restored(run, has_caught_up).await;
+            self.tell_host_once_restored(run, has_caught_up).await;
         }
-        let fitness = self.assess(run)?;
+        let fitness = self.assess_and_report_fitness(run)?;
         let successors = replica.successors(&members);
         let has_majority = members.is_majority(|id| leadership.counts_for_majority(&members, id));
         let turn = Turn { now, members, has_applied_own_entry, fitness, successors, has_majority };
-        leadership.record_health(&turn, applied)?;
+        leadership.record_health(&turn, last_applied)?;
         Ok(turn)
     }
 
@@ -586,20 +593,19 @@ impl Group {
     fn begin_handover_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
         let stop_deadline = self.stop_deadline(turn);
         let gives_way = leadership.should_give_way(&self.node, turn);
-        // A follower's request to lead counts only if that follower can take over. It counts only in this
-        // turn, so it is taken even if the function returns below.
-        let requester = leadership.requester.take().filter(|follower| turn.successors.contains(follower));
+        // A follower's request to lead lasts for only one turn, even if it is ignored.
+        let requester = leadership.requester.take();
         if leadership.handover.is_some() {
             return;
         }
+        // The request counts only if that follower can take over.
+        let requester = requester.filter(|follower| turn.successors.contains(follower));
         let stops = stop_deadline.is_some();
-        // `is_drained` means that the stream was closed and the proposing task has ended, so this leader can
-        // accept no more events.
-        if stops || gives_way || requester.is_some() || leadership.is_drained {
+        // The task that proposes events ends once the stream is closed and all of its events are committed.
+        let is_closed_and_drained = leadership.has_proposing_ended;
+        if stops || gives_way || requester.is_some() || is_closed_and_drained {
             tracing::debug!(group = self.key.name, stops, gives_way, to = requester, "ending the leadership");
-            // The accepted events may take until the operator's deadline to commit. Without such a deadline,
-            // they get `UNFIT_TIME`, whatever the reason for the handover.
-            let commit_deadline = stop_deadline.unwrap_or(turn.now + UNFIT_TIME);
+            let commit_deadline = stop_deadline.unwrap_or(turn.now + DRAIN_TIME);
             leadership.handover = Some(Handover { to: requester, commit_deadline });
             self.close_stream_if_served(run, leadership);
         }
@@ -611,7 +617,7 @@ impl Group {
         if let Some(deadline) = self.wishes.stop {
             return Some(deadline);
         }
-        // A replica that leaves first waits for a successor, until its deadline.
+        // A leader that is leaving the group keeps leading until it has a successor, or until its deadline.
         let deadline = self.wishes.leave?;
         let waits_for_successor = turn.successors.is_empty() && turn.now < deadline;
         if waits_for_successor { None } else { Some(deadline) }
@@ -627,7 +633,7 @@ impl Group {
 
     /// Spawns the task that lets the stream accept events, tells the host that it leads, and proposes the
     /// stream's changes until the stream is closed.
-    fn serve(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
+    fn spawn_serving(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
         let replica = Arc::clone(&run.replica);
         let stream = run.store.stream.clone();
         let notes = run.store.notes.clone();
@@ -655,11 +661,11 @@ impl Group {
     /// follow without being opened again.
     async fn step_down(&mut self, leadership: &Leadership, turn: &Turn, handover: Handover) -> Option<Next> {
         let Leadership { replica, vote, .. } = leadership;
-        // Show the replica as unavailable, and as a standby that knows no leader.
-        self.publish_status(false, Status::forget_leader);
-        if self.wishes.returns {
-            // The replica only restarts with other settings, so it asks the others to wait for its return.
-            self.node.returns.announce(&self.node.endpoint, &self.key, vote.term).await;
+        let is_available = false;
+        self.publish_status(is_available, Status::forget_leader);
+        if self.wishes.is_restart {
+            // The replica stops only to restart with new settings, so ask the others to wait for its return.
+            self.node.returning_leaders.announce(&self.node.endpoint, &self.key, vote.term).await;
             return Some(REOPEN);
         }
         let Some(successor) = handover.choose_successor(&turn.successors) else { return Some(REOPEN) };
@@ -677,19 +683,19 @@ impl Group {
         if self.wishes.stop.is_some() { deadline.min(handover.commit_deadline) } else { deadline }
     }
 
-    /// Clears the operator's requests that are complete now that the replica serves. A request to promote it
-    /// always is. A request to *resolve*, which makes it the only voter of a new Raft log, is complete if
-    /// this run has begun that log.
+    /// Clears the operator's requests that are complete now that the replica serves as the leader. That
+    /// always completes `promote`. `resolve` asks to make the replica the only voter of a new Raft log, so it
+    /// is complete only if this run has begun such a log.
     fn fulfil_wishes(&mut self, run: &mut Run<'_>) {
         self.wishes.promote = None;
-        if run.has_resolved {
+        if run.has_new_history {
             self.wishes.resolve = None;
-            run.has_resolved = false;
+            run.has_new_history = false;
         }
     }
 
-    /// Publishes the status and its details. While the leader is unavailable, not ready or leaving, this also
-    /// makes the next turns come sooner.
+    /// Publishes the leader's status and its details. While the leader is unavailable, not ready or leaving,
+    /// this also makes the leader's loop run more often.
     fn show_leading(
         &mut self,
         run: &mut Run<'_>,
@@ -698,15 +704,17 @@ impl Group {
         rival: Option<Rival>,
         is_serving: bool,
     ) {
+        // A rival is a conflicting Raft log. It is a problem if it wins over this log, and else a warning.
         let (rival_problem, warning) = match rival {
-            // A rival history is a problem if it prevails, and otherwise only a warning.
             Some(rival) if rival.prevails => (Some(rival.alert), None),
             Some(rival) => (None, Some(rival.alert)),
             // If the stream refuses events because of full disks, that is the warning.
             None => (None, run.refusal.clone()),
         };
-        let majority_problem = leadership.announce_majority(&turn, is_serving);
-        // A problem of the whole group makes the leader unavailable, and is shown before one of its own.
+        let lacks_majority = leadership.lacks_majority(&turn, is_serving);
+        leadership.replica.announce_lack_of_majority(lacks_majority);
+        let majority_problem = lacks_majority.then(|| leadership.replica.describe_minority());
+        // A problem of the whole group makes the leader unavailable, and takes precedence over `own_problem`.
         let group_problem = majority_problem.or(rival_problem);
         let is_available = is_serving && leadership.handover.is_none() && group_problem.is_none();
         let must_hurry = !is_available || !turn.fitness.is_ready() || self.wishes.leave.is_some();

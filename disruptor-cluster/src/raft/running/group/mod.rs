@@ -30,7 +30,7 @@ use disruptor_engine::supervise::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::heal::{Case, Healer};
+use super::heal::{Healer, Unhealed};
 use super::node::Node;
 use crate::raft::decisions::voters::MIN_VOTERS;
 use crate::raft::formats::types::Key;
@@ -51,6 +51,7 @@ const MAX_WISH_TIME: Duration = Duration::from_secs(3600);
 
 /// What follows a run.
 enum Next {
+    /// Another run, with the repair that the files need before it.
     Open(Repair),
     Stop,
 }
@@ -62,8 +63,9 @@ struct Wishes {
     resolve: Option<Instant>,
     leave: Option<Instant>,
     stop: Option<Instant>,
-    /// Whether the replica stops only to start again with other settings.
-    returns: bool,
+    /// Whether the replica stops only to start again with other settings. A leader then asks the others to
+    /// wait for its return.
+    is_restart: bool,
     scrub: bool,
 }
 
@@ -85,9 +87,9 @@ pub(super) struct Group {
     commands: mpsc::Receiver<Command>,
     wishes: Wishes,
     /// The lines that the host hasn't logged yet.
-    lines: Vec<String>,
+    log_queue: Vec<String>,
     /// The damage that the next opening must repair.
-    case: Option<Case>,
+    unhealed: Option<Unhealed>,
     status_publisher: StatusPublisher,
     _count: Counted,
 }
@@ -118,8 +120,8 @@ impl Group {
         status_publisher: StatusPublisher,
     ) -> Self {
         // `Node::close` waits until this count is 0. Dropping `_count` decrements it again.
-        node.turns.groups.send_modify(|groups| *groups += 1);
-        let _count = Counted(node.turns.groups.clone());
+        node.turns.running_groups.send_modify(|groups| *groups += 1);
+        let _count = Counted(node.turns.running_groups.clone());
         let host = Arc::new(Mutex::new(host));
         Self {
             node,
@@ -129,8 +131,8 @@ impl Group {
             host_has_stream: false,
             commands,
             wishes: Wishes::default(),
-            lines: Vec::new(),
-            case: None,
+            log_queue: Vec::new(),
+            unhealed: None,
             status_publisher,
             _count,
         }
@@ -143,18 +145,16 @@ impl Group {
         let mut backoff = RETRY_BACKOFF;
         while !self.wishes.is_time_to_stop() {
             let started = Instant::now();
-            // `open` lasts for a whole run: it opens the files, follows or leads, and closes them. A run that
-            // ends without an error says which repair the files need at the next opening.
-            match Box::pin(self.open(&mut repair)).await {
-                Ok(Next::Open(next)) => {
-                    tracing::debug!(group = self.key.name, repair = ?next, "opening the replica again");
-                    repair = next;
+            match Box::pin(self.run_once(&mut repair)).await {
+                Ok(Next::Open(needed)) => {
+                    tracing::debug!(group = self.key.name, repair = ?needed, "opening the replica again");
+                    repair = needed;
                 }
                 Ok(Next::Stop) => break,
                 Err(error) => {
                     self.report_failure(&error);
-                    // Reset the backoff only after a run that has worked. Even a run whose host is broken
-                    // from the start lasts for `HOST_RETRY_DELAY`, so the threshold is above that.
+                    // Even a run whose application (`host`) never works takes `HOST_RETRY_DELAY` to fail.
+                    // Such a run must not reset the backoff, so require twice that time.
                     let has_worked_for_a_while = started.elapsed() > 2 * HOST_RETRY_DELAY;
                     if has_worked_for_a_while {
                         backoff.reset();
@@ -206,32 +206,31 @@ impl Group {
     /// Publishes the status, and passes the queued log lines to the host. If the host is busy, the lines stay
     /// queued for the next call.
     fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
-        // This returns lines for the log if the role or the leader has changed.
-        let lines = self.status_publisher.publish_status(is_available, change);
-        self.lines.extend(lines);
+        let lines_about_change = self.status_publisher.publish_status(is_available, change);
+        self.log_queue.extend(lines_about_change);
         // Move the lines out for the moment, because the host's guard borrows all of `self`.
-        let mut lines = std::mem::take(&mut self.lines);
+        let mut lines = std::mem::take(&mut self.log_queue);
         if let Some(mut host) = self.try_host() {
             for line in lines.drain(..) {
                 host.log(&line);
             }
         }
-        self.lines = lines;
+        self.log_queue = lines;
     }
 
-    /// Publishes the details: the voters, a warning for the operator, and whether a request to resolve is
-    /// still open. A leader also logs a change of the voters.
+    /// Publishes the details: the voters, a warning for the operator, and whether an operator's request to
+    /// resolve (`cluster resolve`) is still open. A leader also logs a change of the voters.
     fn show_details(&mut self, run: &Run<'_>, warning: Option<String>) {
         let voters = run.replica.voter_names();
         let warning = warning.or_else(|| self.warning_of_few_voters(voters.len()));
         if run.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
-            self.lines.push(format!("the voters are {}", voters.join(", ")));
+            self.log_queue.push(format!("the voters are {}", voters.join(", ")));
         }
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
             details.warning = warning;
-            // Clear `is_resolving` only once the attempt is over. `Replication::ask_to_resolve` sets the flag
-            // before its command gets here, so keep the flag while any command is still queued.
+            // `Replication::ask_to_resolve` sets `is_resolving`, and sends a command. That command reaches
+            // `wishes.resolve` only later, so any command in the queue may be a request to resolve.
             let may_be_resolving = self.wishes.resolve.is_some() || !self.commands.is_empty();
             if !may_be_resolving {
                 details.is_resolving = false;
@@ -241,11 +240,11 @@ impl Group {
 
     /// Returns a warning if the group has too few voters, although the cluster has enough servers.
     fn warning_of_few_voters(&self, voters: usize) -> Option<String> {
-        let has_few_voters = (1..MIN_VOTERS).contains(&voters);
+        let has_few_voters = voters > 0 && voters < MIN_VOTERS;
         let has_enough_servers = self.node.endpoint.settings.peers.len() >= MIN_VOTERS;
         let text = "fewer than three replicas vote, so the loss of one server stops the pipeline; start or \
                     add a server";
-        (has_few_voters && has_enough_servers).then(|| text.to_owned())
+        if has_few_voters && has_enough_servers { Some(text.to_owned()) } else { None }
     }
 
     /// Records a command in `wishes`, where the leader's or the follower's loop finds it. `None` means that
@@ -258,17 +257,16 @@ impl Group {
             Some(Command::Resolve(asked_at)) if asked_at.elapsed() >= RESOLVE_TIMEOUT => {}
             Some(Command::Resolve(asked_at)) => {
                 self.wishes.resolve = Some(asked_at + RESOLVE_TIMEOUT);
-                // Damage may keep the replica from opening. For a limited time, allow it to drop a damaged
-                // part that no other replica has.
-                self.site.let_give_up();
+                // The replica must open in order to resolve, so let it drop damaged data that no other
+                // replica can repair.
+                self.site.allow_dropping_damage();
             }
             Some(Command::Scrub) => self.wishes.scrub = true,
             Some(Command::Leave(limit)) => self.wishes.leave = deadline_in(limit),
             Some(Command::Stop(limit)) => self.wishes.stop = deadline_in(limit),
             Some(Command::Restart(limit)) => {
                 self.wishes.stop = deadline_in(limit);
-                // If this replica leads, it asks the others to wait for its return.
-                self.wishes.returns = true;
+                self.wishes.is_restart = true;
             }
             None => self.wishes.stop = deadline_in(Duration::ZERO),
         }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until};
 use super::{Group, Next};
 use crate::raft::formats::types::{DiskId, ReplicaId, Types, next_index};
 use crate::raft::running::node::Node;
-use crate::raft::running::replica::{Order, Replica};
+use crate::raft::running::replica::{Order, Phase, Replica};
 use crate::raft::storage::store::{Repair, Store};
 use crate::replication::Task;
 
@@ -32,21 +32,23 @@ pub(super) struct Run<'a> {
     pub(super) store: &'a Store,
     pub(super) replica: Arc<Replica>,
     orders: mpsc::UnboundedReceiver<Order>,
-    disk: watch::Receiver<DiskId>,
+    disk_id: watch::Receiver<DiskId>,
     metrics: WatchReceiverOf<Types, RaftServerMetrics<Types>>,
-    /// Whether the run has begun a history of its own.
-    pub(super) has_resolved: bool,
+    /// Set if the run has begun a history of its own, until the replica serves. Meanwhile, a pending request
+    /// to resolve begins no second history.
+    pub(super) has_new_history: bool,
+    /// Whether the host was told that the replica has the data that goes with its events, such as the
+    /// consumers' saved states. Until then, the replica counts as catching up.
     pub(super) is_restored: bool,
-    /// Since when the host has had a problem.
-    pub(super) host_problem: Option<Instant>,
+    pub(super) host_problem_since: Option<Instant>,
     /// Why the stream refuses events. The stream outlasts a leadership in which it hasn't served.
     pub(super) refusal: Option<String>,
     /// The index after the log's last entry at the last turn.
-    known_end: u64,
+    last_seen_log_end: u64,
     active_until: Instant,
-    resolving: Option<Task>,
+    resolve_task: Option<Task>,
     /// Waits until the stream's damage can be repaired.
-    pub(super) healing: Option<Task>,
+    pub(super) cure_search: Option<Task>,
     tasks: Vec<Task>,
 }
 
@@ -54,8 +56,7 @@ pub(super) struct Run<'a> {
 impl Drop for Run<'_> {
     fn drop(&mut self) {
         self.node.replicas.remove(&self.replica);
-        // `None` tells the other tasks that the run is ending.
-        self.replica.is_serving.send_replace(None);
+        self.replica.phase.send_replace(Phase::Closing);
         // From here on, the state machine refuses entries.
         self.replica.machine.state().is_closed = true;
         // Let the stream close without waiting for its uncommitted events.
@@ -70,7 +71,7 @@ impl<'a> Run<'a> {
         store: &'a Store,
         replica: Arc<Replica>,
         orders: mpsc::UnboundedReceiver<Order>,
-        disk: watch::Receiver<DiskId>,
+        disk_id: watch::Receiver<DiskId>,
     ) -> Self {
         node.replicas.insert(Arc::clone(&replica));
         Self {
@@ -79,15 +80,15 @@ impl<'a> Run<'a> {
             metrics: replica.raft.server_metrics(),
             replica,
             orders,
-            disk,
-            has_resolved: false,
+            disk_id,
+            has_new_history: false,
             is_restored: false,
-            host_problem: None,
+            host_problem_since: None,
             refusal: None,
-            known_end: 0,
+            last_seen_log_end: 0,
             active_until: Instant::now() + ACTIVE_TIME,
-            resolving: None,
-            healing: None,
+            resolve_task: None,
+            cure_search: None,
             tasks: Vec::new(),
         }
     }
@@ -97,16 +98,14 @@ impl<'a> Run<'a> {
         self.tasks.push(Task(tokio::spawn(task)));
     }
 
-    /// Whether the stream matches the applied Raft entries: at least one is applied, no catch-up is
-    /// unfinished, and the stream's committed events end exactly where the applied ones do. A *catch-up*
-    /// copies the leader's data in place of entries. `installing` and `is_partial` both show an unfinished
-    /// one.
-    fn is_whole(&self) -> bool {
+    /// Whether the stream matches the applied Raft entries: at least one entry is applied, the replica isn't
+    /// partway through copying the leader's stream, and the stream's committed events end exactly where the
+    /// applied events end.
+    fn stream_matches_applied_entries(&self) -> bool {
         let state = self.store.machine.state();
-        state.applied.last.is_some()
-            && state.installing.is_none()
-            && !state.is_partial
-            && state.applied.next == self.store.stream.committed()
+        let has_applied = state.applied.last.is_some();
+        let is_copying_stream = state.copying_up_to.is_some() || state.is_mid_catch_up;
+        has_applied && !is_copying_stream && state.applied.next == self.store.stream.committed()
     }
 
     /// Makes the stream refuse events for this reason, or accept them again if it is `None`.
@@ -133,8 +132,8 @@ impl<'a> Run<'a> {
     /// Calls [`hurry`](Self::hurry) if the log's end has changed since the last turn.
     fn hurry_if_log_changed(&mut self) {
         let end = next_index(self.store.machine.log.state().last());
-        if end != self.known_end {
-            self.known_end = end;
+        if end != self.last_seen_log_end {
+            self.last_seen_log_end = end;
             self.hurry();
         }
     }
@@ -145,17 +144,18 @@ impl<'a> Run<'a> {
     }
 
     /// Returns how the run ends after openraft has stopped. Usually, the result is openraft's error.
-    fn failure(&self) -> io::Result<Next> {
-        // A catch-up sets `restart_at` if the leader's oldest event comes after this stream's end. The
-        // replica can't fill that gap, so it moves its stream aside, and opens an empty one that begins at
-        // `first`.
-        if let Some(first) = self.replica.machine.state().restart_at {
-            return Ok(Next::Open(Repair::Restart(first)));
+    fn outcome_after_raft_stop(&self) -> io::Result<Next> {
+        // While copying from the leader, the replica may have found that its own events end before `first`,
+        // the leader's oldest event. It can't fill that gap, so it moves its stream aside, and opens an empty
+        // one that begins at `first`.
+        if let Some(first) = self.replica.machine.state().must_replace_stream_at {
+            return Ok(Next::Open(Repair::ReplaceStream(first)));
         }
-        let cause = self.replica.raft.metrics().borrow_watched().running_state.clone().err();
-        Err(io::Error::other(
-            cause.map_or("Raft has stopped".to_owned(), |cause| format!("replication has failed {cause}")),
-        ))
+        let running_state = self.replica.raft.metrics().borrow_watched().running_state.clone();
+        match running_state {
+            Err(cause) => Err(io::Error::other(format!("replication has failed {cause}"))),
+            Ok(_) => Err(io::Error::other("Raft has stopped")),
+        }
     }
 }
 
@@ -167,14 +167,14 @@ pub(super) enum Woken {
 }
 
 impl Group {
-    /// Calls `Host::restored`, once in each run, as soon as the stream has the notes and states that belong
-    /// to its events.
-    pub(super) async fn report_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
-        if run.is_restored || !self.host_has_stream || !run.is_whole() {
+    /// Calls `Host::restored`, once in each run. That tells the application that the stream has all the data
+    /// that belongs to its events: the consumers' saved states, and the values from `Stream::save_note`.
+    pub(super) async fn tell_host_once_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
+        if run.is_restored || !self.host_has_stream || !run.stream_matches_applied_entries() {
             return;
         }
-        // After a crash, a consumer's saved state can include events that aren't committed again yet. Wait
-        // for those events, but only until the replica has caught up with the leader.
+        // After a crash, a consumer's saved state can be ahead of the stream's committed events. Wait until
+        // the missing events are committed again, or until the replica has caught up with the leader.
         if !has_caught_up && run.store.machine.stream.has_state_ahead() {
             return;
         }
@@ -195,25 +195,30 @@ impl Group {
 
     /// Forgets a request to promote or to resolve once its deadline has passed.
     fn forget_expired_wishes(&mut self) {
-        self.wishes.promote.take_if(|deadline| Instant::now() >= *deadline);
-        self.wishes.resolve.take_if(|deadline| Instant::now() >= *deadline);
+        let has_passed = |deadline: Instant| Instant::now() >= deadline;
+        if self.wishes.promote.is_some_and(has_passed) {
+            self.wishes.promote = None;
+        }
+        if self.wishes.resolve.is_some_and(has_passed) {
+            self.wishes.resolve = None;
+        }
     }
 
-    /// Starts the task for a requested resolve, which makes this replica the only voter of a new history.
-    /// Cancels the task once the request is gone.
+    /// While an operator's request to `resolve` is pending, starts one task that makes this replica the only
+    /// voter of a new history (Raft log). Cancels the task once the request is gone.
     fn start_or_cancel_resolve(&self, run: &mut Run<'_>) {
         if self.wishes.resolve.is_none() {
             // Dropping the task cancels it.
-            run.resolving = None;
+            run.resolve_task = None;
             return;
         }
-        if run.resolving.is_some() || run.has_resolved {
+        if run.resolve_task.is_some() || run.has_new_history {
             return;
         }
         let replica = Arc::clone(&run.replica);
         let node = Arc::clone(&self.node);
-        // The error is dropped. If the resolve fails, the status shows that this node doesn't lead.
-        run.resolving = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
+        // The error is dropped. If `resolve` fails, the status shows that this node doesn't lead.
+        run.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
     }
 
     /// Starts a job that checks and repairs the files that the replica keeps beside the stream, such as its
@@ -223,14 +228,13 @@ impl Group {
         let site = Arc::clone(&self.site);
         let host = Arc::clone(&self.host);
         self.node.endpoint.world.run(Box::new(move || {
-            let mut report = |repair: String| {
+            let mut report_repair = |repair: String| {
                 details.send_modify(|details| details.add_repair(&repair));
                 lock(&host).log(&repair);
             };
             let began = std::time::Instant::now();
-            let is_log_damaged = site.scrub(&replica.machine, &mut report);
-            match is_log_damaged {
-                // Only opening the replica repairs Raft's log. That needs no special `Repair`.
+            match site.scrub(&replica.machine, &mut report_repair) {
+                // `true` means that Raft's log is damaged. Reopening repairs it, without a special `Repair`.
                 Ok(true) => replica.order(Order::Reopen(Repair::Nothing)),
                 Ok(false) => details.send_modify(|details| {
                     // Keep the later time, because checks can overlap, and an earlier one may end last.
@@ -242,8 +246,9 @@ impl Group {
         }));
     }
 
-    /// Acts on the operator's wishes, and then waits for the next turn, an order to hand over, or something
-    /// that ends the run. The turns are frequent while the group is active, and rare while it is idle.
+    /// Acts on the operator's pending requests (`wishes`), and then waits. Returns `Woken::Turn` when the
+    /// group should poll the application again, which is often while the group is active, and rarely while it
+    /// is idle. Returns earlier for an order to hand over the leadership, or for anything that ends the run.
     pub(super) async fn wait(&mut self, run: &mut Run<'_>) -> Woken {
         self.pursue_wishes(run);
         run.hurry_if_log_changed();
@@ -253,7 +258,7 @@ impl Group {
         // `active_interval` is.
         let _active = is_active.then(|| turns.count_as_active());
         let interval = if is_active { turns.active_interval() } else { turns.idle_interval() };
-        let turn = turns.next(interval);
+        let turn_at = turns.next_turn_at(interval);
         tokio::select! {
             biased;
             // Read no more commands once a stop is requested. The channel may be closed by then, and `recv`
@@ -267,18 +272,17 @@ impl Group {
                 Order::HandOver(to) => Woken::HandOver(to),
             },
             // The disk has turned out to be a copy, and has taken a new id.
-            _ = run.disk.changed() => Woken::End(Ok(Next::Open(Repair::Nothing))),
+            _ = run.disk_id.changed() => Woken::End(Ok(Next::Open(Repair::Nothing))),
             changed = run.metrics.changed() => match changed {
                 Ok(()) => Woken::Turn,
-                // openraft has stopped.
-                Err(_) => Woken::End(run.failure()),
+                Err(_) => Woken::End(run.outcome_after_raft_stop()),
             },
             // Activity in the log wakes an idle group. An active one has its next turn soon anyway.
             () = run.store.machine.log.activity().group.notified(), if !is_active => {
                 run.hurry();
                 Woken::Turn
             }
-            () = sleep_until(turn) => Woken::Turn,
+            () = sleep_until(turn_at) => Woken::Turn,
         }
     }
 }

@@ -18,14 +18,14 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use super::inbox::Inbox;
-use super::patience::{Ticks, Wait};
+use super::patience::{Stall, Ticks};
 use super::silence::Silence;
 use super::socket::{End, Socket};
 use super::{Peer, SERVICE_TIMEOUT, leadership};
-use crate::http::body::{COPIES, refuse};
+use crate::http::body::{COPIES, refuse_for_memory};
 use crate::http::problem::ApiError;
-use crate::http::service::failure::failure;
-use crate::http::service::input::{check_size, check_timeout, no_input};
+use crate::http::service::failure::to_http_error;
+use crate::http::service::input::{check_size, check_timeout, no_input, too_large};
 use crate::http::service::wait::{read_index, run_query, wait_for_change};
 use crate::http::target::Route;
 use crate::services::{Calls, Changed, Encoding, QueryLimits, Replied};
@@ -58,8 +58,8 @@ impl Future for Querying<'_> {
     }
 }
 
-/// The wait of staged calls that the service was too busy to admit.
-struct Busy {
+/// Staged calls that wait because the service was too busy to admit them.
+struct DeferredBatch {
     arrived: Instant,
     /// Completes when it is time to try again.
     changed: Changed,
@@ -74,26 +74,26 @@ pub(super) struct Exchange<'a> {
     /// How far a call's number may be ahead of the client's last acknowledgement.
     credit: usize,
     /// The number of calls that are staged or admitted, and whose outcome isn't in a message yet.
-    unanswered: usize,
-    busy: Option<Busy>,
-    /// False once the service has ended the connection.
-    expects_outcomes: bool,
+    unanswered_calls: usize,
+    deferred_batch: Option<DeferredBatch>,
+    /// True once the service has ended the connection, so that it delivers no more outcomes of calls.
+    is_ended_by_service: bool,
     queries: FuturesUnordered<Querying<'a>>,
     /// A refused call that waits for room in the message.
-    refused: Option<(u64, ApiError)>,
+    refused_call: Option<(u64, ApiError)>,
     /// Once this is set, no more frames are read, and the connection ends when all requests are answered.
-    end: Option<End>,
+    pending_end: Option<End>,
     /// Counts the calls, queries and requests to leave.
     requests_read: u64,
     /// Counts only the outcomes of admitted calls.
     outcomes_written: u64,
     ticks: Ticks,
     /// For how long the client has sent no request or, if it has a session, no bytes.
-    wait_for_client_send: Wait,
+    client_send_stall: Stall,
     /// For how long the service has answered no call.
-    wait_for_service: Wait,
+    service_stall: Stall,
     /// For how long the client has read nothing.
-    wait_for_client_read: Wait,
+    client_read_stall: Stall,
     silence: Silence,
     since_heartbeat: Duration,
     /// True if the client has asked to close its session. That request waits until the staged calls are
@@ -113,24 +113,28 @@ impl<'a> Exchange<'a> {
         silence: Silence,
     ) -> Self {
         let read_timeout = peer.app.settings().limits.pause.0;
+        let shortest_timeout = match silence.for_heartbeats() {
+            Some(allowed_silence) => allowed_silence.min(read_timeout),
+            None => read_timeout,
+        };
         Self {
             peer,
             socket,
             inbox,
             calls,
             credit,
-            unanswered: 0,
-            busy: None,
-            expects_outcomes: true,
+            unanswered_calls: 0,
+            deferred_batch: None,
+            is_ended_by_service: false,
             queries: FuturesUnordered::new(),
-            refused: None,
-            end: None,
+            refused_call: None,
+            pending_end: None,
             requests_read: 0,
             outcomes_written: 0,
-            ticks: Ticks::new(silence.for_heartbeats().map_or(read_timeout, |it| it.min(read_timeout))),
-            wait_for_client_send: Wait::default(),
-            wait_for_service: Wait::default(),
-            wait_for_client_read: Wait::default(),
+            ticks: Ticks::new(shortest_timeout),
+            client_send_stall: Stall::default(),
+            service_stall: Stall::default(),
+            client_read_stall: Stall::default(),
             silence,
             since_heartbeat: Duration::ZERO,
             has_pending_leave: false,
@@ -138,19 +142,19 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Serves the connection, and completes with the reason why it ends. After `finish`, it first waits until
-    /// the requests in flight are answered. An error from `advance` ends the connection at once.
+    /// Serves the connection, and completes with the reason why it ends. An error ends the connection at
+    /// once, whereas a `pending_end` waits until the requests in flight are answered.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
         match self.advance(context) {
             Ok(()) if self.owes_outcomes() => Poll::Pending,
-            Ok(()) => self.end.take().map_or(Poll::Pending, Poll::Ready),
+            Ok(()) => self.pending_end.take().map_or(Poll::Pending, Poll::Ready),
             Err(end) => Poll::Ready(end),
         }
     }
 
-    /// Appends a frame that tells the client why its session has closed, if that is what has ended the
-    /// connection. Only version 2 of the protocol allows the frame here. Without it, the client would have to
-    /// connect again to ask, perhaps with credentials (a ticket) that have expired.
+    /// If the client's session has closed, appends a frame that says why. Call this when the connection ends.
+    /// Otherwise the client would have to reconnect to learn the reason, but its credentials may have expired
+    /// by then. Only version 2 of the protocol allows this frame at the end of a connection.
     pub(super) async fn tell_end_of_session(&mut self) {
         let Ok(calls) = &mut self.calls else { return };
         let speaks_version_2 = self.inbox.extension.is_some();
@@ -162,7 +166,9 @@ impl<'a> Exchange<'a> {
             // Listen before the check, so that a change right after it isn't missed.
             let changed = self.peer.service.backend.changed();
             match calls.fate() {
-                Some(Fate::Closed(ending)) => return closed(ending).encode(self.socket.outgoing()),
+                Some(Fate::Closed(ending)) => {
+                    return session_closed_frame(ending).encode(self.socket.outgoing());
+                }
                 // The service has yet to process the entry that closes the session, so wait for that.
                 Some(Fate::Closing) => {}
                 _ => return,
@@ -176,19 +182,18 @@ impl<'a> Exchange<'a> {
     /// Whether any request will still be answered.
     fn owes_outcomes(&self) -> bool {
         let has_outcomes = self.calls.as_ref().is_ok_and(|calls| calls.has_outcomes());
-        if has_outcomes || self.refused.is_some() {
+        if has_outcomes || self.refused_call.is_some() {
             return true;
         }
-        // Requests that are still running count only until the service ends the connection.
-        let has_running_requests = self.unanswered > 0 || !self.queries.is_empty();
-        has_running_requests && self.expects_outcomes
+        let has_running_requests = self.unanswered_calls > 0 || !self.queries.is_empty();
+        has_running_requests && !self.is_ended_by_service
     }
 
     /// Receives and sends until neither can continue, and then runs the checks that are due. An error ends
     /// the connection at once, without waiting for outcomes.
     fn advance(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         if self.peer.app.is_stopping() {
-            self.finish(End::stopping());
+            self.begin_to_end(End::stopping());
         }
         // Replies come first, because their callers are waiting. Then alternate, because sending makes room
         // for more requests, and receiving can produce more to send.
@@ -200,8 +205,8 @@ impl<'a> Exchange<'a> {
                 break;
             }
         }
-        // Charge the connection's buffers to the server's memory budget.
-        self.socket.account(self.calls.as_ref().map_or(0, |calls| calls.held_bytes()));
+        let bytes_held_by_calls = self.calls.as_ref().map_or(0, |calls| calls.held_bytes());
+        self.socket.charge_buffers(bytes_held_by_calls);
         while let Some(tick) = self.ticks.poll(context) {
             self.check_progress(tick)?;
             self.send_heartbeat(tick, context)?;
@@ -212,11 +217,11 @@ impl<'a> Exchange<'a> {
     /// Begins to end the connection: no more frames are read, but the requests in flight are still answered.
     /// Calls that aren't in the log yet are dropped without an outcome. If this is called again, the first
     /// reason stays.
-    fn finish(&mut self, end: End) {
-        self.end.get_or_insert(end);
-        self.busy = None;
+    fn begin_to_end(&mut self, end: End) {
+        self.pending_end.get_or_insert(end);
+        self.deferred_batch = None;
         if let Ok(calls) = &mut self.calls {
-            self.unanswered -= calls.discard();
+            self.unanswered_calls -= calls.discard_staged();
         }
     }
 
@@ -225,20 +230,24 @@ impl<'a> Exchange<'a> {
     fn receive(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let requests_before = self.requests_read;
         self.has_read_all = false;
-        // The previous batch must be in the log before the next one is read.
-        if self.end.is_some() || !self.admit(context) {
+        if self.pending_end.is_some() {
             return Ok(false);
         }
-        // An error from `read` is handled last, so that the calls that came before it are still admitted.
-        let read = self.read(context);
-        let has_admitted_all = self.admit(context);
-        // The session closes only after the calls that came before the request to leave.
-        if has_admitted_all {
+        // The previous batch must be in the log before the next batch is read.
+        let is_previous_batch_in_log = self.admit_to_log(context);
+        if !is_previous_batch_in_log {
+            return Ok(false);
+        }
+        // A read error is handled last, so that the calls that came before the error still reach the log.
+        let read_result = self.read_frames(context);
+        let is_new_batch_in_log = self.admit_to_log(context);
+        // If the client has asked to leave its session, its earlier calls must be in the log first.
+        if is_new_batch_in_log {
             self.leave_if_asked();
         }
-        match read {
+        match read_result {
             Err(End::Gone) => return Err(End::Gone),
-            Err(end) => self.finish(end),
+            Err(end) => self.begin_to_end(end),
             Ok(()) => {}
         }
         Ok(self.requests_read != requests_before)
@@ -257,19 +266,19 @@ impl<'a> Exchange<'a> {
     }
 
     /// Handles the frames that have arrived, until a limit in `may_read` is reached.
-    fn read(&mut self, context: &mut Context<'_>) -> Result<(), End> {
-        // The window is the number of calls that may be unanswered. It shrinks while replies are large.
-        let window = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
-        while self.may_read(window) {
+    fn read_frames(&mut self, context: &mut Context<'_>) -> Result<(), End> {
+        // This limit shrinks while replies are large.
+        let max_unanswered = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
+        while self.may_read(max_unanswered) {
             if self.inbox.poll_frame(self.peer, self.socket, context)?.is_pending() {
-                // Either nothing more has arrived, or the rate limit holds back requests that have.
+                // No frame is ready. The server has read everything, unless the rate limit holds back frames.
                 self.has_read_all = !self.inbox.is_throttled();
                 break;
             }
-            // Despite a full window, `may_read` lets a client with a session show that it is alive. But
-            // `poll_frame` may just have received a message with calls or queries, which must wait for room.
-            let is_window_full = self.unanswered >= window;
-            if is_window_full && self.inbox.has_requests() {
+            // If the client has a session, `may_read` allows reading even at the limit, but only to see that
+            // the client is alive. So if the message just read has calls or queries, it must wait.
+            let is_at_limit = self.unanswered_calls >= max_unanswered;
+            if is_at_limit && self.inbox.has_requests() {
                 break;
             }
             self.handle_frame()?;
@@ -277,70 +286,76 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Handles the inbox's next frame. A query starts at once. A call is only staged, and `admit` later
-    /// appends it to the log together with others.
+    /// Handles the inbox's next frame. A query starts at once. A call is only staged, to be appended to the
+    /// log later, together with others.
     #[inline]
     fn handle_frame(&mut self) -> Result<(), ApiError> {
-        match self.inbox.next_request(self.credit)? {
-            Some(frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input })) => {
+        match self.inbox.take_frame(self.credit)? {
+            frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input }) => {
                 let is_binary = matches!(frame, Frame::BinaryCall { .. });
                 let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
-                match stage(self.peer, &mut self.calls, number, encoding, input) {
-                    Ok(()) => self.unanswered += 1,
-                    Err(failure) => self.refused = Some((number, failure)),
+                match check_and_stage(self.peer, &mut self.calls, number, encoding, input) {
+                    Ok(()) => self.unanswered_calls += 1,
+                    Err(failure) => self.refused_call = Some((number, failure)),
                 }
                 self.requests_read += 1;
             }
-            Some(Frame::Query { number, after, timeout_millis, name, body }) => {
+            Frame::Query { number, after, timeout_millis, name, body } => {
                 let query = start_query(self.peer, name, body, after, timeout_millis);
                 // If `start_query` has refused the query, that error becomes the query's answer.
                 self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
                 self.requests_read += 1;
             }
-            Some(Frame::Leave) => {
+            Frame::Leave => {
                 self.has_pending_leave = true;
                 self.requests_read += 1;
             }
-            Some(Frame::Cancel { number }) => self.cancel_query(number),
+            Frame::Cancel { number } => self.cancel_query(number),
             // The client confirms the private messages that the service has sent to its session.
-            Some(Frame::Received { below }) => {
+            Frame::Received { below } => {
                 if let Ok(calls) = &self.calls {
                     calls.acknowledge_messages(below);
                 }
             }
-            // `next_request` returns `None` for an acknowledgement of replies, which it applies itself.
+            // Only an `Ack` is left, and the inbox has recorded it.
             _ => {}
         }
         Ok(())
     }
 
-    /// Whether there is room for another frame. `window` is the number of calls that may be unanswered.
+    /// Whether the server may read another frame from the client.
     ///
-    /// The window is needed in addition to `credit`, which limits only the unacknowledged calls. A client can
-    /// acknowledge replies without reading them, and those replies would pile up on the server.
+    /// `max_unanswered` keeps replies from piling up on the server. The protocol's own limit on
+    /// unacknowledged calls isn't enough for that, because a client can acknowledge replies that it hasn't
+    /// read.
     #[inline]
-    fn may_read(&mut self, window: usize) -> bool {
-        if self.unanswered >= window && !self.awaits_sign_of_life() {
+    fn may_read(&mut self, max_unanswered: usize) -> bool {
+        if self.unanswered_calls >= max_unanswered && !self.may_read_for_signs_of_life() {
             return false;
         }
-        // With exactly `MAX_QUERIES` running, the client is within its limit, so its calls and cancellations
-        // are still read.
+        // This is `>` and not `>=`: a client may run `MAX_QUERIES` queries, and still send calls and
+        // cancellations.
         let has_too_many_queries = self.queries.len() > MAX_QUERIES;
-        // `refused` has room for one call, so its error must be written before another call can be refused.
-        if has_too_many_queries || self.refused.is_some() {
+        // Only one refused call can be kept, so read no further call until its error is written.
+        if has_too_many_queries || self.refused_call.is_some() {
             return false;
         }
+        // Calls that have been read are staged in a buffer, and go to the log as a batch of limited size.
         let staged_bytes = self.calls.as_ref().map_or(0, |calls| calls.staged_bytes());
-        // The staged calls must stay below the size limit of a batch.
-        self.socket.may_grow(staged_bytes)
+        self.socket.batch_has_room(staged_bytes)
     }
 
-    /// Whether to keep reading although too many calls are unanswered. A client with a session must be able
-    /// to show that it is alive. So reading continues until a message has calls or queries, which need room.
+    /// Whether to keep reading although too many calls are unanswered. If the client has a session, the
+    /// server must read to see that the client is alive. Reading stops at a message with calls or queries.
     #[inline]
-    fn awaits_sign_of_life(&self) -> bool {
-        let has_session = self.silence.of_client.is_some();
-        has_session && !self.inbox.has_requests()
+    fn may_read_for_signs_of_life(&self) -> bool {
+        self.has_session() && !self.inbox.has_requests()
+    }
+
+    /// Whether the client has connected with an open session. Only then is its silence limited.
+    #[inline]
+    fn has_session(&self) -> bool {
+        self.silence.of_client.is_some()
     }
 
     /// Drops a running query, so that queries that nobody waits for can't keep the server from reading calls.
@@ -353,44 +368,44 @@ impl<'a> Exchange<'a> {
     }
 
     /// Appends the staged calls to the log. Returns false if some remain, or the connection ends.
-    fn admit(&mut self, context: &mut Context<'_>) -> bool {
-        match self.poll_admit(context) {
+    fn admit_to_log(&mut self, context: &mut Context<'_>) -> bool {
+        match self.poll_admit_to_log(context) {
             Poll::Ready(Ok(())) => true,
             Poll::Ready(Err(error)) => {
-                self.finish(self.peer.interruption(error));
+                self.begin_to_end(self.peer.end_for_service_error(error));
                 false
             }
             Poll::Pending => false,
         }
     }
 
-    /// Tries to append the staged calls to the log. While the service is busy, this is pending, and tries
-    /// again whenever the service has made progress.
+    /// Appends the calls that are staged in `self.calls` to the log. While the service is busy, this is
+    /// pending. `deferred_batch` is then set, and its `changed` future completes when it is time to retry.
     #[inline]
-    fn poll_admit(&mut self, context: &mut Context<'_>) -> Poll<Result<(), CallError>> {
+    fn poll_admit_to_log(&mut self, context: &mut Context<'_>) -> Poll<Result<(), CallError>> {
         let Ok(calls) = &mut self.calls else { return Poll::Ready(Ok(())) };
         if calls.staged_bytes() == 0 {
             return Poll::Ready(Ok(()));
         }
         // Calls that are tried again keep their first time of arrival.
-        let arrived = self.busy.as_ref().map_or(self.inbox.arrived, |busy| busy.arrived);
-        if self.busy.is_none() {
-            // The fast path: most batches are admitted at once, and need no listener for progress. After a
-            // `Busy`, the loop below tries again at once, with a listener.
+        let arrived = self.deferred_batch.as_ref().map_or(self.inbox.arrived, |batch| batch.arrived);
+        if self.deferred_batch.is_none() {
+            // The first attempt usually succeeds, so it doesn't create a `changed` future. After a `Busy`,
+            // the loop below creates one, and tries again at once.
             match calls.admit(self.inbox.acknowledged, arrived) {
                 Err(CallError::Busy) => {}
                 result => return Poll::Ready(result),
             }
         }
         loop {
-            if let Some(busy) = &mut self.busy {
-                ready!(busy.changed.poll_unpin(context));
+            if let Some(batch) = &mut self.deferred_batch {
+                ready!(batch.changed.poll_unpin(context));
             }
-            // Listen before the attempt, so that progress right after a `Busy` isn't missed.
+            // Create `changed` before the attempt, so that a change right after a `Busy` isn't missed.
             let changed = self.peer.service.backend.changed();
-            self.busy = None;
+            self.deferred_batch = None;
             match calls.admit(self.inbox.acknowledged, arrived) {
-                Err(CallError::Busy) => self.busy = Some(Busy { arrived, changed }),
+                Err(CallError::Busy) => self.deferred_batch = Some(DeferredBatch { arrived, changed }),
                 result => return Poll::Ready(result),
             }
         }
@@ -399,32 +414,32 @@ impl<'a> Exchange<'a> {
     /// Sends the outcomes that have arrived, as far as the socket takes them. Returns whether there were any.
     fn send(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         self.collect_outcomes(context);
-        let mut has_written = false;
+        let mut has_written_any = false;
         loop {
             while self.socket.has_room() && self.write_outcomes(context) {
-                has_written = true;
+                has_written_any = true;
             }
             // If the outgoing message still has room, the loop above ended because no outcome was left.
             // Otherwise more outcomes may be waiting, so repeat if the flush makes room.
             let has_written_all = self.socket.has_room();
             let has_room_after_flush = self.flush(context)?;
             if has_written_all || !has_room_after_flush {
-                return Ok(has_written);
+                return Ok(has_written_any);
             }
         }
     }
 
-    /// Moves the calls' new outcomes from the service into `self.calls`, where they wait to be written. After
-    /// an error, no more are expected, and the connection begins to end.
+    /// Moves new replies and errors of calls from the service into `self.calls`, where they wait to be
+    /// written. If that fails, the service has ended the connection.
     #[inline]
     fn collect_outcomes(&mut self, context: &mut Context<'_>) {
-        if !self.expects_outcomes {
+        if self.is_ended_by_service {
             return;
         }
         let Ok(calls) = &mut self.calls else { return };
         if let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context) {
-            self.expects_outcomes = false;
-            self.finish(self.peer.interruption(error));
+            self.is_ended_by_service = true;
+            self.begin_to_end(self.peer.end_for_service_error(error));
         }
     }
 
@@ -444,25 +459,26 @@ impl<'a> Exchange<'a> {
     /// Appends the error of a refused call. Returns false if there is none.
     #[inline]
     fn write_refusal(&mut self) -> bool {
-        let Some((number, failure)) = self.refused.take() else { return false };
+        let Some((number, failure)) = self.refused_call.take() else { return false };
         self.write_failure(RequestKind::Call, number, &failure);
         true
     }
 
-    /// Appends a batch of replies to calls, which ends at a failed call. Returns false if nothing is ready.
+    /// Appends a batch of the calls' replies to the outgoing message. If a call has failed, the batch ends
+    /// with that call's error. Returns false if nothing is ready.
     #[inline]
     fn write_replies(&mut self) -> bool {
         let Ok(calls) = &mut self.calls else { return false };
         if !calls.has_outcomes() {
             return false;
         }
-        let max_bytes = self.socket.outgoing_bytes();
-        let (replies, failed) = calls.write_replies(self.socket.outgoing(), max_bytes);
-        self.peer.app.counters.count_answers(OK, replies as u64);
-        let outcomes = replies + usize::from(failed.is_some());
-        self.unanswered -= outcomes;
+        let max_bytes = self.socket.max_outgoing_bytes();
+        let (reply_count, failed_call) = calls.write_replies(self.socket.outgoing(), max_bytes);
+        self.peer.app.counters.count_answers(OK, reply_count as u64);
+        let outcomes = reply_count + usize::from(failed_call.is_some());
+        self.unanswered_calls -= outcomes;
         self.outcomes_written += outcomes as u64;
-        if let Some((number, error)) = failed {
+        if let Some((number, error)) = failed_call {
             let failure = self.peer.failure(error);
             self.write_failure(RequestKind::Call, number, &failure);
         }
@@ -499,36 +515,41 @@ impl<'a> Exchange<'a> {
         self.peer.app.counters.count_answers(failure.status(), 1);
     }
 
-    /// Sends a heartbeat if one is due. `tick` is the timer's period. A heartbeat is the server's sign of
-    /// life, and a client with a session responds with its own. A client in a browser depends on that,
-    /// because the browser may throttle its timers, but still delivers messages.
+    /// Sends a heartbeat if one is due. `tick` is the timer's period.
+    ///
+    /// A heartbeat shows that the server is alive. It also prompts a client with a session to show that it is
+    /// alive too. A browser needs that prompt, because it may throttle timers, but still delivers messages.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
-        // A heartbeat is due if the next tick would come later than a third of the allowed silence.
-        let at_next_tick = self.since_heartbeat + tick;
-        let is_due = self.silence.for_heartbeats().is_some_and(|silence| at_next_tick > silence / 3);
-        if is_due && self.socket.backlog().is_none() {
-            self.since_heartbeat = Duration::ZERO;
-            // The heartbeat carries the last processed sequence, or -1 if the token may only query. Calls
-            // that the client sends from now on get higher sequences. If the client must resend such a call
-            // after a reconnect, it puts this sequence into its hello, as `since`. The service can then tell
-            // whether it might have applied and forgotten the call.
-            let sequence = self.calls.as_ref().map_or(-1, |calls| calls.processed());
-            Frame::Heartbeat { sequence }.encode(self.socket.outgoing());
-            return self.send(context).map(drop);
+        // Heartbeats should be at most a third of `silence` apart. One is due if the next tick is too late.
+        let gap_at_next_tick = self.since_heartbeat + tick;
+        let is_due = self.silence.for_heartbeats().is_some_and(|silence| gap_at_next_tick > silence / 3);
+        if !is_due || self.socket.has_unsent_bytes() {
+            return Ok(());
         }
+        self.since_heartbeat = Duration::ZERO;
+        // Every call that the client sends from now on comes after `last_processed` in the log. If the client
+        // reconnects with unanswered calls, it sends this sequence back. The service can then tell whether it
+        // might have applied those calls, and forgotten them since.
+        let last_processed = match &self.calls {
+            Ok(calls) => calls.processed(),
+            // A client that may only query has no calls in the log, and -1 precedes every entry.
+            Err(_) => -1,
+        };
+        Frame::Heartbeat { sequence: last_processed }.encode(self.socket.outgoing());
+        self.send(context)?;
         Ok(())
     }
 
     /// Runs the checks that are due at each tick. An error ends the connection at once.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
         let client_timeout = self.client_timeout();
-        // End the connection if an earlier large message has grown its receive buffer, and other requests
-        // wait for memory. That buffer never shrinks, so nothing else frees it.
-        if self.end.is_none() && self.socket.hoards_memory() {
-            self.finish(refuse(&self.peer.app, "other requests need the memory of this connection").into());
+        if self.pending_end.is_none() && self.socket.should_close_to_free_memory() {
+            let detail = "other requests need the memory of this connection";
+            self.begin_to_end(refuse_for_memory(&self.peer.app, detail).into());
         }
-        // On Raft, a connection with heartbeats ends if no majority confirms this leader in time.
+        // On Raft, end the connection if no majority confirms in time that this server still leads. Only
+        // connections with heartbeats have this check.
         if let Some(allowed_silence) = self.silence.for_leadership() {
             leadership::confirm(self.peer, allowed_silence)?;
         }
@@ -539,65 +560,70 @@ impl<'a> Exchange<'a> {
 
     /// Returns for how long the client may fail to read, or to send.
     fn client_timeout(&self) -> Duration {
-        // Only a client with a session has an allowed silence. Any other gets the server's read timeout.
-        let usual = self.silence.of_client.unwrap_or(self.peer.app.settings().limits.pause.0);
-        // A connection is in the way if it holds memory for which other requests are waiting.
-        let is_urgent = self.peer.app.is_stopping() || self.socket.is_in_the_way();
+        let read_timeout = self.peer.app.settings().limits.pause.0;
+        // Only a client with a session has an allowed silence.
+        let usual = self.silence.of_client.unwrap_or(read_timeout);
+        let is_urgent = self.peer.app.is_stopping() || self.socket.holds_contended_memory();
         if is_urgent { usual.min(SHORT_TIMEOUT) } else { usual }
     }
 
-    /// Fails if the client has taken none of the waiting bytes for `limit`.
+    /// Fails if there are unsent bytes, and the client has taken none of them for as long as `limit`. `tick`
+    /// is the time since the previous check.
     fn check_client_reads(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
-        // `backlog` is a counter that rises as the client takes bytes, or `None` if no bytes are waiting.
-        let stuck = self.wait_for_client_read.stuck(self.socket.backlog(), tick);
-        if stuck >= limit { Err(End::Gone) } else { Ok(()) }
+        let stuck_for = self.client_read_stall.stuck_for(self.socket.sending_progress(), tick);
+        if stuck_for >= limit { Err(End::Gone) } else { Ok(()) }
     }
 
     /// Fails if calls have waited for `SERVICE_TIMEOUT` without any outcome.
     fn check_service_replies(&mut self, tick: Duration) -> Result<(), End> {
-        // While bytes wait for the client, the delay may not be the service's fault.
-        let awaits_service = self.unanswered > 0 && self.socket.backlog().is_none();
+        // If the socket has unsent bytes, the cause may be a slow client, so don't blame the service.
+        let awaits_service = self.unanswered_calls > 0 && !self.socket.has_unsent_bytes();
         let progress = if awaits_service { Some(self.outcomes_written) } else { None };
-        if self.wait_for_service.stuck(progress, tick) < SERVICE_TIMEOUT {
+        if self.service_stall.stuck_for(progress, tick) < SERVICE_TIMEOUT {
             return Ok(());
         }
-        // `busy` is set if the service hasn't even admitted the staged calls.
-        let error = if self.busy.is_some() { CallError::Busy } else { CallError::Timeout };
+        let is_too_busy_to_admit = self.deferred_batch.is_some();
+        let error = if is_too_busy_to_admit { CallError::Busy } else { CallError::Timeout };
         Err(self.peer.failure(error).into())
     }
 
-    /// Fails if, for `limit`, a client with a session has sent no bytes, or a client without one has sent no
-    /// request. A successful write to the socket doesn't show that the client is alive, because the kernel
-    /// accepts bytes for a client that is long gone.
+    /// Fails if the client has been idle for as long as `limit`. `tick` is the time since the previous check.
+    ///
+    /// With a session, any received byte counts as activity. Without a session, only a request does. A
+    /// successful write to the socket never counts, because the kernel accepts bytes for a client that is
+    /// long gone.
     fn check_client_sends(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
-        let has_session = self.silence.of_client.is_some();
-        let progress = if has_session { self.progress_in_bytes() } else { self.progress_in_requests() };
-        if self.wait_for_client_send.stuck(progress, tick) >= limit { Err(End::Idle) } else { Ok(()) }
+        let progress =
+            if self.has_session() { self.progress_in_bytes() } else { self.progress_in_requests() };
+        let idle_for = self.client_send_stall.stuck_for(progress, tick);
+        if idle_for >= limit { Err(End::Idle) } else { Ok(()) }
     }
 
-    /// Returns the number of received bytes, which a client with a session must keep raising. Returns `None`,
-    /// which resets the timeout, while the server is behind with reading them.
+    /// Returns the counter that shows whether a client with a session is alive: the bytes received so far.
+    /// Returns `None`, which resets the idle timeout, while the server is behind with reading.
     fn progress_in_bytes(&self) -> Option<u64> {
         if self.has_read_all { Some(self.socket.received_bytes()) } else { None }
     }
 
-    /// Returns the number of requests, which a client without a session must keep raising. Returns `None`,
-    /// which resets the timeout, while the client waits for outcomes or for the rate limit.
+    /// Returns the counter that shows whether a client without a session is active: its requests so far.
+    /// Returns `None`, which resets the idle timeout, while the client is waiting for the server.
     fn progress_in_requests(&self) -> Option<u64> {
-        let may_wait = self.owes_outcomes() || self.socket.backlog().is_some() || self.inbox.is_throttled();
-        if may_wait { None } else { Some(self.requests_read) }
+        let waits_for_server =
+            self.owes_outcomes() || self.socket.has_unsent_bytes() || self.inbox.is_throttled();
+        if waits_for_server { None } else { Some(self.requests_read) }
     }
 }
 
 /// Returns the frame that tells a client why its session is over.
-pub(super) fn closed(ending: Ending) -> Frame<'static> {
+pub(super) fn session_closed_frame(ending: Ending) -> Frame<'static> {
     let reason = ending.reason.map_or("unknown", CloseReason::as_str);
     Frame::Closed { missed: ending.missed, reason: reason.as_bytes() }
 }
 
-/// Checks a call, and keeps it for the next batch.
+/// Checks a call's size, and keeps the call for the next batch. `calls` is an error if the client may only
+/// query, and the call then fails with that error.
 #[inline]
-fn stage(
+fn check_and_stage(
     peer: &Peer,
     calls: &mut Result<Box<dyn Calls>, ApiError>,
     number: u64,
@@ -610,10 +636,7 @@ fn stage(
     let has_wrong_size = lacks_input || input.len() > peer.max_body_bytes;
     // A retry isn't refused for its size, because the service may already have applied it.
     if has_wrong_size && !calls.is_retry(number) {
-        if lacks_input {
-            return Err(no_input());
-        }
-        check_size(input, peer.max_body_bytes)?;
+        return Err(if lacks_input { no_input() } else { too_large(input.len(), peer.max_body_bytes) });
     }
     calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
 }
@@ -629,7 +652,8 @@ fn start_query<'a>(
     let timeout = check_timeout(f64::from(timeout_millis) / 1e3)?;
     check_size(body, peer.max_body_bytes)?;
     let memory = peer.account.try_reserve(Use::Requests, QUERY_BYTES + name.len() + COPIES * body.len());
-    let memory = memory.ok_or_else(|| refuse(&peer.app, "the server has no memory for this query now"))?;
+    let memory =
+        memory.ok_or_else(|| refuse_for_memory(&peer.app, "the server has no memory for this query now"))?;
     let name = name.to_owned();
     let body = body.to_vec();
     let mut limits = QueryLimits { after, timeout, arrived: Instant::now() };
@@ -642,6 +666,6 @@ fn start_query<'a>(
             limits.after = read_index(&peer.app, &peer.service, limits).await?;
         }
         let replied = run_query(&peer.app, &peer.service, name, peer.identity.as_ref(), &body, limits).await;
-        replied.map_err(|error| failure(&peer.service, Route::Query(name), error))
+        replied.map_err(|error| to_http_error(&peer.service, Route::Query(name), error))
     })
 }

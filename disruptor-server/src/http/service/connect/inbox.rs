@@ -30,9 +30,9 @@ pub(super) struct Inbox {
     /// When the last message arrived, or the rate limit last allowed a part of it.
     pub(super) arrived: Instant,
     /// How many of the remaining requests of `message` the rate limit has allowed.
-    allowed: u32,
+    allowed_requests: u32,
     /// How many further requests of `message` still wait for the rate limit.
-    waiting: u32,
+    waiting_requests: u32,
     /// Fires when the rate limit's next second begins. It is set only while requests wait for that.
     next_second: Option<Pin<Box<Sleep>>>,
     /// The lowest number that the next call may have.
@@ -53,8 +53,8 @@ impl Inbox {
             offset: 0,
             messages: 0,
             arrived: Instant::now(),
-            allowed: 0,
-            waiting: 0,
+            allowed_requests: 0,
+            waiting_requests: 0,
             next_second: None,
             next_call: 0,
             call_kind: None,
@@ -65,25 +65,28 @@ impl Inbox {
 
     /// Takes the connection's first message, and returns the hello with which it must begin. A request for a
     /// session that directly follows the hello becomes part of the result.
-    pub(super) fn begin(&mut self, message: Bytes) -> Result<Hello, ApiError> {
+    pub(super) fn take_hello(&mut self, message: Bytes) -> Result<Hello, ApiError> {
         self.extension = Extension::of_hello(&message);
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);
+        let hello_offset = 0;
         let Some(Ok(Frame::Hello { version, client, since, .. })) = frames.next() else {
-            return Err(self.violation(0, "the first frame isn't a hello", "begin with a frame of kind 1"));
+            let help = "begin with a frame of kind 1";
+            return Err(self.violation(hello_offset, "the first frame isn't a hello", help));
         };
         if version == 0 {
-            return Err(self.violation(0, "there is no version 0", format!("send the version {VERSION}")));
+            let help = format!("send the version {VERSION}");
+            return Err(self.violation(hello_offset, "there is no version 0", help));
         }
         self.offset = frames.offset();
         let session = self.take_resume();
-        let last_reply = self.extension.and_then(|extension| extension.last_reply);
-        let last_reply = last_reply.map(|it| LastReply::new(it.number, it.sequence));
-        // `Peer::identify` fills in `caller` later, from the verified identity.
+        let reply_in_hello = self.extension.and_then(|extension| extension.last_reply);
+        let last_reply = reply_in_hello.map(|reply| LastReply::new(reply.number, reply.sequence));
+        // `caller` is filled in later, from the verified identity.
         Ok(Hello { client, since, caller: None, session, last_reply })
     }
 
-    /// Takes the next frame if it asks for a session. Any other frame is left for `next_request`.
+    /// Takes the next frame if it asks for a session. Any other frame is left for `take_frame`.
     fn take_resume(&mut self) -> Option<Resume> {
         let mut frames = Frames::at(&self.message, self.offset);
         let Some(Ok(Frame::Resume { session, received, time })) = frames.next() else { return None };
@@ -95,17 +98,16 @@ impl Inbox {
     /// wait for the rate limit.
     fn accept(&mut self, message: Bytes) -> Result<(), ApiError> {
         self.messages += 1;
-        let mut requests = 0;
+        let mut requests: u32 = 0;
         for frame in Frames::new(&message) {
             let frame = frame.map_err(|error| self.violation(error.offset(), error, error.help()))?;
-            requests += u32::from(matches!(
-                frame,
-                Frame::Call { .. } | Frame::BinaryCall { .. } | Frame::Query { .. }
-            ));
+            if matches!(frame, Frame::Call { .. } | Frame::BinaryCall { .. } | Frame::Query { .. }) {
+                requests += 1;
+            }
         }
         self.message = message;
         self.offset = 0;
-        self.waiting = requests;
+        self.waiting_requests = requests;
         Ok(())
     }
 
@@ -113,12 +115,12 @@ impl Inbox {
     /// Requests over the limit are delayed instead of refused, because a refusal would break the order of the
     /// calls.
     fn poll_allowance(&mut self, peer: &Peer, context: &mut Context<'_>) -> Poll<()> {
-        while self.allowed == 0 && self.waiting > 0 {
-            // If the last attempt has used up its second's limit, wait for the next second.
+        while self.allowed_requests == 0 && self.waiting_requests > 0 {
+            // The rate limit counts per second. `next_second` is set if the limit has been used up.
             if let Some(next_second) = &mut self.next_second {
                 ready!(next_second.as_mut().poll(context));
             }
-            self.admit_waiting(peer);
+            self.allow_waiting_requests(peer);
         }
         Poll::Ready(())
     }
@@ -126,12 +128,13 @@ impl Inbox {
     /// Allows as many of the waiting requests as the rate limit permits now. If some still wait, this sets a
     /// timer for the next second.
     #[inline]
-    fn admit_waiting(&mut self, peer: &Peer) {
+    fn allow_waiting_requests(&mut self, peer: &Peer) {
         // A request counts as arrived only when the rate limit allows it.
         self.arrived = Instant::now();
-        self.allowed = guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting);
-        self.waiting -= self.allowed;
-        self.next_second = if self.waiting > 0 {
+        self.allowed_requests =
+            guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting_requests);
+        self.waiting_requests -= self.allowed_requests;
+        self.next_second = if self.waiting_requests > 0 {
             Some(Box::pin(sleep_until(self.client.next_second(self.arrived).into())))
         } else {
             None
@@ -140,7 +143,7 @@ impl Inbox {
 
     /// Whether the rest of the current message has calls or queries.
     pub(super) fn has_requests(&self) -> bool {
-        self.allowed + self.waiting > 0
+        self.allowed_requests + self.waiting_requests > 0
     }
 
     /// Whether requests wait for the rate limit.
@@ -148,7 +151,7 @@ impl Inbox {
         self.next_second.is_some()
     }
 
-    /// Waits until [`next_request`](Self::next_request) has a frame to look at.
+    /// Waits until [`take_frame`](Self::take_frame) has a frame to look at.
     #[inline]
     pub(super) fn poll_frame(
         &mut self,
@@ -167,39 +170,40 @@ impl Inbox {
         self.poll_allowance(peer, context).map(Ok)
     }
 
-    /// Takes the next frame, once `poll_frame` is ready. An `Ack` is applied here, and returns `None`. Fails
-    /// if the frame violates the protocol. A call's number must be below the last `Ack` plus `credit`.
+    /// Takes the next frame. Call this only after `poll_frame` is ready. Fails if the frame violates the
+    /// protocol, for example if a call's number is `credit` or more ahead of the client's last `Ack`.
     #[inline]
-    pub(super) fn next_request(&mut self, credit: usize) -> Result<Option<Frame<'_>>, ApiError> {
+    pub(super) fn take_frame(&mut self, credit: usize) -> Result<Frame<'_>, ApiError> {
         let mut frames = Frames::at(&self.message, self.offset);
         let frame_offset = self.offset;
         let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");
         self.offset = frames.offset();
-        if !self.keeps_protocol(frame, credit) {
-            return Err(self.misplaced(frame_offset, frame, credit));
+        if !self.is_allowed_now(frame, credit) {
+            return Err(self.explain_violation(frame_offset, frame, credit));
         }
+        // Each call or query uses up one of the requests that the rate limit has allowed.
         match frame {
             Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => {
                 self.call_kind = Some(frame.kind());
                 self.next_call = number + 1;
-                self.allowed -= 1;
+                self.allowed_requests -= 1;
             }
-            Frame::Query { .. } => self.allowed -= 1,
+            Frame::Query { .. } => self.allowed_requests -= 1,
             Frame::Ack { below } => {
                 self.acknowledged = below;
-                // The client wants no replies below this number, so it may not send such calls any more.
+                // The client needs no more replies to calls with a number under `below`, so a new call can't
+                // have such a number either.
                 self.next_call = self.next_call.max(below);
-                return Ok(None);
             }
             _ => {}
         }
-        Ok(Some(frame))
+        Ok(frame)
     }
 
     /// Whether the client may send this frame now. `credit` is how many call numbers it may use from its last
     /// acknowledgement on.
     #[inline]
-    fn keeps_protocol(&self, frame: Frame<'_>, credit: usize) -> bool {
+    fn is_allowed_now(&self, frame: Frame<'_>, credit: usize) -> bool {
         match frame {
             Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => {
                 let is_ascending = number >= self.next_call;
@@ -213,10 +217,10 @@ impl Inbox {
         }
     }
 
-    /// Returns the error for a frame that `keeps_protocol` has rejected. `offset` is where the frame begins
+    /// Returns the error for a frame that the client may not send now. `offset` is where the frame begins
     /// in its message, and the numbers in the texts are the kinds of frames on the wire.
     #[cold]
-    fn misplaced(&self, offset: usize, frame: Frame<'_>, credit: usize) -> ApiError {
+    fn explain_violation(&self, offset: usize, frame: Frame<'_>, credit: usize) -> ApiError {
         let next = self.next_call;
         let acknowledged = self.acknowledged;
         let (cause, help) = match frame {

@@ -15,24 +15,27 @@ use crate::http::problem::ApiError;
 use crate::services::ServiceHost;
 use crate::util::lock;
 
-/// Fails if this server has waited for a quarter of `silence` for a majority to confirm that it leads.
-/// Without a Raft cluster, this always succeeds. `Silence::for_leadership` derives `silence` from how long
-/// the connection's two sides may send nothing.
+/// Fails if this server has waited for a quarter of `silence` for a Raft majority to confirm that it still
+/// leads. `silence` derives from how long the client and the server may send nothing on this connection.
+/// Without a Raft cluster, this always succeeds.
 ///
-/// Call this periodically, because it also starts the checks: one at a time, and at most ten per `silence`.
-/// All connections to the service share these checks.
+/// Call this regularly, because it also starts the background checks that ask the majority: one at a time,
+/// and at most ten per `silence`. All connections to the service share these checks.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
     let mut check = lock(&peer.service.leader_check);
     let now = Instant::now();
-    // Store this for `doubt`, which calls this function for connections that are still being opened.
+    // Store `silence` for connections that are still being opened, which have none of their own yet.
     check.silence = Some(silence);
 
+    let check_interval = silence / 10;
     let since_last_check = check.began.map_or(Duration::MAX, |began| now - began);
-    let is_check_due = !check.is_running && since_last_check >= silence / 10;
+    let is_check_due = !check.is_running && since_last_check >= check_interval;
     if is_check_due {
-        // Checks run only while there are connections. After a long gap, an earlier failure no longer counts.
-        if since_last_check >= 2 * silence {
+        // Checks run only while there are connections, so the last check may be long ago. If it is, forget
+        // whether it failed.
+        let follows_long_gap = since_last_check >= 2 * silence;
+        if follows_long_gap {
             check.unconfirmed_since = None;
         }
         // The leader counts as unconfirmed until `ask_majority` succeeds and clears this.
@@ -53,22 +56,25 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
 async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout: Duration) {
     // For a replicated service, `read_index` succeeds only if a majority confirms the leader. The index
     // itself isn't needed.
-    let read = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
+    let answer = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
+    let is_confirmed_in_time = matches!(answer, Ok(Ok(_)));
     // The confirmed leader might be another server, so check this server's role too. A service that isn't
     // replicated has no status, and counts as led by this server.
-    let leads = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
+    let is_leader = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
     let mut check = lock(&service.leader_check);
     check.is_running = false;
-    if leads && matches!(read, Ok(Ok(_))) {
+    if is_leader && is_confirmed_in_time {
         check.unconfirmed_since = None;
     }
 }
 
-/// Calls [`confirm`] periodically until it fails, and returns its error. The caller races this against
-/// opening a session's connection, so that the client doesn't spend its grace period waiting for a server
-/// that may no longer lead.
-pub(super) async fn doubt(peer: &Peer) -> ApiError {
-    // Use the `silence` of the connection that last called `confirm`. If none has, wait forever.
+/// Completes, with the error of [`confirm`], once no majority confirms that this server leads.
+///
+/// The caller runs this while it opens a connection for a session. The client has only a grace period in
+/// which to reconnect, and must not spend that time waiting for a server that may no longer lead.
+pub(super) async fn wait_until_unconfirmed(peer: &Peer) -> ApiError {
+    // This connection has no `silence` of its own yet, so use the one that `confirm` last stored for another
+    // connection to the service. If there is none, wait forever.
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
     loop {
         tokio::time::sleep(silence / 10).await;

@@ -37,12 +37,12 @@ use disruptor_service::CallError;
 use hyper::upgrade::OnUpgrade;
 use sha2::{Digest, Sha256};
 
-use super::failure::failure;
+use super::failure::to_http_error;
 use super::input::DEFAULT_TIMEOUT_SECONDS;
 use super::wait::{RECOVERY_TIMEOUT, wait_for_change};
 use crate::auth::Role;
 use crate::http::access::{Access, Caller};
-use crate::http::body::{BodyMemory, COPIES, refuse};
+use crate::http::body::{BodyMemory, COPIES, refuse_for_memory};
 use crate::http::connection::Connection;
 use crate::http::extract::Path;
 use crate::http::lookup::{find, service_of};
@@ -79,25 +79,26 @@ struct Peer {
 impl Peer {
     /// Converts the error of a call, or of the whole connection, into the error that the client gets.
     fn failure(&self, error: impl Into<RequestError>) -> ApiError {
-        // The messages for HTTP refer to the Idempotency-Key, which these calls don't have, so replace them.
-        let failure = match error.into() {
+        // Some errors for calls over HTTP mention the Idempotency-Key. Calls on a WebSocket have no such key,
+        // so replace those texts.
+        let http_error = match error.into() {
             RequestError::Service(CallError::IdReused { sequence }) => return reused_number(sequence),
-            error => failure(&self.service, Route::Call, error),
+            error => to_http_error(&self.service, Route::Call, error),
         };
-        if failure.has_code(Code::CallSkipped) {
-            failure.help("send the input again as a new call")
-        } else if failure.has_code(Code::OutcomeUnknown) {
-            failure.help("query the service to learn whether it has applied the call")
+        if http_error.has_code(Code::CallSkipped) {
+            http_error.help("send the input again as a new call")
+        } else if http_error.has_code(Code::OutcomeUnknown) {
+            http_error.help("query the service to learn whether it has applied the call")
         } else {
-            failure
+            http_error
         }
     }
 
     /// Converts the error with which the service ends an open connection.
-    fn interruption(&self, error: CallError) -> End {
+    fn end_for_service_error(&self, error: CallError) -> End {
         // `Recovering` can also mean that the service works, and has only ended this connection. In that case
         // there is no outage, and the client is told to connect again.
-        if error == CallError::Recovering && self.service.outage().is_none() {
+        if error == CallError::Recovering && self.service.outage_reason().is_none() {
             let detail = "a failover, a recovery, the end of the session or a newer connection of this \
                           client has ended the connection";
             return ApiError::later(detail).help("connect again, and send the unanswered calls again").into();
@@ -107,7 +108,7 @@ impl Peer {
 
     /// Replaces the id that a client has chosen with a hash of that id and the client's verified identity.
     /// Otherwise, anyone who reads a client's id in the log could get that client's replies or session.
-    fn identify(&self, hello: Hello) -> Hello {
+    fn bind_to_identity(&self, hello: Hello) -> Hello {
         let Some(identity) = &self.identity else { return hello };
         let hash =
             Sha256::new().chain_update(hello.client.to_le_bytes()).chain_update(identity.as_str()).finalize();
@@ -122,8 +123,8 @@ impl Peer {
     }
 }
 
-/// Returns the error for a call that has the number of an earlier call, but another input. `sequence` is that
-/// of the earlier call in the log.
+/// Returns the error for a call that reuses an earlier call's number with a different input. `sequence` is
+/// the earlier call's position in the log.
 fn reused_number(sequence: i64) -> ApiError {
     let detail = format!("the call's number belongs to call {sequence}, which has a different input");
     ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
@@ -158,11 +159,12 @@ pub(in crate::http) async fn connect(
     let service = service_of(&hosted)?;
     upgrade::check(&handshake, &headers)?;
     let Extension(on_upgrade) = on_upgrade.expect("a valid handshake can be upgraded");
-    // `account` counts against the pipeline and the client, and the socket's base memory only against the
-    // client.
+    // The memory for the connection's requests counts against the budgets of the pipeline and of the client.
     let account = app.memory.account(&pipeline).with_client(caller.address);
+    // The fixed memory that every socket needs counts against the client, but not against the pipeline.
     let memory = app.memory.client(caller.address).try_reserve(Use::Connections, socket::BASE_BYTES);
-    let memory = memory.ok_or_else(|| refuse(&app, "the server has no memory for another connection now"))?;
+    let memory = memory
+        .ok_or_else(|| refuse_for_memory(&app, "the server has no memory for another connection now"))?;
     // A client without the role `write` may still connect and query. Only its calls get this error.
     let may_call = access.require(Role::Write);
     // This is the verified identity that handlers see. The parameter `caller` is only an IP address.
@@ -210,9 +212,9 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     let credit = write_welcome(peer, socket, &inbox, &calls);
     let silence = write_session_state(peer, socket, &inbox, &calls);
     let _counted = peer.service.count_connection();
-    // The exchange checks for a shutdown only when it is polled, so a shutdown must wake this task. `stopped`
-    // does that: it isn't awaited again, but still holds this task's waker from the `select!` above.
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
+    // When the server stops, this task must wake up, so that `exchange.poll` notices the stop. The future
+    // `stopped` wakes it: that future is still alive, and got this task's waker in the `select!` above.
     let end = poll_fn(|context| exchange.poll(context)).await;
     if matches!(end, End::Failed(_)) {
         // If the connection has failed because its session has closed, tell the client why.
@@ -221,7 +223,8 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     end
 }
 
-/// Waits for the client's hello, and then connects the client to the service, if it `may_call`.
+/// Waits for the client's hello, and then connects the client to the service so that it can make calls.
+/// `may_call` is an error if the client may only query.
 async fn accept_hello(
     peer: &Peer,
     socket: &mut Socket,
@@ -231,20 +234,20 @@ async fn accept_hello(
     let first_message = poll_fn(|context| socket.poll_message(peer, context));
     let waited = tokio::time::timeout(peer.app.settings().limits.pause.0, first_message).await;
     let Ok(received) = waited else { return Err(End::Idle) };
-    let hello = peer.identify(inbox.begin(received?)?);
-    // An error of `open` ends the connection, but a client that may only query stays connected.
-    let calls: CallsOrForbidden = match may_call {
-        Ok(()) => Ok(Box::pin(open(peer, hello)).await?),
-        Err(forbidden) => Err(forbidden),
-    };
-    Ok(calls)
+    let hello = peer.bind_to_identity(inbox.take_hello(received?)?);
+    if let Err(forbidden) = may_call {
+        // The WebSocket stays open for queries, and each call will get this error.
+        return Ok(Err(forbidden));
+    }
+    let calls = Box::pin(open(peer, hello)).await?;
+    Ok(Ok(calls))
 }
 
 /// Appends the welcome to the outgoing message. Returns the credit that it grants, which is how many calls
 /// may be unacknowledged.
 fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> usize {
-    // In the log, every new call of this connection comes after `sequence`. After a reconnect, the client
-    // uses that to tell the service where in the log its unanswered calls can be.
+    // Every new call of this connection comes after `sequence` in the log. If the client reconnects with
+    // unanswered calls, it sends `sequence` back to tell the service how early in the log they can be.
     let (credit, sequence) = match calls {
         Ok(calls) => (calls.credit(), calls.sequence()),
         // A client that may only query has no calls in the log, and -1 precedes every entry.
@@ -268,17 +271,16 @@ fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &
     let Ok(calls) = calls else { return silence };
     match calls.session() {
         SessionState::None => {}
-        SessionState::Open(session, grace) => {
-            // `grace` is how long the session outlasts a lost connection. `allow_client` derives the client's
-            // limit from `grace`, and also stores the limit in `silence`.
-            let allowed = silence.allow_client(grace, peer.app.settings().limits.pause.0);
-            let silence_millis = u32::try_from(allowed.as_millis()).unwrap_or(u32::MAX);
+        SessionState::Open(session, grace_period) => {
+            let read_timeout = peer.app.settings().limits.pause.0;
+            let client_limit = silence.set_client_limit(grace_period, read_timeout);
+            let silence_millis = u32::try_from(client_limit.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
-            // The client sees only whole messages, so on a slow link it would mistake a large one for
-            // silence.
+            // The client sees only whole messages. While a large message crosses a slow link, the server
+            // would seem silent.
             socket.keep_messages_small();
         }
-        SessionState::Closed(ending) => exchange::closed(ending).encode(socket.outgoing()),
+        SessionState::Closed(ending) => exchange::session_closed_frame(ending).encode(socket.outgoing()),
     }
     silence
 }
@@ -311,16 +313,19 @@ enum Attempt {
 /// Tries once to open the client's connection to the service.
 async fn try_open(peer: &Peer, hello: &Hello) -> Attempt {
     let backend = &peer.service.backend;
-    // `connect` waits until the calls of this client's earlier connection are processed or lost. `doubt`
-    // completes only if this server can't confirm that it still leads.
+    // `connect` waits until the calls of this client's earlier connection are processed or lost.
     let waited = tokio::select! {
         waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
-        // A session must not spend its grace period waiting for a server that may no longer lead.
-        failure = leadership::doubt(peer), if hello.session.is_some() => return Attempt::Failed(failure),
+        // A client with a session has only a limited time to reconnect. It must not spend that time waiting
+        // for a server that may no longer lead.
+        failure = leadership::wait_until_unconfirmed(peer), if hello.session.is_some() => {
+            return Attempt::Failed(failure);
+        }
     };
     let Ok(opened) = waited else {
-        // A timeout is a 503, and not `outcome_unknown`, which would make the client abandon its unanswered
-        // calls. Only a client that the service has forgotten may get `outcome_unknown`.
+        // Report the timeout as a 503, so that the client tries again. Don't use `outcome_unknown`, as other
+        // timeouts do. In response to a hello, that code means that the service has forgotten the client, so
+        // the client would abandon its unanswered calls.
         return Attempt::Failed(ApiError::later("the service hasn't finished its earlier calls"));
     };
     match opened {

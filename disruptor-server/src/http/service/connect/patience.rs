@@ -32,19 +32,20 @@ impl Ticks {
 
 /// Measures how long some awaited work has made no progress.
 #[derive(Default)]
-pub(super) struct Wait {
+pub(super) struct Stall {
     /// The work's counter at the last tick.
     progress: Option<u64>,
     stuck: Duration,
 }
 
-impl Wait {
+impl Stall {
     /// Returns for how long `progress` has stayed the same. Call this at every tick, with the tick's length.
     /// `progress` is a counter that changes whenever the awaited work advances, or `None` if nothing is
     /// awaited, which resets the time.
-    pub(super) fn stuck(&mut self, progress: Option<u64>, tick: Duration) -> Duration {
+    pub(super) fn stuck_for(&mut self, progress: Option<u64>, tick: Duration) -> Duration {
         let is_stuck = progress.is_some() && progress == self.progress;
-        *self = Self { progress, stuck: if is_stuck { self.stuck + tick } else { Duration::ZERO } };
+        self.stuck = if is_stuck { self.stuck + tick } else { Duration::ZERO };
+        self.progress = progress;
         self.stuck
     }
 }

@@ -23,35 +23,44 @@ pub(super) struct Silence {
 }
 
 impl Silence {
-    /// Returns the limits that a client's hello asks for. `hello` has the fields that version 2 of the
-    /// protocol adds, and is `None` for an older client. The client's own limit is set later, by
-    /// `allow_client`.
-    pub(super) fn asked_by(hello: Option<Extension>) -> Self {
-        let asked = hello.map(|hello| Duration::from_millis(hello.silence_millis.into()));
-        Self { of_client: None, of_server: asked.map(|asked| asked.max(MIN_SERVER_SILENCE)) }
+    /// Returns a new connection's limits on silence. Only the server has a limit at first, and the client
+    /// asks for that limit in the `extension` of its hello. Version 1 of the protocol has no extension.
+    pub(super) fn asked_by(extension: Option<Extension>) -> Self {
+        let Some(extension) = extension else { return Self { of_client: None, of_server: None } };
+        let asked = Duration::from_millis(extension.silence_millis.into());
+        Self { of_client: None, of_server: Some(asked.max(MIN_SERVER_SILENCE)) }
     }
 
     /// Sets and returns for how long a client with a session may be silent: the session's grace period,
     /// raised to `MIN_CLIENT_SILENCE`, and then limited to `read_timeout`.
-    pub(super) fn allow_client(&mut self, grace: Duration, read_timeout: Duration) -> Duration {
-        *self.of_client.insert(grace.max(MIN_CLIENT_SILENCE).min(read_timeout))
+    pub(super) fn set_client_limit(&mut self, grace: Duration, read_timeout: Duration) -> Duration {
+        let allowed = grace.max(MIN_CLIENT_SILENCE).min(read_timeout);
+        self.of_client = Some(allowed);
+        allowed
     }
 
-    /// Returns the shorter of the two silences, within which the server must send several heartbeats. The
-    /// client's silence counts too, because the client responds to heartbeats. Returns `None` if the
-    /// connection needs no heartbeats.
+    /// Returns the time within which the server must send several heartbeats, or `None` if none are needed.
+    /// Heartbeats keep the server from being silent for longer than `of_server`. They also prompt the client
+    /// to respond, which keeps the client from being silent for longer than `of_client`.
     pub(super) fn for_heartbeats(self) -> Option<Duration> {
-        [self.of_client, self.of_server].into_iter().flatten().min()
+        shorter(self.of_client, self.of_server)
     }
 
-    /// Returns the `silence` to pass to [`confirm`](super::leadership::confirm), which checks that a majority
-    /// still follows this leader. It is the client's silence or twice the server's, whichever is shorter.
-    /// Returns `None` if the connection has no heartbeats.
+    /// Returns the `silence` for [`confirm`](super::leadership::confirm), which fails if it has waited for a
+    /// quarter of that time for a majority to confirm this leader. Returns `None` if neither side's silence
+    /// is limited, in which case the connection has no heartbeats.
     pub(super) fn for_leadership(self) -> Option<Duration> {
-        // `confirm` fails once the majority hasn't responded for a quarter of the returned time. With the
-        // doubling, that is at most half of the server's silence. A leader that is cut off from the majority
-        // then ends the connection about as soon as the client would give up on a frozen server.
+        // The client gives up on a server that is silent for `of_server`. A leader that is cut off should end
+        // the connection about as soon. Doubling `of_server` makes `confirm` wait for at most half of it.
         let twice_of_server = self.of_server.map(|silence| 2 * silence);
-        [self.of_client, twice_of_server].into_iter().flatten().min()
+        shorter(self.of_client, twice_of_server)
+    }
+}
+
+/// Returns the shorter of two time limits. `None` means no limit.
+fn shorter(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        (limit, None) | (None, limit) => limit,
     }
 }

@@ -26,7 +26,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig
 use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::Peer;
-use crate::http::body::refuse;
+use crate::http::body::refuse_for_memory;
 use crate::http::problem::ApiError;
 
 /// The library clears this many bytes before each read, so a larger buffer would slow down single calls. It is
@@ -54,7 +54,7 @@ const CONTROL_HEADER_BYTES: usize = 6;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A close code is this plus an HTTP status. Codes from 4000 on belong to applications.
-const STATUS_CODES: u16 = 4000;
+const FIRST_APPLICATION_CLOSE_CODE: u16 = 4000;
 
 /// Why a connection ends.
 #[derive(Debug)]
@@ -85,18 +85,18 @@ pub(super) struct Socket {
     /// The library takes only owned bytes. It drops them at once, so this buffer is reused.
     fragment: BytesMut,
     is_flushed: bool,
-    /// The number of fragments that the kernel has accepted.
-    fragments: u64,
+    /// The number of completed flushes, which rises as the kernel accepts fragments.
+    flushes: u64,
     /// The memory for batches of the large size, once the connection has got it.
-    large_batches: Option<Reservation>,
+    large_batch_memory: Option<Reservation>,
     has_small_messages: bool,
     /// Covers what exceeds the batches, such as one large reply.
-    excess: Reservation,
+    excess_memory: Reservation,
 }
 
 impl Socket {
     pub(super) async fn new(stream: Upgraded, peer: &Peer) -> Self {
-        // With a `write_buffer_size` of 0, the library tries to write each fragment immediately.
+        // With a `write_buffer_size` of 0, tungstenite tries to write each fragment immediately.
         // `max_write_buffer_size` leaves room for one fragment of the largest size, plus control frames.
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BYTES)
@@ -112,10 +112,10 @@ impl Socket {
             sent_bytes: 0,
             fragment: BytesMut::new(),
             is_flushed: true,
-            fragments: 0,
-            large_batches: None,
+            flushes: 0,
+            large_batch_memory: None,
             has_small_messages: false,
-            excess: peer.account.empty(Use::Requests),
+            excess_memory: peer.account.empty(Use::Requests),
         }
     }
 
@@ -129,7 +129,8 @@ impl Socket {
             let received = ready!(self.stream.poll_next_unpin(context));
             match received {
                 Some(Ok(Message::Binary(message))) => {
-                    // `Metered` reserves memory by this count, which starts again for the next message.
+                    // The stream reserves memory for an arriving message according to `message_bytes`. This
+                    // message is complete, so start the count again.
                     self.stream.get_mut().message_bytes = 0;
                     return Poll::Ready(Ok(message));
                 }
@@ -151,89 +152,92 @@ impl Socket {
     }
 
     /// Returns the current size limit of a batch of calls or replies.
-    pub(super) fn batch_bytes(&self) -> usize {
-        if self.large_batches.is_some() { LARGE_BATCH_BYTES } else { SMALL_BATCH_BYTES }
+    pub(super) fn max_batch_bytes(&self) -> usize {
+        if self.large_batch_memory.is_some() { LARGE_BATCH_BYTES } else { SMALL_BATCH_BYTES }
     }
 
     /// Whether a batch of calls or replies that has `bytes` is still below its size limit. Once a batch
     /// reaches the small limit, this tries to reserve memory for large batches, which raises the limit for
     /// the rest of the connection.
-    pub(super) fn may_grow(&mut self, bytes: usize) -> bool {
-        if bytes >= SMALL_BATCH_BYTES && self.large_batches.is_none() {
-            self.large_batches =
-                self.excess.account().try_reserve(Use::Buffers, BATCH_COPIES * LARGE_BATCH_BYTES);
+    pub(super) fn batch_has_room(&mut self, bytes: usize) -> bool {
+        if bytes >= SMALL_BATCH_BYTES && self.large_batch_memory.is_none() {
+            self.large_batch_memory =
+                self.excess_memory.account().try_reserve(Use::Buffers, BATCH_COPIES * LARGE_BATCH_BYTES);
         }
-        bytes < self.batch_bytes()
+        bytes < self.max_batch_bytes()
     }
 
-    /// Limits outgoing messages to a small batch. A client sees only whole messages, so on a slow link it
-    /// would mistake a large one for silence.
+    /// From now on, adds no more frames to an outgoing message once it has `SMALL_BATCH_BYTES`. A client sees
+    /// only whole messages, so while a large message crosses a slow link, the server would seem silent.
     pub(super) fn keep_messages_small(&mut self) {
         self.has_small_messages = true;
     }
 
     /// Returns the size from which no more frames are appended to an outgoing message.
-    pub(super) fn outgoing_bytes(&self) -> usize {
-        if self.has_small_messages { SMALL_BATCH_BYTES } else { self.batch_bytes() }
+    pub(super) fn max_outgoing_bytes(&self) -> usize {
+        if self.has_small_messages { SMALL_BATCH_BYTES } else { self.max_batch_bytes() }
     }
 
     /// Whether more frames may be appended to the outgoing message. This may reserve memory for large
     /// batches.
     pub(super) fn has_room(&mut self) -> bool {
         let bytes = self.outgoing.len();
-        if self.has_small_messages { bytes < SMALL_BATCH_BYTES } else { self.may_grow(bytes) }
+        if self.has_small_messages { bytes < SMALL_BATCH_BYTES } else { self.batch_has_room(bytes) }
     }
 
     pub(super) fn received_bytes(&self) -> u64 {
         self.stream.get_ref().received_bytes
     }
 
-    /// Updates the reservation for the connection's buffers, even if the budget has no room, because they are
-    /// already allocated. The buffers are `outgoing`, and the caller's own, which have `other_bytes`.
-    pub(super) fn account(&mut self, other_bytes: usize) {
+    /// Charges the connection's buffers to the memory budget: `outgoing`, and `other_bytes` that the caller
+    /// holds. They are already allocated, so they are charged even if the budget has no room.
+    pub(super) fn charge_buffers(&mut self, other_bytes: usize) {
         let used = self.outgoing.capacity() + other_bytes;
-        // One batch of calls and one of replies are reserved already.
-        let reserved = 2 * self.batch_bytes();
-        let excess = used.saturating_sub(reserved).next_multiple_of(STEP_BYTES);
-        if excess != self.excess.bytes() {
-            self.excess.resize(excess);
+        // Other reservations already cover two buffers of `max_batch_bytes`: one for calls, one for replies.
+        let reserved = 2 * self.max_batch_bytes();
+        let excess_bytes = used.saturating_sub(reserved).next_multiple_of(STEP_BYTES);
+        if excess_bytes != self.excess_memory.bytes() {
+            self.excess_memory.resize(excess_bytes);
         }
     }
 
     /// Whether this connection holds memory for which other requests are waiting.
-    pub(super) fn is_in_the_way(&self) -> bool {
-        // Only memory beyond the batches counts: that of large replies, and of large received messages.
-        self.excess.bytes() + self.stream.get_ref().memory.bytes() > 0
-            && self.excess.account().is_contended(Use::Requests)
+    pub(super) fn holds_contended_memory(&self) -> bool {
+        // Count only the extra memory for unusually large data, and not the connection's regular buffers.
+        let large_reply_bytes = self.excess_memory.bytes();
+        let large_message_bytes = self.stream.get_ref().memory.bytes();
+        let holds_extra_memory = large_reply_bytes + large_message_bytes > 0;
+        holds_extra_memory && self.excess_memory.account().is_contended(Use::Requests)
     }
 
     /// Whether this connection should close to free memory: its receive buffer is still large from an earlier
     /// message, no large message is arriving now, and other requests are waiting for memory. The buffer never
     /// shrinks, so only closing frees it.
-    pub(super) fn hoards_memory(&self) -> bool {
+    pub(super) fn should_close_to_free_memory(&self) -> bool {
         let Metered { memory, message_bytes, .. } = self.stream.get_ref();
         let has_large_buffer = memory.bytes() > BATCH_COPIES * LARGE_BATCH_BYTES;
         let is_receiving_large_message = *message_bytes > READ_BYTES;
-        has_large_buffer && !is_receiving_large_message && self.is_in_the_way()
+        has_large_buffer && !is_receiving_large_message && self.holds_contended_memory()
     }
 
-    /// Returns `None` if everything is sent. Otherwise returns a counter that rises as the client takes
-    /// fragments, and not the size of the backlog. A counter that stands still shows that the client doesn't
-    /// read.
-    pub(super) fn backlog(&self) -> Option<u64> {
-        if self.is_flushed && self.outgoing.is_empty() { None } else { Some(self.fragments) }
+    pub(super) fn has_unsent_bytes(&self) -> bool {
+        !self.is_flushed || !self.outgoing.is_empty()
     }
 
-    /// Sends the outgoing frames. A large message is sent in fragments, because the library's buffer never
-    /// shrinks.
+    /// Returns a counter that rises as the client takes unsent bytes, or `None` if everything is sent. A
+    /// counter that stands still shows that the client doesn't read.
+    pub(super) fn sending_progress(&self) -> Option<u64> {
+        if self.has_unsent_bytes() { Some(self.flushes) } else { None }
+    }
+
+    /// Sends the outgoing message. A large message is sent in fragments, because the WebSocket library's
+    /// write buffer never shrinks once it has grown.
     pub(super) fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
-        // There is a backlog until `outgoing` is empty, and its last fragment is flushed too.
-        while self.backlog().is_some() {
+        while self.has_unsent_bytes() {
             // Flush the previous fragment and any pongs, so that the library's buffer is empty for the next.
             ready!(self.stream.poll_flush_unpin(context)).map_err(|_| End::Gone)?;
             self.is_flushed = true;
-            // A completed flush is the client's progress, which `backlog` reports with this count.
-            self.fragments += 1;
+            self.flushes += 1;
             if !self.outgoing.is_empty() {
                 self.start_fragment()?;
             }
@@ -241,21 +245,24 @@ impl Socket {
         Poll::Ready(Ok(()))
     }
 
-    /// Passes the next fragment of the outgoing message to the library. The last one empties the message.
+    /// Passes the next fragment of `outgoing` to the WebSocket library. Clears `outgoing` after the last one.
     fn start_fragment(&mut self) -> Result<(), End> {
-        let end = self.outgoing.len().min(self.sent_bytes + self.batch_bytes());
+        let start = self.sent_bytes;
+        let end = self.outgoing.len().min(start + self.max_batch_bytes());
+        let is_first = start == 0;
         let is_last = end == self.outgoing.len();
-        self.fragment.extend_from_slice(&self.outgoing[self.sent_bytes..end]);
-        let opcode = OpCode::Data(if self.sent_bytes == 0 { Data::Binary } else { Data::Continue });
+        self.fragment.extend_from_slice(&self.outgoing[start..end]);
+        let opcode = OpCode::Data(if is_first { Data::Binary } else { Data::Continue });
         let fragment = Fragment::message(self.fragment.split().freeze(), opcode, is_last);
         self.stream.start_send_unpin(Message::Frame(fragment)).map_err(|_| End::Gone)?;
         self.is_flushed = false;
-        self.sent_bytes = end;
         if is_last {
             self.sent_bytes = 0;
             self.outgoing.clear();
             // After a large message, give back the memory that it has needed.
-            self.outgoing.shrink_to(2 * self.batch_bytes());
+            self.outgoing.shrink_to(2 * self.max_batch_bytes());
+        } else {
+            self.sent_bytes = end;
         }
         Ok(())
     }
@@ -270,12 +277,13 @@ impl Socket {
     /// side. If the client is gone, this only flushes.
     async fn send_close(&mut self, end: End) -> Result<(), End> {
         let frame = match end {
-            // If the client has sent a close frame, the library has queued its response, which this sends.
+            // If the client has sent a close frame, the WebSocket library has queued a response. The flush
+            // sends that response.
             End::Gone => return self.stream.flush().await.map_err(|_| End::Gone),
             End::Idle => CloseFrame { code: CloseCode::Normal, reason: "the connection was idle".into() },
             End::Failed(failure) => {
                 Frame::Error { problem: failure.to_line().as_bytes() }.encode(&mut self.outgoing);
-                let code = CloseCode::from(STATUS_CODES + failure.status());
+                let code = CloseCode::from(FIRST_APPLICATION_CLOSE_CODE + failure.status());
                 CloseFrame { code, reason: "the last frame has the reason".into() }
             }
         };
@@ -299,7 +307,7 @@ fn refuse_text() -> ApiError {
     ApiError::bad_request("the message is text").help("send frames in binary messages")
 }
 
-/// Returns why the connection ends after the library has failed to receive a message.
+/// Returns why the connection ends after the WebSocket library has failed to receive a message.
 fn explain_read_error(peer: &Peer, error: Error) -> End {
     let failure = match error {
         // The client has sent a text message or a close reason that isn't valid UTF-8.
@@ -309,9 +317,9 @@ fn explain_read_error(peer: &Peer, error: Error) -> End {
             ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("keep each message within the size that the welcome names")
         }
-        // `Metered` returns this error when the memory budget has no room.
+        // The underlying stream, `Metered`, returns this error when the memory budget has no room.
         Error::Io(error) if error.kind() == ErrorKind::OutOfMemory => {
-            refuse(&peer.app, "the server has no memory for this message now")
+            refuse_for_memory(&peer.app, "the server has no memory for this message now")
         }
         Error::Protocol(error) if error != ProtocolError::ResetWithoutClosingHandshake => {
             ApiError::bad_request(format!("the WebSocket is invalid: {error}"))
@@ -334,13 +342,13 @@ struct Metered {
 }
 
 impl Metered {
-    /// Makes the reservation cover the buffer for what has arrived of the current message. Fails with
-    /// `OutOfMemory` if the budget has no room.
+    /// Reserves memory for the WebSocket library's receive buffer, which grows as a message arrives. Fails
+    /// with `OutOfMemory` if the budget has no room.
     #[inline]
     fn reserve_for_message(&mut self) -> io::Result<()> {
-        // The connection's base memory covers the first `READ_BYTES`.
+        // Memory for the first `READ_BYTES` was reserved when the client connected.
         let uncovered = self.message_bytes.saturating_sub(READ_BYTES);
-        // The library's buffer grows by doubling.
+        // The buffer grows by doubling, so it can be twice as large as its contents.
         let needed = (2 * uncovered).next_multiple_of(STEP_BYTES);
         if needed <= self.memory.bytes() {
             return Ok(());

@@ -43,10 +43,10 @@ const FILES_PER_STORE_INTERVAL: usize = 1_000;
 pub(super) struct Follower {
     input: FileInput,
     /// The prefix of all ids.
-    id: String,
+    id_prefix: String,
     selector: Selector,
-    /// Under `disruptor run`, the input ends when it has read everything.
-    is_local: bool,
+    /// True under `disruptor run`, where the input ends when it has read everything, or at the first error.
+    is_one_shot: bool,
     is_replicated: bool,
     positions: Positions,
     feed: Feed,
@@ -55,14 +55,14 @@ pub(super) struct Follower {
     /// Whether the input has never scanned, in this run or an earlier one.
     has_never_scanned: bool,
     /// The files that no scan of this run has found yet.
-    unseen: Vec<u64>,
+    unseen_this_run: Vec<u64>,
     /// In a replicated pipeline, those of them that existed when this server took over.
     inherited: Vec<u64>,
     last_stored_at: Instant,
     /// Whether the positions have unstored changes: one has advanced, or a file's error has changed.
-    has_advanced: bool,
-    /// Whether the positions must be stored at the end of this scan, because a file has an error.
-    is_store_due: bool,
+    has_unstored_changes: bool,
+    /// Whether a file has had an error in this scan. The positions are then stored at the end of the scan.
+    has_new_file_error: bool,
     tails: BTreeMap<u64, Tail>,
     blocked: BTreeMap<u64, Blocked>,
 }
@@ -71,8 +71,8 @@ pub(super) struct Follower {
 struct Blocked {
     reason: String,
     /// The version with invalid content. `None` after an I/O error.
-    version: Option<Version>,
-    retry: Instant,
+    invalid_version: Option<Version>,
+    retry_at: Instant,
 }
 
 /// How a scan, and the reading of its files, has ended.
@@ -91,9 +91,12 @@ struct Origin {
 }
 
 impl Origin {
-    /// Reads an event's id. Returns `None` unless the input with this prefix has published the event.
+    /// Parses an event's id, which is `PREFIX/FILE/INDEX`. Returns `None` for any other id: the input with
+    /// this `prefix` hasn't published the event.
     fn of(event: &Event<'_>, prefix: &str) -> Option<Self> {
-        let (file, index) = event.id()?.strip_prefix(prefix)?.strip_prefix('/')?.split_once('/')?;
+        let id = event.id()?;
+        let file_and_index = id.strip_prefix(prefix)?.strip_prefix('/')?;
+        let (file, index) = file_and_index.split_once('/')?;
         Some(Self { file: file.parse().ok()?, index: index.parse().ok()? })
     }
 }
@@ -103,19 +106,19 @@ impl Follower {
     pub(super) fn build(input: FileInput, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
         let Context { name, directory, stream, is_replicated, sources } = *context;
         let mut follower = Self {
-            id: format!("input/{name}"),
+            id_prefix: format!("input/{name}"),
             selector: Selector::new(Path::new(&input.path), sources.clone()),
-            is_local: sources.is_local,
+            is_one_shot: sources.is_run_command,
             is_replicated,
             positions: Positions::new(directory, name, is_replicated.then_some(stream)),
             scanner: Scanner::default(),
             known: AllKnown::new(),
             has_never_scanned: true,
-            unseen: Vec::new(),
+            unseen_this_run: Vec::new(),
             inherited: Vec::new(),
             last_stored_at: Instant::now(),
-            has_advanced: false,
-            is_store_due: false,
+            has_unstored_changes: false,
+            has_new_file_error: false,
             tails: BTreeMap::new(),
             blocked: BTreeMap::new(),
             input,
@@ -126,7 +129,7 @@ impl Follower {
         let loaded = follower.load();
         let stream = stream.clone();
         Box::new(move || {
-            if follower.start(loaded, stream) {
+            if follower.recover_with_retries(loaded, stream) {
                 follower.run();
             }
         })
@@ -150,14 +153,14 @@ impl Follower {
             self.inherited =
                 files.iter().filter(|file| file.is_inheritable()).map(|file| file.number).collect();
         }
-        self.unseen = files.iter().map(|file| file.number).collect();
+        self.unseen_this_run = files.iter().map(|file| file.number).collect();
         Ok(())
     }
 
     /// Recovers the positions. After an error, it loads them again and retries, until the disk works or an
     /// operator has restored them. `loaded` is the result of the first [`load`](Self::load). Returns false if
     /// the input must end instead.
-    fn start(&mut self, mut loaded: Result<(), String>, stream: Stream) -> bool {
+    fn recover_with_retries(&mut self, mut loaded: Result<(), String>, stream: Stream) -> bool {
         while let Err(reason) = self.recover_if_loaded(loaded, &stream) {
             let goes_on = self.pause_after_error(reason);
             if !goes_on {
@@ -166,7 +169,7 @@ impl Follower {
             loaded = self.load();
         }
         // Show the input as running, in case an error above has shown it as waiting.
-        self.feed.progress.resume();
+        self.feed.progress.show_running();
         true
     }
 
@@ -180,9 +183,8 @@ impl Follower {
     /// Scans and reads the files until the input must end, and then stores the positions if they have moved.
     fn run(mut self) {
         loop {
-            let goes_on = match self.step() {
-                // `disruptor run` doesn't wait for more data.
-                Ok(Pass::Complete) if self.is_local => false,
+            let goes_on = match self.scan_and_read() {
+                Ok(Pass::Complete) if self.is_one_shot => false,
                 Ok(Pass::Complete) => self.pause(SCAN_INTERVAL),
                 Ok(Pass::Outdated) => self.pause(SCAN_INTERVAL / 10),
                 Err(Stop::Error(reason)) => self.pause_after_error(reason),
@@ -193,7 +195,7 @@ impl Follower {
             }
         }
         // If storing fails, the next run recovers the positions from the stream.
-        if self.has_advanced {
+        if self.has_unstored_changes {
             let _ = self.store();
         }
     }
@@ -206,17 +208,16 @@ impl Follower {
 
     /// Shows an error in the input's status, and sleeps until the retry. Returns false if the input must end.
     fn pause_after_error(&self, reason: String) -> bool {
-        if self.is_local {
-            // `disruptor run` ends at the first error.
-            self.feed.progress.fail(reason);
+        if self.is_one_shot {
+            self.feed.progress.show_failed(reason);
             return false;
         }
-        self.feed.progress.wait(reason);
+        self.feed.progress.show_waiting(reason);
         self.pause(RETRY_INTERVAL)
     }
 
-    /// Raises each file's count of published events to include those that were published after the positions
-    /// were stored. Their ids in the stream tell where they come from.
+    /// Brings the loaded positions up to date with the events that were published after they were stored.
+    /// Reads those events from the stream: each event's id names its file, and its index in that file.
     fn recover(&mut self, stream: &Stream) -> Result<(), ConsumeError> {
         if self.has_never_scanned {
             // The input can't have published anything yet.
@@ -235,19 +236,20 @@ impl Follower {
                 }
                 Err(error) => return Err(error),
             };
-            if let Some(Origin { file, index }) = Origin::of(&event, &self.id)
-                && let Some(known) = self.known.get(file)
+            if let Some(Origin { file, index }) = Origin::of(&event, &self.id_prefix)
+                && let Some(known) = self.known.get_mut(file)
             {
                 known.note_recovered(index, event.payload());
                 self.known.sequence = event.sequence + 1;
             }
         }
-        tracing::debug!(input = %self.id, sequence = self.known.sequence, end, "recovered the positions");
+        let sequence = self.known.sequence;
+        tracing::debug!(input = %self.id_prefix, sequence, end, "recovered the positions");
         Ok(())
     }
 
-    /// Whether it is time to store the positions. Storing rewrites those of all files, so the interval grows
-    /// with the number of files.
+    /// Whether it is time to store the positions. Each store rewrites the positions of all files, so the
+    /// interval grows with the number of files.
     fn has_store_interval_passed(&self) -> bool {
         let intervals = self.known.files.len().div_ceil(FILES_PER_STORE_INTERVAL).max(1);
         self.last_stored_at.elapsed() >= STORE_INTERVAL * intervals as u32
@@ -255,11 +257,11 @@ impl Follower {
 
     /// Stores the positions, with the sequence from which `recover` must read the stream after a restart.
     fn store(&mut self) -> Result<(), Stop> {
-        // The feed's sequence is 0 until it has published an event, hence the `max`.
+        // `next_sequence` is 0 until this run publishes an event. `max` keeps the earlier sequence then.
         self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
         self.positions.store(&self.known, &self.feed.progress)?;
         self.last_stored_at = Instant::now();
-        self.has_advanced = false;
+        self.has_unstored_changes = false;
         Ok(())
     }
 
@@ -267,45 +269,44 @@ impl Follower {
     /// are read: after a restart or a failover, the input must be able to recognize every file from which it
     /// may have published events.
     fn store_scanned(&mut self, scanned: &mut AllKnown) -> Result<(), Stop> {
-        // As in `store`, record the sequence from which `recover` must read the stream.
+        // Record the sequence from which `recover` must read the stream after a restart. `next_sequence` is 0
+        // until this run publishes an event, and `max` keeps the earlier sequence then.
         scanned.sequence = scanned.sequence.max(self.feed.next_sequence());
         self.positions.store(scanned, &self.feed.progress)?;
         self.positions.wait_for_replicas(&self.feed.progress)?;
         self.last_stored_at = Instant::now();
-        self.has_advanced = false;
+        self.has_unstored_changes = false;
         self.has_never_scanned = false;
         Ok(())
     }
 
     /// Scans for files, and reads any new data.
-    fn step(&mut self) -> Result<Pass, Stop> {
+    fn scan_and_read(&mut self) -> Result<Pass, Stop> {
         // Give the scan the open files too, so that a file that was moved away or deleted is still read.
         let held: Vec<_> = self.tails.values().filter_map(Tail::held).collect();
         let Some(mut scan) = self.scan_files(&held)? else { return Ok(Pass::Outdated) };
         self.adopt_scan(&mut scan)?;
-        // `follow` publishes a file's new events. It returns false if the file has changed since the scan.
         let mut all_match_scan = true;
         for (number, entry) in scan.in_order() {
-            all_match_scan &= self.follow(number, entry)?;
+            let matches_scan = self.publish_new_events(number, entry)?;
+            all_match_scan &= matches_scan;
         }
         self.store_if_due()?;
         if !all_match_scan {
             return Ok(Pass::Outdated);
         }
-        // Update the input's status. Under `disruptor run`, this fails if a problem blocks the input.
-        self.report(&scan)?;
+        // In a one-shot input, this fails if a problem blocks the input.
+        self.update_status(&scan)?;
         Ok(Pass::Complete)
     }
 
     /// Finds the input's files, including the open ones in `held`. Returns `None` if files were added,
     /// removed, renamed or truncated meanwhile, so that the scan must be repeated.
     fn scan_files(&mut self, held: &[Entry]) -> Result<Option<Scan>, Stop> {
-        // `waits` says whether to wait for missing or unfinished files, which `disruptor run` (`is_local`)
-        // doesn't do.
         let rules = Rules {
             selector: &self.selector,
-            is_first: self.has_never_scanned,
-            waits: !self.is_local,
+            is_first_scan: self.has_never_scanned,
+            waits_for_files: !self.is_one_shot,
             input: &self.input,
             inherited: &self.inherited,
         };
@@ -321,9 +322,9 @@ impl Follower {
             self.store_scanned(&mut scan.known)?;
         }
         let scanned = std::mem::take(&mut scan.known);
-        let mut before = std::mem::replace(&mut self.known, scanned);
+        let before = std::mem::replace(&mut self.known, scanned);
         self.show_messages(scan);
-        self.close_changed_files(&mut before, scan)?;
+        self.close_changed_files(&before, scan)?;
         self.prune_unseen();
         self.prune_inherited(scan);
         self.prune_tails_and_errors();
@@ -331,12 +332,11 @@ impl Follower {
     }
 
     /// Stores the positions at the end of a pass, if they have unstored changes. That happens at once after a
-    /// file's error, and under `disruptor run` (`is_local`). Otherwise it happens once per store interval.
+    /// file's error, and in a one-shot input. Otherwise it happens once per store interval.
     fn store_if_due(&mut self) -> Result<(), Stop> {
-        let has_new_file_error = self.is_store_due;
-        let is_urgent = has_new_file_error || self.is_local;
-        self.is_store_due = false;
-        if self.has_advanced && (is_urgent || self.has_store_interval_passed()) {
+        let is_urgent = self.has_new_file_error || self.is_one_shot;
+        self.has_new_file_error = false;
+        if self.has_unstored_changes && (is_urgent || self.has_store_interval_passed()) {
             self.store()?;
         }
         Ok(())
@@ -344,32 +344,36 @@ impl Follower {
 
     /// Shows a scan's warnings, and what it has skipped, in the input's status.
     fn show_messages(&self, scan: &Scan) {
-        for note in &scan.notes {
-            self.feed.progress.warn(note.clone());
+        for warning in &scan.warnings {
+            self.feed.progress.warn(warning.clone());
         }
-        for reason in &scan.matches.skipped {
-            self.feed.progress.skip(reason.clone());
+        for reason in &scan.matches.skip_reasons {
+            self.feed.progress.count_skipped(reason.clone());
         }
     }
 
-    /// Closes each followed file that is now gone, has moved to another inode, or must be read from its start
-    /// again. Warns of the files that were truncated.
+    /// Closes each file that the input was reading, if the file is now gone, has moved to another inode, or
+    /// must be read from its start again. Warns of the files that were truncated.
     ///
     /// This compares `self.known`, which already has the result of `scan`, with the known files `before` the
-    /// scan. `before` doesn't change: it is `&mut` only because `AllKnown::get` requires that.
-    fn close_changed_files(&mut self, before: &mut AllKnown, scan: &Scan) -> Result<(), Stop> {
+    /// scan.
+    fn close_changed_files(&mut self, before: &AllKnown, scan: &Scan) -> Result<(), Stop> {
         let existing_inodes = LazyCell::new(|| listed_inodes(scan));
-        for at in 0..self.known.files.len() {
-            let Known { number, id: inode, is_gone, .. } = self.known.files[at];
-            let Some(earlier) = before.get(number).filter(|file| is_followed(file)) else { continue };
-            // A known file stands for its content, which may move to another inode, as when it is copied.
+        for file_index in 0..self.known.files.len() {
+            let Known { number, id: inode, is_gone, .. } = self.known.files[file_index];
+            let Some(earlier) = before.get(number) else { continue };
+            if !is_followed(earlier) {
+                continue;
+            }
+            // A known file stands for its content. The content leaves its inode if it is gone, or if it is
+            // now in another file, such as a copy.
             let has_left_inode = is_gone || inode != earlier.id;
             if has_left_inode && existing_inodes.contains(&earlier.id) {
                 // The old inode is still there, but no longer has the content, so it was truncated.
                 self.warn_of_truncation(&earlier.name);
             }
             if is_gone {
-                self.close_gone_file(at, &earlier.name)?;
+                self.close_gone_file(file_index, &earlier.name)?;
             } else if has_left_inode || scan.matches.rewritten.contains(&number) {
                 // Forget the open file and its buffer. The next read begins at the stored position.
                 self.tails.remove(&number);
@@ -383,22 +387,22 @@ impl Follower {
         self.feed.progress.warn(format!("{name} was truncated: {window}; rotate by renaming instead"));
     }
 
-    /// Stops following the known file at `at`, which this scan has recorded as gone.
-    fn close_gone_file(&mut self, at: usize, name: &str) -> Result<(), Stop> {
-        let number = self.known.files[at].number;
+    /// Stops following the known file at `file_index`, which this scan has recorded as gone.
+    fn close_gone_file(&mut self, file_index: usize, name: &str) -> Result<(), Stop> {
+        let number = self.known.files[file_index].number;
         if let Some(tail) = self.tails.remove(&number) {
-            self.publish_last_line(at, tail)?;
+            self.publish_last_line(file_index, tail)?;
         }
         self.blocked.remove(&number);
-        self.report_lost_lines(&self.known.files[at], name);
+        self.report_lost_lines(&self.known.files[file_index], name);
         Ok(())
     }
 
-    /// Publishes the last line of the gone file `known.files[at]`, if that line has no line break and `tail`
+    /// Publishes the last line of the gone file at `file_index`, if that line has no line break and `tail`
     /// has read the whole file. Nothing more can follow, so the line is complete. An error only causes a
     /// warning, since no retry is possible.
-    fn publish_last_line(&mut self, at: usize, mut tail: Tail) -> Result<(), Stop> {
-        let known = &mut self.known.files[at];
+    fn publish_last_line(&mut self, file_index: usize, mut tail: Tail) -> Result<(), Stop> {
+        let known = &mut self.known.files[file_index];
         if tail.offset != known.length() {
             return Ok(());
         }
@@ -407,7 +411,7 @@ impl Follower {
         match tail.publish(known, &mut self.feed) {
             Err(Stop::Asked) => return Err(Stop::Asked),
             Err(Stop::Error(reason)) => self.feed.progress.warn(reason),
-            Ok(()) => self.has_advanced = true,
+            Ok(()) => self.has_unstored_changes = true,
         }
         Ok(())
     }
@@ -415,24 +419,23 @@ impl Follower {
     /// Reports the lines of a gone file that weren't read, or that may have been added unnoticed.
     fn report_lost_lines(&self, known: &Known, name: &str) {
         let progress = &self.feed.progress;
-        // The file at the input's own path could still grow, unlike a rotated one. If no scan of this run
-        // has found it, nobody knows how long it became.
+        // The file at the input's own path could still grow, unlike a rotated one. If no scan of this run has
+        // found it, it may have grown since the last run.
         let was_at_input_path = self.selector.single_file().is_some_and(|path| path.ends_with(name));
-        let may_have_grown_unseen = was_at_input_path && self.unseen.contains(&known.number);
+        let may_have_grown_unseen = was_at_input_path && self.unseen_this_run.contains(&known.number);
         if !known.is_read() {
-            progress.skip(format!("{name} disappeared before it was read to its end"));
+            progress.count_skipped(format!("{name} disappeared before it was read to its end"));
         } else if may_have_grown_unseen {
-            progress.skip(format!(
+            progress.count_skipped(format!(
                 "{name} was removed while the input wasn't reading it: its last lines may be missing"
             ));
         }
     }
 
-    /// Updates `unseen`, the files that no scan of this run has found. Only those that are still missing and
-    /// may reappear stay in it.
+    /// Keeps in `unseen_this_run` only the files that are still missing and may reappear.
     fn prune_unseen(&mut self) {
-        let may_reappear = |file: &mut Known| file.missing_since.is_some() && !file.is_gone;
-        self.unseen.retain(|number| self.known.get(*number).is_some_and(may_reappear));
+        let may_reappear = |file: &Known| file.missing_since.is_some() && !file.is_gone;
+        self.unseen_this_run.retain(|number| self.known.get(*number).is_some_and(may_reappear));
     }
 
     /// Updates `inherited`, the files that a former leader may have read and that this server still expects.
@@ -441,9 +444,11 @@ impl Follower {
         if self.inherited.is_empty() {
             return;
         }
-        let found: HashSet<_> = scan.matches.numbers.iter().flatten().collect();
-        let is_awaited = |file: &mut Known| !found.contains(&file.number) && !file.is_replaced;
-        self.inherited.retain(|number| self.known.get(*number).is_some_and(is_awaited));
+        let found_numbers: HashSet<_> = scan.matches.numbers.iter().flatten().collect();
+        self.inherited.retain(|number| {
+            let Some(file) = self.known.get(*number) else { return false };
+            !found_numbers.contains(&file.number) && !file.is_replaced
+        });
     }
 
     /// Keeps tails and errors only for the files that are still known.

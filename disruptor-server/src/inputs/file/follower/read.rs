@@ -32,8 +32,8 @@ enum ReadError {
 }
 
 impl ReadError {
-    /// Returns how this error blocks a file, after an attempt that began at `started`. Fails instead if the
-    /// input was asked to stop.
+    /// Converts this error into the record that keeps the file from being read until a retry. The failed
+    /// attempt began at `started`. If the error is a request to stop, this returns that request instead.
     fn into_blocked(self, entry: &Entry, started: Instant) -> Result<Blocked, Stop> {
         let (reason, invalid_version) = match self {
             Self::Io(Stop::Error(reason)) => (reason, None),
@@ -42,8 +42,9 @@ impl ReadError {
         };
         // Wait at least ten times as long as this attempt took. Each attempt decodes a CSV file from its
         // start, which can be slow.
-        let retry = Instant::now() + RETRY_INTERVAL.max(10 * started.elapsed());
-        Ok(Blocked { reason, version: invalid_version, retry })
+        let now = Instant::now();
+        let delay = RETRY_INTERVAL.max(10 * started.elapsed());
+        Ok(Blocked { reason, invalid_version, retry_at: now + delay })
     }
 }
 
@@ -73,7 +74,7 @@ fn io_error(entry: &Entry) -> impl Fn(io::Error) -> ReadError {
 
 /// Whether a file hasn't been written to for `IDLE_TIME`.
 fn is_file_idle(tail: &Tail, entry: &Entry) -> bool {
-    let unchanged_for = tail.changed.elapsed();
+    let unchanged_for = tail.changed_at.elapsed();
     if unchanged_for >= IDLE_TIME {
         return true;
     }
@@ -87,75 +88,81 @@ fn has_partial_event(tail: &Tail) -> bool {
     !tail.reading.decoder.is_settled()
 }
 
-/// Tells the decoder that no more data is available for now. If the file is idle or a row is stuck, the rest
-/// of the partial event probably won't come, so `flush` treats the event as complete. Otherwise `idle`
-/// decodes it only if it is a complete JSON object or array.
+/// Decides what happens to the partial event at the end of a file. `is_idle` says that the file hasn't been
+/// written to for `IDLE_TIME`.
 fn decode_partial_event(tail: &mut Tail, is_idle: bool) {
     // A row with an unclosed quote would never end, even while more rows are appended. Such a row counts as
     // stuck after `IDLE_TIME`, and flushing makes the decoder report its error.
     let is_stuck = tail.ends_with_line && tail.unclosed_for(IDLE_TIME).is_some();
     if is_idle || is_stuck {
+        // The rest of the event probably won't come, so treat the event as complete.
         tail.reading.decoder.flush();
     } else {
+        // More may come. This call decodes the event only if it is a complete JSON object or array.
         tail.reading.decoder.idle();
     }
 }
 
 impl Follower {
     fn known(&mut self, number: u64) -> &mut Known {
-        self.known.get(number).expect("the scan has found it")
+        self.known.get_mut(number).expect("the scan has found it")
     }
 
     /// Reads and publishes the new data in a file. Returns false if the file has changed since the scan,
     /// which must then be repeated.
     ///
     /// An error in reading doesn't fail this call. It only blocks this file.
-    pub(super) fn follow(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
-        // A file that is read to its end still needs a visit if it has a tail, which may have to be closed or
-        // flushed.
+    pub(super) fn publish_new_events(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
+        // A *tail* holds a file's handle and decoder between scans. A file with a tail isn't finished even if
+        // it is read to its end: the handle may have to be closed, or the decoder flushed.
         let is_finished = self.known(number).is_read() && !self.tails.contains_key(&number);
         if is_finished || self.is_blocked(number, entry) {
             return Ok(true);
         }
         let started = Instant::now();
-        match self.read(number, entry) {
-            Ok(true) => self.unblock(number),
-            Ok(false) => return Ok(false),
-            Err(error) => self.block(number, error.into_blocked(entry, started)?),
+        match self.open_and_publish(number, entry) {
+            Ok(matches_scan) => {
+                if matches_scan {
+                    self.unblock(number);
+                }
+                Ok(matches_scan)
+            }
+            Err(error) => {
+                self.block(number, error.into_blocked(entry, started)?);
+                Ok(true)
+            }
         }
-        Ok(true)
     }
 
     /// Whether an earlier error still keeps a file from being read: its retry isn't due yet, or its content
     /// was invalid and hasn't changed since.
     fn is_blocked(&self, number: u64, entry: &Entry) -> bool {
         let Some(blocked) = self.blocked.get(&number) else { return false };
-        let is_still_invalid = blocked.version == Some(entry.version);
-        Instant::now() < blocked.retry || is_still_invalid
+        let is_still_invalid = blocked.invalid_version == Some(entry.version);
+        Instant::now() < blocked.retry_at || is_still_invalid
     }
 
     /// Records a file's error. The positions will then be stored at the end of this scan.
     fn block(&mut self, number: u64, blocked: Blocked) {
-        // `blocked` has a version if the content was invalid, and none after an I/O error.
-        let has_invalid_content = blocked.version.is_some();
+        let has_invalid_content = blocked.invalid_version.is_some();
         self.blocked.insert(number, blocked);
-        self.known(number).is_invalid |= has_invalid_content;
-        // `store_if_due` needs both flags to store at once, so set `has_advanced` even if no position has
-        // moved.
-        self.has_advanced = true;
-        self.is_store_due = true;
+        self.known(number).has_invalid_content |= has_invalid_content;
+        self.has_unstored_changes = true;
+        self.has_new_file_error = true;
     }
 
     /// Forgets a file's error.
     fn unblock(&mut self, number: u64) {
         self.blocked.remove(&number);
-        let was_invalid = std::mem::take(&mut self.known(number).is_invalid);
-        // `is_invalid` is stored with the positions, so they must be stored again if it has changed.
-        self.has_advanced |= was_invalid;
+        let was_invalid = std::mem::take(&mut self.known(number).has_invalid_content);
+        // This flag is stored with the positions, so they must be stored again if it has changed.
+        self.has_unstored_changes |= was_invalid;
     }
 
     /// Opens a file, and publishes its new events. Returns false if the file has changed since the scan.
-    fn read(&mut self, number: u64, entry: &Entry) -> Result<bool, ReadError> {
+    ///
+    /// A *tail* holds a file's decoder and offset. If an earlier call has kept one, reading resumes with it.
+    fn open_and_publish(&mut self, number: u64, entry: &Entry) -> Result<bool, ReadError> {
         let fingerprint = self.known(number).fingerprint.expect("the scan has taken it");
         let opened = entry.open();
         let is_moved_or_gone = opened.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
@@ -164,24 +171,23 @@ impl Follower {
             // the file again.
             return Ok(false);
         }
-        // Take the tail out before passing on any other error of `open`. An error from here on then drops the
-        // tail, and the retry begins at the stored position.
-        let mut tail = self.tails.remove(&number);
+        // Any other error must drop the tail, so that the retry begins at the stored position. So take the
+        // tail out of `tails` before the `?` on `opened`.
+        let kept_tail = self.tails.remove(&number);
         let content = opened.map_err(io_error(entry))?;
         let file = Opened { number, entry, content, fingerprint };
-        if tail.is_none() {
-            tail = self.begin_tail(&file)?;
+        if let Some(tail) = kept_tail {
+            return self.read_from_tail(file, tail);
         }
         // `begin_tail` gives no tail if the file has changed.
-        let Some(tail) = tail else { return Ok(false) };
+        let Some(tail) = self.begin_tail(&file)? else { return Ok(false) };
         self.read_from_tail(file, tail)
     }
 
-    /// Publishes a file's events from the tail's offset to the end of the fingerprint. Returns false, and
-    /// keeps the tail, if the file has changed since the scan.
+    /// Publishes a file's events from `tail.offset` up to the length that the scan has measured. Returns
+    /// false, and keeps the tail, if the file has changed since the scan.
     fn read_from_tail(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<bool, ReadError> {
-        // The file may have been renamed, so give the tail its current path.
-        tail.follow(file.entry);
+        tail.update_path_if_renamed(file.entry);
         let unread_bytes = file.fingerprint.length.saturating_sub(tail.offset);
         let mut reader = file.content.reader(tail.offset).map_err(io_error(file.entry))?.take(unread_bytes);
         let matches_scan = self.publish_chunks(&file, &mut reader, &mut tail)?;
@@ -199,7 +205,7 @@ impl Follower {
         let Opened { number, entry, .. } = *file;
         // A file may inherit the previous file's CSV schema. Store that schema before publishing any event,
         // so that the file is decoded in the same way after a restart or a failover.
-        let has_inherited_schema = self.known.inherit(number);
+        let has_inherited_schema = self.known.inherit_schema(number);
         if has_inherited_schema {
             self.store().map_err(ReadError::Io)?;
             self.positions.wait_for_replicas(&self.feed.progress).map_err(ReadError::Io)?;
@@ -208,8 +214,8 @@ impl Follower {
         let options = options(&self.input, known);
         let name = entry.path.display().to_string();
         let mut reading = Reading::new(name, Decoder::new(options.clone()), self.input.skip_mistakes);
-        // This is the prefix of the events' ids. Each event adds its index in the file.
-        reading.id = Some(format!("{}/{number}", self.id));
+        // An event's id is this prefix, followed by the event's index in the file.
+        reading.id_prefix = Some(format!("{}/{number}", self.id_prefix));
         let tail_or_error = Tail::new(reading, options, known, entry, &file.content);
         // Check the file before passing on an error. If the file was rewritten, the error may be about the
         // new content.
@@ -219,7 +225,8 @@ impl Follower {
         tail_or_error.map(Some).map_err(ReadError::Content)
     }
 
-    /// Publishes up to the end of the fingerprint. Returns false if the file has changed since the scan.
+    /// Reads the file up to the length that the scan has measured, and publishes its events. Returns false if
+    /// the file has changed since the scan.
     fn publish_chunks(
         &mut self,
         file: &Opened<'_>,
@@ -235,10 +242,10 @@ impl Follower {
             // Without a chunk, the file is shorter than it was at the scan.
             let Some(chunk) = chunk else { return Ok(false) };
             tail.offset += chunk.len() as u64;
-            tail.changed = Instant::now();
+            tail.changed_at = Instant::now();
             tail.ends_with_line = chunk.ends_with(b"\n");
             tail.reading.decoder.push(chunk);
-            self.publish(file.number, tail)?;
+            self.publish_decoded(file.number, tail)?;
             if self.feed.progress.is_stopped() {
                 return Err(ReadError::Io(Stop::Asked));
             }
@@ -252,16 +259,16 @@ impl Follower {
     /// Handles a file that has been read to its current end. Publishes an unterminated last line if it counts
     /// as complete, and keeps the tail if the next scan needs it.
     fn reach_end(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<(), ReadError> {
-        // A compressed file doesn't grow, and `disruptor run` (`is_local`) doesn't wait for more data.
-        let has_ended = file.content.is_compressed || self.is_local;
+        // A compressed file doesn't grow, and a one-shot input doesn't wait for more data.
+        let has_ended = file.content.is_compressed || self.is_one_shot;
         if has_ended {
             tail.reading.decoder.finish();
-            return self.publish(file.number, &mut tail);
+            return self.publish_decoded(file.number, &mut tail);
         }
         let is_idle = is_file_idle(&tail, file.entry);
         if has_partial_event(&tail) {
             decode_partial_event(&mut tail, is_idle);
-            self.publish(file.number, &mut tail)?;
+            self.publish_decoded(file.number, &mut tail)?;
         }
         self.keep_tail_if_needed(file, tail, is_idle);
         Ok(())
@@ -284,18 +291,17 @@ impl Follower {
     /// Whether a file stays open until the next scan. If the input names a single file, that file always
     /// stays open. Other files stay open while they aren't idle, up to `MAX_OPEN_FILES`.
     fn stays_open(&self, entry: &Entry, is_idle: bool) -> bool {
-        // `is_named` is true if the file matches the input's path, and false for a rotated or moved file.
-        let is_single_file = entry.is_named() && self.selector.single_file().is_some();
+        let is_single_file = entry.matches_path() && self.selector.single_file().is_some();
         is_single_file || (!is_idle && self.tails.len() < MAX_OPEN_FILES)
     }
 
-    /// Publishes a tail's complete events, and notes whether the file's position has moved, even after an
-    /// error.
-    fn publish(&mut self, number: u64, tail: &mut Tail) -> Result<(), ReadError> {
-        let known = self.known.get(number).expect("the scan has found it");
+    /// Publishes the complete events that `tail` has decoded from the file with this number.
+    fn publish_decoded(&mut self, number: u64, tail: &mut Tail) -> Result<(), ReadError> {
+        let known = self.known.get_mut(number).expect("the scan has found it");
         let before = (known.published, known.consumed());
         let result = tail.publish(known, &mut self.feed);
-        self.has_advanced |= before != (known.published, known.consumed());
+        // Compare even if `result` is an error, because some events may have been published before it.
+        self.has_unstored_changes |= before != (known.published, known.consumed());
         result.map_err(ReadError::Content)
     }
 }

@@ -18,18 +18,18 @@ struct Obstacle {
 
 impl Follower {
     /// Shows in the input's status what keeps files from being read, and sets the input's state. On a server,
-    /// the input waits if a problem blocks it, and otherwise runs. Under `disruptor run` (`is_local`), it
+    /// the input waits if a problem blocks it, and otherwise runs. A one-shot input (`disruptor run`)
     /// fails if a problem blocks it, and otherwise ends.
-    pub(super) fn report(&self, scan: &Scan) -> Result<(), Stop> {
+    pub(super) fn update_status(&self, scan: &Scan) -> Result<(), Stop> {
         let progress = &self.feed.progress;
         let obstacles = self.obstacles(scan);
         let blocking = obstacles.iter().find(|it| it.is_blocking).map(|it| it.reason.clone());
         progress.set_problems(obstacles.into_iter().map(|it| it.reason).collect());
         match blocking {
-            Some(reason) if self.is_local => return Err(Stop::Error(reason)),
-            Some(reason) => progress.wait(reason),
-            None if self.is_local => progress.end(),
-            None => progress.resume(),
+            Some(reason) if self.is_one_shot => return Err(Stop::Error(reason)),
+            Some(reason) => progress.show_waiting(reason),
+            None if self.is_one_shot => progress.show_ended(),
+            None => progress.show_running(),
         }
         Ok(())
     }
@@ -47,7 +47,7 @@ impl Follower {
         self.add_unreadable_files(&mut all, scan, single_file.as_deref());
         // These files are shorter here than on the former leader, so they aren't read until the rest arrives.
         // With a pattern, the input goes on with its other files.
-        for reason in &scan.matches.short {
+        for reason in &scan.matches.short_file_reasons {
             all.push(Obstacle { reason: reason.clone(), is_blocking: single_file.is_some() });
         }
         if let Some(path) = &single_file {
@@ -72,27 +72,26 @@ impl Follower {
 
     /// Adds the files that the scan couldn't read. Each blocks the input if the input can't do without it.
     fn add_unreadable_files(&self, all: &mut Vec<Obstacle>, scan: &Scan, single_file: Option<&Path>) {
-        // Under `disruptor run` (`is_local`), an input needs every regular file, unless the user has set
-        // `skip_mistakes`. A directory or a FIFO that a pattern matches isn't needed.
-        let needs_every_file = self.is_local && !self.input.skip_mistakes;
+        let needs_every_file = self.is_one_shot && !self.input.skip_mistakes;
         for file in &scan.unreadable {
             let is_only_file = single_file == Some(file.path.as_path());
+            // A directory or a FIFO that a pattern matches isn't needed.
             let is_blocking = is_only_file || (needs_every_file && file.is_file);
             let reason = format!("cannot read {}: {}", file.path.display(), file.reason);
             all.push(Obstacle { reason, is_blocking });
         }
     }
 
-    /// Blocks the input if its only file is missing, in two cases: under `disruptor run` (`is_local`), and if
-    /// the former leader has read the file.
+    /// Blocks the input if its only file is missing, in two cases: if the input is one-shot, and if the
+    /// former leader has read the file.
     fn add_missing_single_file(&self, all: &mut Vec<Obstacle>, scan: &Scan, path: &Path) {
-        if self.is_local && scan.entries.is_empty() && !path.exists() {
+        if self.is_one_shot && scan.entries.is_empty() && !path.exists() {
             let reason = format!("cannot read {}: there is no such file", path.display());
             all.push(Obstacle { reason, is_blocking: true });
         }
-        // A file that is shorter here than on the former leader counts as missing too. `obstacles` has
-        // already reported such a file, so don't report it twice.
-        let is_reported_as_short = !scan.matches.short.is_empty();
+        // A file that is shorter here than on the former leader counts as missing too. Such a file is
+        // already listed as an obstacle, so don't list it twice.
+        let is_reported_as_short = !scan.matches.short_file_reasons.is_empty();
         if !is_reported_as_short && self.lacks_inherited(path) {
             let cause = "is missing or empty on this server, but the former leader has read it";
             let reason = format!("{} {cause}; provide the same file here", path.display());
@@ -103,9 +102,8 @@ impl Follower {
     /// Whether the former leader had the file with this path, and this server has lacked it for a while.
     fn lacks_inherited(&self, path: &Path) -> bool {
         self.known.files.iter().any(|file| {
-            self.inherited.contains(&file.number)
-                && path.ends_with(&file.name)
-                && file.missing_since.is_some_and(|since| since.elapsed() >= SETTLE_TIME)
+            let is_inherited_at_path = self.inherited.contains(&file.number) && path.ends_with(&file.name);
+            is_inherited_at_path && file.missing_since.is_some_and(|since| since.elapsed() >= SETTLE_TIME)
         })
     }
 
@@ -113,8 +111,8 @@ impl Follower {
     fn missing_newest_file(&self) -> Option<String> {
         // Older files may have been removed on purpose, so the warning ends once a newer file is found.
         let newest = self.known.files.last()?;
-        // `is_elsewhere` means that a leader that never had the file has stopped waiting for it. `inherited`
-        // has the files that this server still expects.
+        // `is_elsewhere` is set once a new leader has waited for the file in vain. That leader may have been
+        // another server, so also check `inherited`: the files that this server hasn't found.
         let is_missing_here = newest.is_elsewhere && self.inherited.contains(&newest.number);
         if !is_missing_here {
             return None;

@@ -3,12 +3,12 @@
 //!
 //! | term | meaning |
 //! |---|---|
-//! | entry | a file that this scan has found. `index` is its index in `entries` |
-//! | known file | the input's record of content that it has seen before. `at` is its index in `all.files` |
+//! | entry | a file that this scan has found. `entry_index` is its index in `entries` |
+//! | known file | the input's record of content that it has seen before, at `known_index` in `all.files` |
 //! | continues | an entry continues a known file if it begins with all of that file's content |
-//! | named, rotated | a named entry matches the input's path, as `app.log` does. `app.log.1` is rotated |
-//! | live | a named entry to which a program presumably writes |
-//! | left out, skipped | a known file that is never read, because it is a copy or predates the input |
+//! | rotated | `app.log` matches the input's path, and `app.log.1` is its rotated file |
+//! | live | an entry that matches the input's path, and to which a program presumably writes |
+//! | left out | a known file that is never read, because it is a copy or predates the input |
 //! | missing, gone | a known file without an entry is missing. It is gone once the input stops waiting |
 //! | postponed | an entry that stays unmatched and unread until a later scan decides what it is |
 
@@ -21,13 +21,12 @@ use crate::inputs::file::content::Fingerprint;
 use crate::inputs::file::entry::{Entry, Role};
 use crate::inputs::file::index::Missing;
 use crate::inputs::file::known::Known;
-use crate::inputs::file::listing::{naming, without_suffix};
+use crate::inputs::file::listing::{is_rotated_form, without_rotation_suffix};
 use crate::inputs::file::tail::{checksum_of, options};
 
 /// The file that is being matched.
 struct Newcomer {
-    /// The index of its entry.
-    index: usize,
+    entry_index: usize,
     entry: Entry,
     fingerprint: Fingerprint,
     /// Whether a program writes to a file of its name.
@@ -37,10 +36,10 @@ struct Newcomer {
 impl Newcomer {
     /// Whether this file, which is shorter than `known`, may be `known` in the middle of a rewrite in place.
     fn may_be_rewrite_of(&self, known: &Known) -> bool {
-        let has_same_name = known.name == self.entry.name && self.entry.is_named();
+        let has_same_name = known.name == self.entry.name && self.entry.matches_path();
         // A rewrite is plausible if the old content has only just disappeared, or if this file is still
         // growing back to that content.
-        has_same_name && (is_settling(known) || self.may_be_growing_into(known))
+        has_same_name && (has_just_gone_missing(known) || self.may_be_growing_into(known))
     }
 
     /// Whether this file begins like `known`, and was written so recently that it may still grow.
@@ -48,10 +47,11 @@ impl Newcomer {
         self.begins_like(known) && self.entry.version.age() < SETTLE_TIME
     }
 
-    /// Whether this file, which is shorter than `known`, counts as its copy: it is a rotated file that begins
-    /// alike, and `known` was read to its end. A copy is shorter if lines were written after it was made.
+    /// Whether this file counts as a rotated copy of `known`, although it is shorter. A copy is shorter if
+    /// the original has grown after it was copied. Returns false unless `known` was read to its end.
     fn is_rotated_copy_of(&self, known: &Known) -> bool {
-        !self.entry.is_named() && self.begins_like(known) && known.is_read()
+        let is_rotated = !self.entry.matches_path();
+        is_rotated && self.begins_like(known) && known.is_read()
     }
 
     fn begins_like(&self, known: &Known) -> bool {
@@ -69,67 +69,69 @@ enum Shorter {
 }
 
 impl Matcher<'_> {
-    /// Decides by its content what the entry at `index` is, and records that.
+    /// Decides by its content what the entry is, and records that.
     ///
-    /// `unmatched` has the entries that no inode has matched, and `missing` the known files without an entry.
+    /// `unmatched` has the entries that weren't recognized by their inode. `missing` has the known files for
+    /// which this scan has found no entry.
     pub(super) fn match_by_content(
         &mut self,
-        index: usize,
+        entry_index: usize,
         unmatched: &HashSet<usize>,
         missing: &Missing,
     ) -> io::Result<()> {
-        let entry = self.entries[index].clone();
+        let entry = self.entries[entry_index].clone();
         let file =
-            Newcomer { index, fingerprint: entry.fingerprint()?, is_live: self.is_live(&entry), entry };
+            Newcomer { entry_index, fingerprint: entry.fingerprint()?, is_live: self.is_live(&entry), entry };
         let candidates = self.candidates(&file, unmatched, missing)?;
         let continued = self.find_continued(&file, &candidates)?;
-        // Known content that has only moved.
-        if let Some(at) = continued
-            && self.all.files[at].length() == file.fingerprint.length
+        // The entry has exactly the content of a known file, so that file has only moved.
+        if let Some(known_index) = continued
+            && self.all.files[known_index].length() == file.fingerprint.length
         {
-            return self.continue_in(at, index);
+            return self.continue_in(known_index, entry_index);
         }
-        // A copy of another entry. A file to which a program writes never counts as one.
+        // The entry is a copy of another entry. A live file, which a program writes to, never counts as one.
         if !file.is_live
-            && let Some(original) = self.find_original(index)?
+            && let Some(original) = self.find_original(entry_index)?
         {
-            return self.add_copy(index, original);
+            return self.add_copy(entry_index, original);
         }
-        // Known content that has grown. Copies must be ruled out first: a copy's additional bytes are also in
-        // its original, so reading both files would publish those bytes twice.
-        if let Some(at) = continued {
-            return self.continue_in(at, index);
+        // The entry is a known file that has grown. Copies must be ruled out first: a copy's additional bytes
+        // are also in its original, so reading both files would publish those bytes twice.
+        if let Some(known_index) = continued {
+            return self.continue_in(known_index, entry_index);
         }
         self.match_other_content(&file, candidates)
     }
 
-    /// Decides what a file is that continues none of the `candidates`: a rewritten file, one that is still
-    /// incomplete, a shorter copy, or else a new file.
+    /// Handles a `file` that is neither a moved nor a grown form of any known file in `candidates`. It may be
+    /// a rewritten file, an incomplete file, or a shorter copy. Otherwise it is new.
     fn match_other_content(&mut self, file: &Newcomer, mut candidates: Vec<usize>) -> io::Result<()> {
         // The cases below concern files that are read, and a left-out file never is.
-        candidates.retain(|at| !self.all.files[*at].is_left_out);
+        candidates.retain(|known_index| !self.all.files[*known_index].is_left_out);
         // An edited file is read again from its start, skipping the events that are already published.
-        if let Some(at) = self.find_rewritten(&file.entry, &candidates)? {
-            return self.restart(at, file.index);
+        if let Some(known_index) = self.find_rewritten(&file.entry, &candidates)? {
+            return self.assign_rewritten(known_index, file.entry_index);
         }
         // After a failover, this server may have only the beginning of a file that the former leader has
         // read.
-        if let Some(at) = self.find_longer_original(&file.entry, &candidates)? {
-            self.await_rest(file, at);
+        if let Some(known_index) = self.find_longer_on_other_server(&file.entry, &candidates)? {
+            self.await_rest(file, known_index);
             return Ok(());
         }
         match self.classify_shorter(file, &candidates) {
             Some(Shorter::Unfinished) => {
-                self.postponed.insert(file.index);
+                self.postponed.insert(file.entry_index);
                 Ok(())
             }
-            Some(Shorter::CopyOf(number)) => self.leave_out(file.index, Some(number)),
+            Some(Shorter::CopyOf(number)) => self.leave_out(file.entry_index, Some(number)),
             None => self.add_new(file),
         }
     }
 
-    /// Returns the indices of the known files without an entry that `file` might match, best candidate first.
-    /// `unmatched` and `missing` are as in `match_by_content`.
+    /// Returns the indices of the known files that `file` might be, best candidate first. They come from
+    /// `missing`, a lookup table of the known files that this scan hasn't found. `unmatched` has the entries
+    /// that weren't recognized by their inode.
     fn candidates(
         &self,
         file: &Newcomer,
@@ -140,22 +142,24 @@ impl Matcher<'_> {
         // These have the same name as the file, or the same first bytes.
         let mut candidates = missing.candidates(&file.entry, &file.fingerprint)?;
         // `missing` is built once for each scan, so it still lists files that earlier entries have matched.
-        candidates.retain(|at| self.entry_of[*at].is_none());
+        candidates.retain(|known_index| self.entry_of[*known_index].is_none());
         // The longest is best. Among equally long files, prefer one that isn't gone, and then the newest.
-        candidates.sort_by_key(|at| (Reverse(files[*at].length()), files[*at].is_gone, Reverse(*at)));
-        candidates.retain(|at| self.may_hold_content(file, &files[*at], unmatched));
+        candidates.sort_by_key(|&known_index| {
+            let known = &files[known_index];
+            (Reverse(known.length()), known.is_gone, Reverse(known_index))
+        });
+        candidates.retain(|known_index| self.may_hold_content(file, &files[*known_index], unmatched));
         Ok(candidates)
     }
 
-    /// Whether `file` is allowed to match `known`, to judge by its name, its inode and the other entries. The
-    /// caller compares the content.
+    /// Whether `file` is allowed to match `known`, provided that the content fits, which the caller checks.
+    /// The `unmatched` entries compete with `file` for that match.
     fn may_hold_content(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
         if file.is_live && !self.may_live_file_continue(file, known, unmatched) {
             return false;
         }
-        // A known file that was already recorded as gone can be continued only by a file with the same name,
-        // or a rotated version of that name. Any other file is new.
-        if known.is_gone { is_related(&file.entry, known) } else { true }
+        // Once `known` is recorded as gone, a file with an unrelated name no longer matches it.
+        !known.is_gone || is_related(&file.entry, known)
     }
 
     /// Whether `file`, to which a program is writing, may continue `known`. The rules are strict, because a
@@ -164,27 +168,30 @@ impl Matcher<'_> {
         if known.is_left_out || !has_name_or_inode_of(&file.entry, known) {
             return false;
         }
-        // Any other file with that content, such as a rotated one, takes precedence.
+        // If another of the `unmatched` entries, such as a rotated file, begins with the content of `known`,
+        // that entry takes precedence over `file`.
         !self.is_continued_by_another(known, file, unmatched)
     }
 
     /// Whether an entry other than `file` is still unmatched, and begins with the whole content of `known`.
     fn is_continued_by_another(&self, known: &Known, file: &Newcomer, unmatched: &HashSet<usize>) -> bool {
-        let is_still_unmatched = |index: usize| unmatched.contains(&index) && self.known_of[index].is_none();
-        // `continuations` compares only the first bytes. An entry that can't be read doesn't count.
-        self.continuations(known)
+        let is_still_unmatched =
+            |entry_index: usize| unmatched.contains(&entry_index) && self.known_of[entry_index].is_none();
+        // An entry that can't be read doesn't count.
+        self.entries_with_head_of(known)
             .into_iter()
-            .filter(|&index| index != file.index && is_still_unmatched(index))
-            .any(|index| known.is_continued_by(&self.entries[index]).unwrap_or(false))
+            .filter(|&entry_index| entry_index != file.entry_index && is_still_unmatched(entry_index))
+            .any(|entry_index| known.is_continued_by(&self.entries[entry_index]).unwrap_or(false))
     }
 
     /// Returns the first of the `missing` known files whose whole content is at the start of `file`.
     fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
-        find(missing, |at| {
-            let known = &self.all.files[at];
-            // A file that continues a skipped one is skipped too. So a longer file must not match, because
-            // its additional data would never be read.
-            let needs_same_length = known.is_left_out && is_whole_length_known(known, &file.entry)?;
+        find(missing, |known_index| {
+            let known = &self.all.files[known_index];
+            // If `known` is left out (never read), then `file` won't be read either once it matches. Any
+            // additional data in `file` would be lost, so require the same length. That check is impossible
+            // if the recorded length may cover only a part of `known`.
+            let needs_same_length = known.is_left_out && !may_have_partial_length(known, &file.entry)?;
             if needs_same_length && known.length() != file.fingerprint.length {
                 return Ok(false);
             }
@@ -195,27 +202,26 @@ impl Matcher<'_> {
     /// Returns the first of the `missing` known files of which `entry` is an edited version: it has the same
     /// name, and begins with the same published events, although its bytes differ.
     fn find_rewritten(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
-        find(missing, |at| {
-            let known = &self.all.files[at];
-            // A file that had an error before its first event may have been corrected.
-            let has_events_or_error = known.published > 0 || known.is_invalid;
+        find(missing, |known_index| {
+            let known = &self.all.files[known_index];
+            // A file without published events counts only if it had an error, which the edit may correct.
+            let has_events_or_error = known.published > 0 || known.has_invalid_content;
             Ok(known.name == entry.name && has_events_or_error && self.is_rewritten(known, entry)?)
         })
     }
 
-    /// Leaves `file` undecided in this scan, because it may be this server's incomplete copy of the known
-    /// file at `at`, which another server has read. Reports the wait, and keeps that known file from counting
-    /// as gone.
-    fn await_rest(&mut self, file: &Newcomer, at: usize) {
-        let known = &self.all.files[at];
-        self.result.short.push(format!(
+    /// Postpones `file` to a later scan, and tells the user why: another server has read the known file, and
+    /// `file` may be an incomplete copy of it. `awaited` keeps the known file from being marked as gone.
+    fn await_rest(&mut self, file: &Newcomer, known_index: usize) {
+        let known = &self.all.files[known_index];
+        self.result.short_file_reasons.push(format!(
             "{} has {} bytes on this server, but the former leader had {}; the input resumes once the rest \
              is there. If it is another file, rename the input to read it from its start",
             file.entry.path.display(),
             file.fingerprint.length,
             known.length()
         ));
-        self.postponed.insert(file.index);
+        self.postponed.insert(file.entry_index);
         self.awaited.insert(known.number);
     }
 
@@ -223,9 +229,9 @@ impl Matcher<'_> {
     /// rewrite, or its rotated copy. Returns `None` if `file` is neither.
     fn classify_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
         let is_longer = |known: &&Known| !known.is_gone && known.length() > file.fingerprint.length;
-        for known in missing.iter().map(|at| &self.all.files[*at]).filter(is_longer) {
-            // `waits` is false under `disruptor run`, which has no later scan to wait for.
-            if self.rules.waits && file.may_be_rewrite_of(known) {
+        for known in missing.iter().map(|known_index| &self.all.files[*known_index]).filter(is_longer) {
+            // Only a later scan can decide on an unfinished file, and `disruptor run` doesn't wait for one.
+            if self.rules.waits_for_files && file.may_be_rewrite_of(known) {
                 return Some(Shorter::Unfinished);
             }
             if file.is_rotated_copy_of(known) {
@@ -239,61 +245,67 @@ impl Matcher<'_> {
     fn add_new(&mut self, file: &Newcomer) -> io::Result<()> {
         let entry = &file.entry;
         // A rotated file predates the input if it was last written before `since`.
-        if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
+        if let Role::Rotated { since } = entry.role
+            && entry.version.modified < since
+        {
             let copy_of = None;
-            return self.leave_out(file.index, copy_of);
+            return self.leave_out(file.entry_index, copy_of);
         }
-        // The new file has taken this name, so mark the known files with the same name as replaced. `named`
-        // also lists files that had the name earlier, hence the comparison.
-        for at in self.named(&entry.name).to_vec() {
-            let known = &mut self.all.files[at];
-            known.is_replaced |= known.name == entry.name;
+        // The new file has taken this name, so mark the known files with the same name as replaced.
+        for known_index in self.named_now_or_earlier(&entry.name).to_vec() {
+            let known = &mut self.all.files[known_index];
+            if known.name == entry.name {
+                known.is_replaced = true;
+            }
         }
-        let at = self.add(file.index);
-        self.assign(at, file.index)
+        let known_index = self.add_known_file(file.entry_index);
+        self.assign(known_index, file.entry_index)
     }
 
-    /// Returns a known file that another server has read, if `entry` may be this server's incomplete copy of
-    /// it.
-    fn find_longer_original(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
+    /// After a failover, `entry` may be this server's incomplete copy of a known file that another server has
+    /// read. Returns the index of that known file. Looks first for the same name among the `missing` known
+    /// files, and then for a file with another name.
+    fn find_longer_on_other_server(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
         // `inherited` has the files that another server may have read, and that this one hasn't found yet.
         if self.rules.inherited.is_empty() {
             return Ok(None);
         }
-        if let Some(at) = find(missing, |at| self.is_short_copy(&self.all.files[at], entry))? {
-            return Ok(Some(at));
+        let same_name = find(missing, |known_index| self.is_short_copy(&self.all.files[known_index], entry))?;
+        if same_name.is_some() {
+            return Ok(same_name);
         }
         self.find_longer_under_other_name(entry)
     }
 
-    /// Returns a known file with another name, of which `entry` may be this server's incomplete copy. The
-    /// names differ if only one of the two servers has rotated the file yet.
+    /// After a failover, `entry` may be an incomplete copy of a known file with another name, because only
+    /// one of the two servers has rotated the file so far. Returns the index of that known file.
     fn find_longer_under_other_name(&self, entry: &Entry) -> io::Result<Option<usize>> {
         let length = entry.fingerprint()?.length;
-        let start = entry.start()?;
+        let first_bytes = entry.start()?;
         if self.is_behind_with_rotations(&entry.name) {
-            // This server has yet to rotate `entry`. Its content may be so old that the other server has
-            // recorded it as gone, so gone files count too. The first bytes need only be a possible match.
+            // The other server has rotated the file, and this server hasn't. So be lenient in two ways.
+            // Accept a gone file, since the other server may no longer have content as old as `entry`. And
+            // use `may_begin_with`, which can accept `first_bytes` that are too few for a certain match.
             return Ok(self.find_without_entry(|known| {
                 (self.is_from_other_server(known) || known.is_gone)
-                    && may_be_renamed_original(known, entry, length)
-                    && known.may_begin_with(start, entry)
+                    && may_be_renamed_copy(entry, length, known)
+                    && known.may_begin_with(first_bytes, entry)
             }));
         }
         // This server isn't behind, so accept only a file whose first bytes are certainly the same.
         Ok(self.find_without_entry(|known| {
             self.is_from_other_server(known)
-                && may_be_renamed_original(known, entry, length)
-                && known.has_head(start) == Some(true)
+                && may_be_renamed_copy(entry, length, known)
+                && known.has_head(first_bytes) == Some(true)
         }))
     }
 
     /// Whether this server has yet to rotate the file `name`, which another server has rotated. The sign is
     /// that the other server's file of this name matches no entry here.
     fn is_behind_with_rotations(&self, name: &str) -> bool {
-        self.named(name).iter().any(|at| {
-            let known = &self.all.files[*at];
-            known.name == name && self.entry_of[*at].is_none() && self.is_from_other_server(known)
+        self.named_now_or_earlier(name).iter().any(|known_index| {
+            let known = &self.all.files[*known_index];
+            known.name == name && self.entry_of[*known_index].is_none() && self.is_from_other_server(known)
         })
     }
 
@@ -308,51 +320,55 @@ impl Matcher<'_> {
         files.position(|(known, entry)| entry.is_none() && is_wanted(known))
     }
 
-    /// Whether `entry` may be this server's incomplete copy of `known`, from which another server has
-    /// published events. It must have the same name, and be shorter.
+    /// Whether another server has published events from `known`, and `entry` may be this server's incomplete
+    /// copy of that file. `entry` must have the same name, and be shorter.
     fn is_short_copy(&self, known: &Known, entry: &Entry) -> io::Result<bool> {
         let is_counterpart = self.is_from_other_server(known) && known.name == entry.name;
-        if !is_counterpart || known.published == 0 || entry.fingerprint()?.length >= known.length() {
+        if !is_counterpart || known.published == 0 {
+            return Ok(false);
+        }
+        let is_shorter = entry.fingerprint()?.length < known.length();
+        if !is_shorter {
             return Ok(false);
         }
         // The fingerprint of `known` covers bytes that `entry` lacks, so compare only the first bytes.
         Ok(known.may_begin_with(entry.start()?, entry))
     }
 
-    /// Matches the entry at `index` to the known file at `at`, so that reading resumes in that entry at the
-    /// stored position. If that skips published events, and the two names are unrelated, this tells the user.
-    fn continue_in(&mut self, at: usize, index: usize) -> io::Result<()> {
-        let known = &self.all.files[at];
-        let entry = &self.entries[index];
+    /// Matches the entry to the known file, so that reading resumes in that entry at the stored position. If
+    /// that skips published events, and the two names are unrelated, this tells the user.
+    fn continue_in(&mut self, known_index: usize, entry_index: usize) -> io::Result<()> {
+        let known = &self.all.files[known_index];
+        let entry = &self.entries[entry_index];
         if known.published > 0 && !is_related(entry, known) {
             let path = entry.path.display();
             let name = &known.name;
-            self.result.skipped.push(format!(
+            self.result.skip_reasons.push(format!(
                 "{path} starts with the entire content of {name}; that content isn't published again"
             ));
         }
-        self.assign(at, index)
+        self.assign(known_index, entry_index)
     }
 
-    /// Returns the known file whose content the entry at `index` has, if there is one.
-    fn content_of(&self, index: usize) -> Option<&Known> {
-        let entry = &self.entries[index];
-        if let Some(at) = self.known_of[index] {
-            return Some(&self.all.files[at]);
+    /// Returns the known file whose content the entry has, if there is one.
+    fn content_of(&self, entry_index: usize) -> Option<&Known> {
+        let entry = &self.entries[entry_index];
+        if let Some(known_index) = self.known_of[entry_index] {
+            return Some(&self.all.files[known_index]);
         }
         if !entry.is_held() {
             return None;
         }
-        // A held file has lost its name, but the input still has it open. It may have no match in this scan,
-        // and yet be the original of a copy. So find the newest known file with its inode whose content it
-        // still has.
+        // The entry is held: it has lost its name, but the input still has it open. Although it is unmatched,
+        // another entry may be a copy of it. So search the known files with the same inode, newest first, for
+        // one whose content the entry still has.
         let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
         same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
     }
 
-    /// Returns the index of the entry of which the entry at `index` is a copy, if there is one.
-    fn find_original(&self, index: usize) -> io::Result<Option<usize>> {
-        let entry = &self.entries[index];
+    /// Returns the index of the entry of which this entry is a copy, if there is one.
+    fn find_original(&self, entry_index: usize) -> io::Result<Option<usize>> {
+        let entry = &self.entries[entry_index];
         let originals = self.possible_originals(entry)?;
         find(&originals, |other| self.is_copy_of(entry, &self.entries[other]))
     }
@@ -360,17 +376,18 @@ impl Matcher<'_> {
     /// Returns the indices of the entries that begin like `entry`, and are already known or postponed.
     fn possible_originals(&self, entry: &Entry) -> io::Result<Vec<usize>> {
         let mut alike = self.starts().alike(entry.start()?);
-        alike.retain(|index| self.content_of(*index).is_some() || self.postponed.contains(index));
-        // Put skipped files last, because a file that is read makes a better original.
-        let is_skipped = |index: usize| self.known_of[index].is_some_and(|at| self.all.files[at].is_left_out);
-        alike.sort_by_key(|index| is_skipped(*index));
+        alike.retain(|other| self.content_of(*other).is_some() || self.postponed.contains(other));
+        // A file that is read makes a better original than one that is left out, so sort left-out files last.
+        let is_left_out = |known_index: usize| self.all.files[known_index].is_left_out;
+        alike.sort_by_key(|other| self.known_of[*other].is_some_and(is_left_out));
         Ok(alike)
     }
 
     /// Whether `entry` counts as a copy of `other`.
     fn is_copy_of(&self, entry: &Entry, other: &Entry) -> io::Result<bool> {
         match entry.is_prefix_of(other) {
-            // A file that was created before the currently written log file can't be a copy of that log file.
+            // The bytes fit. But if `other` is a log that a program still writes to, and `entry` was created
+            // before `other`, then `entry` can't be a copy of it.
             Ok(true) => Ok(!self.predates_live_file(entry, other)),
             Ok(false) => Ok(false),
             // `NotFound` means that a file was renamed or removed after it was listed, so the whole scan is
@@ -386,24 +403,24 @@ impl Matcher<'_> {
         created < other_created && self.is_live(other)
     }
 
-    /// Skips the entry at `index` as a copy of the entry at `original`.
-    fn add_copy(&mut self, index: usize, original: usize) -> io::Result<()> {
-        let entry = &self.entries[index];
-        let Some(known) = self.content_of(original) else {
+    /// Records that the entry is a copy of the entry at `original_index`, so that the copy isn't read.
+    fn add_copy(&mut self, entry_index: usize, original_index: usize) -> io::Result<()> {
+        let entry = &self.entries[entry_index];
+        let Some(original) = self.content_of(original_index) else {
             // The original is postponed, so its copy is too.
-            self.postponed.insert(index);
+            self.postponed.insert(entry_index);
             return Ok(());
         };
-        // A copy of a copy refers to the first original.
-        let number = known.copy_of.unwrap_or(known.number);
-        if self.is_copy_worth_reporting(entry, known)? {
+        // If `original` is itself a copy, refer to the file that it was copied from.
+        let original_number = original.copy_of.unwrap_or(original.number);
+        if self.is_copy_worth_reporting(entry, original)? {
             let copy = entry.path.display();
-            let name = &self.entries[original].name;
-            self.result.skipped.push(format!(
+            let name = &self.entries[original_index].name;
+            self.result.skip_reasons.push(format!(
                 "{copy} contains only data that is also in {name}, so it is treated as a copy"
             ));
         }
-        self.leave_out(index, Some(number))
+        self.leave_out(entry_index, Some(original_number))
     }
 
     /// Whether the user is told that `copy` is skipped. That is so if its name doesn't suggest a rotation,
@@ -412,54 +429,58 @@ impl Matcher<'_> {
         if is_related(copy, original) {
             return Ok(false);
         }
-        // Only the existence of the checksum matters: it is `None` if the copy has no event.
-        let checksum_of_first_event = checksum_of(copy, options(self.rules.input, original), 1)?;
-        Ok(checksum_of_first_event.is_some())
+        // `checksum_of` returns `None` if the file has fewer than `min_events`. The checksum isn't needed.
+        let min_events = 1;
+        Ok(checksum_of(copy, options(self.rules.input, original), min_events)?.is_some())
     }
 }
 
-/// Whether it is no surprise that `entry` has the content of `known`. Usually that is because it has the
-/// current or the first name of `known`, or a rotated form of either.
+/// Whether the name of `entry` makes it plausible that `entry` has the content of `known`.
 fn is_related(entry: &Entry, known: &Known) -> bool {
-    // An entry that doesn't match the input's path is a rotated file, or one that is still open. Known
-    // content is expected there.
-    if !entry.is_named() {
+    // An entry that doesn't match the input's path is a rotated file, or an open file that has lost its name.
+    // Any known content can be expected there.
+    if !entry.matches_path() {
         return true;
     }
-    // `origin` is the first name. `without_suffix` turns `app.log.2.gz` into `app.log`, and `naming`
-    // recognizes further forms of rotation, such as `app.log.1.old`.
-    let is_known_name =
-        |name: &str| name == without_suffix(&known.name) || name == without_suffix(&known.origin);
-    let is_rotated_form = || naming(&entry.name, &is_known_name).is_some();
-    is_known_name(without_suffix(&entry.name)) || is_rotated_form()
+    // Apart from rotation, `entry` must have the current name of `known`, or its original name (`origin`).
+    let is_known_name = |name: &str| {
+        name == without_rotation_suffix(&known.name) || name == without_rotation_suffix(&known.origin)
+    };
+    is_known_name(without_rotation_suffix(&entry.name)) || is_rotated_form(&entry.name, &is_known_name)
 }
 
-/// Whether `entry` is `known` by its name or by its inode. The same name counts unless another file has taken
-/// it meanwhile. With another name, the inode must be the same, as when a file is moved back.
+/// Whether `entry` looks like the file `known`, to judge by its name or by its inode.
 fn has_name_or_inode_of(entry: &Entry, known: &Known) -> bool {
-    if known.name == entry.name { !known.is_replaced } else { known.id.is_same(&entry.id) }
+    if known.name == entry.name {
+        // The name proves nothing if `known` is replaced, which means that another file has taken its name.
+        return !known.is_replaced;
+    }
+    // A renamed file keeps its inode, as when a rotated file is moved back.
+    known.id.is_same(&entry.id)
 }
 
-/// Whether the recorded length of a skipped file is its whole length, and not just that of its beginning.
-fn is_whole_length_known(skipped: &Known, entry: &Entry) -> io::Result<bool> {
-    // A copy always has a full fingerprint. If any other skipped file is compressed, such as one that
-    // predates the input, its fingerprint covers only the first `MAX_LEFT_OUT_BYTES`.
-    let is_large_archive = skipped.copy_of.is_none() && skipped.length() >= MAX_LEFT_OUT_BYTES;
-    // Without a fingerprint, `length` may be just that of the *head*, the first bytes that the record has a
-    // hash of. That is probably so if `entry.start()`, the entry's own head, has the same length.
-    let may_be_head_only = skipped.fingerprint.is_none() && skipped.length() == entry.start()?.len() as u64;
-    Ok(!is_large_archive && !may_be_head_only)
+/// Whether the length that is recorded for a left-out file may cover only the file's beginning. `entry` is
+/// the file that is being compared with it.
+fn may_have_partial_length(left_out: &Known, entry: &Entry) -> io::Result<bool> {
+    // Unless it is a copy, a compressed left-out file is measured only up to `MAX_LEFT_OUT_BYTES`.
+    let may_be_cut_at_limit = left_out.copy_of.is_none() && left_out.length() >= MAX_LEFT_OUT_BYTES;
+    // Without a fingerprint, `length()` may count only the first bytes, by which the file is recognized.
+    // Assume so if it equals the number of first bytes that `entry.start()` samples.
+    let may_be_head_only = left_out.fingerprint.is_none() && left_out.length() == entry.start()?.len() as u64;
+    Ok(may_be_cut_at_limit || may_be_head_only)
 }
 
-/// Whether `entry` may be a copy of `known` under a related name, judging only by names and lengths. Only a
-/// known file with published events counts.
-fn may_be_renamed_original(known: &Known, entry: &Entry, entry_length: u64) -> bool {
+/// Whether `entry` may be a copy of `known` under another name, such as a rotated one. This compares only the
+/// names and the lengths. Returns false if no event of `known` was published.
+fn may_be_renamed_copy(entry: &Entry, entry_length: u64, known: &Known) -> bool {
     let was_published = !known.is_left_out && known.published > 0;
-    was_published && known.length() >= entry_length && known.name != entry.name && is_related(entry, known)
+    let is_short_enough = entry_length <= known.length();
+    let has_other_name = known.name != entry.name;
+    was_published && is_short_enough && has_other_name && is_related(entry, known)
 }
 
 /// Whether a file has been missing for so short a time that it may still reappear.
-fn is_settling(known: &Known) -> bool {
+fn has_just_gone_missing(known: &Known) -> bool {
     // `missing_since` is set at the end of a scan, so `None` means that this scan is the first to miss the
     // file.
     known.missing_since.is_none_or(|since| since.elapsed() < SETTLE_TIME)
