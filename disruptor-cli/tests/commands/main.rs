@@ -15,6 +15,7 @@ mod ids;
 mod killed;
 mod local;
 mod manage;
+mod names;
 mod peers;
 mod program;
 mod rings;

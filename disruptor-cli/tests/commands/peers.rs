@@ -8,10 +8,10 @@ use testkit::{free_port, until, within};
 
 use crate::common::{Server, errors, serve};
 
-const JSON: &str = "Content-Type: application/json";
+pub(crate) const JSON: &str = "Content-Type: application/json";
 
 /// Starts servers that are named `n0`, `n1` and so on, and waits until all of them vote.
-fn start_cluster<const N: usize>() -> [Server; N] {
+pub(crate) fn start_cluster<const N: usize>() -> [Server; N] {
     let names: [String; N] = std::array::from_fn(|index| format!("n{index}"));
     let peers = names.each_ref().map(|name| format!("{name}=127.0.0.1:{}", free_port())).join(",");
     let servers = names.each_ref().map(|name| {
@@ -27,12 +27,12 @@ fn start_cluster<const N: usize>() -> [Server; N] {
     servers
 }
 
-fn stop(server: &mut Server) {
+pub(crate) fn stop(server: &mut Server) {
     server.process.signal("TERM");
     server.process.wait().expect("it was running");
 }
 
-fn start_again(server: &mut Server) {
+pub(crate) fn start_again(server: &mut Server) {
     let arguments = fs::read_to_string(server.directory.path().join("arguments")).expect("the file exists");
     let arguments: Vec<_> = arguments.split(' ').collect();
     (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &arguments);
@@ -51,7 +51,7 @@ fn voters(server: &Server) -> Value {
 }
 
 /// Runs a command again while the cluster has no leader.
-fn retry(server: &Server, arguments: &[&str]) {
+pub(crate) fn retry(server: &Server, arguments: &[&str]) {
     until("the command to succeed", || server.command(arguments).output().expect("it runs").status.success());
 }
 

@@ -6,16 +6,21 @@
 //!
 //! An *owner* is one opening of the stream, in this process or another. Its *token* is a random number.
 
-use std::fs::File;
-use std::io;
+use std::fs::{File, TryLockError};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use crate::Error;
 
 /// The file in a stream's directory that holds the token.
 const OWNER_FILE: &str = "owner";
+
+/// How long [`fence_off`] waits for a write in progress, and how often it checks.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Guards every write to the files of a stream's consumers.
 #[derive(Debug)]
@@ -60,14 +65,16 @@ impl Drop for Locked {
 /// fail with [`Error::Fenced`]. Call this before you rename or remove the stream's directory. The consumers
 /// write by path, so they could otherwise recreate the directory, or write into its successor.
 ///
-/// Does nothing if the directory has no stream.
+/// Waits for at most 10 s. Does nothing if the directory has no stream.
 pub fn fence_off(stream_directory: &Path) {
     // Errors are ignored, because a failing disk or a lack of file descriptors must not prevent a deletion.
-    let create = false;
-    if let Ok(locked) = Locked::open(&stream_directory.join(OWNER_FILE), create) {
-        // An empty file matches no token, and emptying it works on a full disk.
-        let _ = locked.0.set_len(0);
+    let Ok(file) = File::options().write(true).open(stream_directory.join(OWNER_FILE)) else { return };
+    let deadline = Instant::now() + WRITE_TIMEOUT;
+    while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && Instant::now() < deadline {
+        thread::sleep(LOCK_INTERVAL);
     }
+    // An empty file matches no token, and emptying it works on a full disk.
+    let _ = Locked(file).0.set_len(0);
 }
 
 impl Fence {
@@ -124,9 +131,6 @@ impl Fence {
 
 #[cfg(test)]
 mod tests {
-    use std::fs::TryLockError;
-    use std::thread;
-
     use super::*;
 
     #[test]

@@ -8,7 +8,7 @@ use disruptor_api::backup::Record;
 
 use super::{Options, Unpacker};
 use crate::Error;
-use crate::pipelines::{DirectoryLock, Refusal, move_into_place};
+use crate::pipelines::{DirectoryLock, Refusal, has_pipeline, move_into_place};
 
 /// A locked data directory, into which you can restore pipelines. No server can use the directory until this
 /// value is dropped.
@@ -38,10 +38,11 @@ impl DataDirectory {
         Self { options: Options { is_stopped }, ..self }
     }
 
-    /// Whether the name of this pipeline is already taken in the directory.
+    /// Whether the directory has this pipeline. Any other entry with its name doesn't count, but makes
+    /// [`restore`](Self::restore) fail.
     #[must_use]
     pub fn has(&self, pipeline: &str) -> bool {
-        self.path.join(pipeline).symlink_metadata().is_ok()
+        has_pipeline(&self.path.join(pipeline))
     }
 
     /// Restores a pipeline from its backup records, which `disruptor_client::Backup::records` returns.

@@ -120,6 +120,11 @@ impl Unpacker {
         self.definition.as_ref()
     }
 
+    /// Returns the sequence at which the backup's events end, once the first record has been added.
+    pub(crate) fn backup_end(&self) -> Option<Sequence> {
+        self.bounds.as_ref().map(|bounds| bounds.next)
+    }
+
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
     }
@@ -201,7 +206,7 @@ impl Unpacker {
     /// the definition as the backup has it. The definition in the directory is changed to a local one, even
     /// if the pipeline was replicated.
     pub(crate) fn finish(&mut self, options: Options) -> Result<Definition, Refusal> {
-        let (Some(bounds), Some(definition)) = (self.bounds.take(), self.definition.take()) else {
+        let (Some(bounds), Some(definition)) = (self.bounds.clone(), self.definition.take()) else {
             return Err(invalid("the definition is missing"));
         };
         let mut stream = match self.stream.take() {

@@ -23,7 +23,7 @@ use disruptor_engine::files;
 use disruptor_engine::replica::ConsumerFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::pipeline::{Pipeline, STREAM, read_definition};
+use crate::pipeline::{Pipeline, STREAM, check_definition_not_lost, read_definition};
 use crate::pipelines::{RECORD, is_replica};
 use crate::util::{ignore_not_found, log};
 
@@ -169,10 +169,18 @@ pub(super) fn remove_replication_files(directory: &Path) -> io::Result<()> {
     ignore_not_found(files::sync_parent(&record))
 }
 
-/// Whether the directory belongs to a local pipeline. A pipeline with an unreadable definition counts as
-/// local.
+/// Whether the directory belongs to a local pipeline. A pipeline with an unreadable or lost definition counts
+/// as local, unless other files show that it is a replica. Its events must not become another pipeline's.
 pub(super) fn is_local(directory: &Path) -> bool {
-    Pipeline::exists(directory) && !is_replica(directory)
+    if is_replica(directory) {
+        return false;
+    }
+    if Pipeline::exists(directory) {
+        return true;
+    }
+    let stream = directory.join(STREAM);
+    let has_replica_files = stream.join(REPLICA_FILE).exists() || stream.join(RAFT_DIRECTORY).exists();
+    check_definition_not_lost(directory).is_err() && !has_replica_files
 }
 
 /// The names and ids of all pipelines that this server knows to be deleted.

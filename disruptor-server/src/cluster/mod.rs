@@ -102,10 +102,6 @@ pub(crate) struct Cluster {
 struct State {
     /// Pipelines from the configuration that aren't declared in the cluster yet.
     pending_declarations: Vec<Definition>,
-    /// Restored pipelines that aren't replicated yet.
-    pending_restores: Vec<Definition>,
-    /// False while a read error may hide some of the restores.
-    has_found_all_restores: bool,
     bootstrap: Bootstrap,
     /// The names and ids of logs that are to be removed.
     unused_logs: BTreeSet<(String, u64)>,
@@ -247,8 +243,7 @@ impl Cluster {
     }
 }
 
-// `has_replica`, `create`, `change` and `delete` don't recurse: they call `Cluster`'s inherent methods of
-// those names.
+// A method that calls its own name doesn't recurse: it calls `Cluster`'s inherent method.
 impl Replicated for Cluster {
     fn has_replica(&self, name: &str) -> bool {
         self.has_replica(name)
@@ -267,12 +262,20 @@ impl Replicated for Cluster {
         self.change(definition, original, limit)
     }
 
-    /// Queues a restored pipeline that is still local. The rounds of reconciliation keep trying to replicate
-    /// it.
-    fn queue_restore(&self, definition: Definition) {
-        let pending = &mut lock(&self.state).pending_restores;
-        pending.retain(|earlier| earlier.name != definition.name);
-        pending.push(definition);
+    fn is_converting(&self, name: &str) -> bool {
+        self.replica_record(name).is_some_and(|record| record.is_converting)
+    }
+
+    fn check_restore(&self, definition: &Definition) -> Result<(), Refusal> {
+        self.check_restore(definition)
+    }
+
+    fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
+        self.replicate_restored(definition)
+    }
+
+    fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
+        self.complete_change(name)
     }
 
     fn delete(&self, name: &str) -> Result<bool, Refusal> {

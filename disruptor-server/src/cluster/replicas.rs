@@ -25,7 +25,7 @@ use super::disk::{Record, is_local};
 use super::host::Program;
 use super::listing::definition_of;
 use super::{Cluster, POLL_INTERVAL, Replica};
-use crate::pipelines::Refusal;
+use crate::pipelines::{Instance, Refusal};
 use crate::util::{lock, log};
 
 /// The timeout for a pipeline's handover when its definition changes. It also limits the wait for the
@@ -200,18 +200,26 @@ impl Cluster {
     ) -> Result<(), Refusal> {
         let mut replicas = lock(&self.replicas);
         let Some(replica) = replicas.get_mut(name) else { return Ok(()) };
-        let replication = replica.replication.take();
-        let thread = replica.thread.clone();
+        let running = Running::take_from(replica);
         drop(replicas);
+        running.end(name, handover_limit, stop)
+    }
 
-        let exit_limit = HANDOVER_TIMEOUT;
-        let deadline = Instant::now() + handover_limit + exit_limit;
-        if let Some(replication) = replication {
-            // The replication only has to stop. It doesn't matter here whether the handover succeeded.
-            stop(replication, handover_limit);
+    /// Stops the replica of the deleted pipeline with this id, and waits until nothing uses its directory.
+    /// This needs no change lock, because it leaves any other pipeline with the same name alone.
+    pub(super) fn stop_deleted(&self, name: &str, id: u64) -> Result<(), Refusal> {
+        let hosted = self.pipelines.get(name);
+        if let Some(hosted) = hosted.filter(|hosted| hosted.instance == Some(Instance::Replicated(id))) {
+            // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
+            hosted.deletion.begin();
         }
-        // Even without a replication, the thread of an earlier one may still run.
-        wait_for_thread(name, &thread, deadline)
+        let mut replicas = lock(&self.replicas);
+        let Some(replica) = replicas.get_mut(name).filter(|it| it.record.listing.id == id) else {
+            return Ok(());
+        };
+        let running = Running::take_from(replica);
+        drop(replicas);
+        running.end(name, Duration::ZERO, Replication::stop)
     }
 
     /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
@@ -222,11 +230,7 @@ impl Cluster {
         lock(&self.tombstones).add([(name.to_owned(), id)]);
         // This server may have no replica with this name, or one of another pipeline, which must stay.
         if self.replica_record(name).is_some_and(|own| own.listing.id == id) {
-            if let Some(hosted) = self.pipelines.get(name) {
-                // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
-                hosted.deletion.begin();
-            }
-            self.halt(name)?;
+            self.stop_deleted(name, id)?;
             self.pipelines.remove_closed(name)?;
             self.unregister_replica(name);
             log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
@@ -268,14 +272,38 @@ impl Cluster {
     }
 }
 
-/// Waits until a pipeline's replication thread has exited, and fails at the deadline. That thread holds the
-/// `Arc` behind `alive`, and drops it when it exits.
-fn wait_for_thread(name: &str, alive: &Weak<()>, deadline: Instant) -> Result<(), Refusal> {
-    while alive.strong_count() > 0 {
-        if Instant::now() >= deadline {
-            return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
-        }
-        thread::sleep(POLL_INTERVAL);
+/// What runs a replica. Stopping it blocks, so it is taken out of the table of replicas first.
+struct Running {
+    replication: Option<Replication>,
+    /// The replication's thread holds the `Arc`, and drops it when it exits.
+    thread: Weak<()>,
+}
+
+impl Running {
+    fn take_from(replica: &mut Replica) -> Self {
+        Self { replication: replica.replication.take(), thread: replica.thread.clone() }
     }
-    Ok(())
+
+    /// Calls `stop`, and waits until the replication's thread has exited. Fails if that takes too long.
+    fn end(
+        self,
+        name: &str,
+        handover_limit: Duration,
+        stop: fn(Replication, Duration) -> bool,
+    ) -> Result<(), Refusal> {
+        let exit_limit = HANDOVER_TIMEOUT;
+        let deadline = Instant::now() + handover_limit + exit_limit;
+        if let Some(replication) = self.replication {
+            // The replication only has to stop. It doesn't matter here whether the handover succeeded.
+            stop(replication, handover_limit);
+        }
+        // Even without a replication, the thread of an earlier one may still run.
+        while self.thread.strong_count() > 0 {
+            if Instant::now() >= deadline {
+                return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
 }

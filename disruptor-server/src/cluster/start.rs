@@ -19,9 +19,9 @@ use disruptor_cluster::membership::Membership;
 use super::balance::Balancer;
 use super::disk::{Record, Tombstones};
 use super::service::{self, Keeper};
-use super::{Cluster, INTERVAL, Replica, State, backend, dispatch, one_line};
+use super::{Cluster, INTERVAL, Replica, backend, dispatch, one_line};
 use crate::Error;
-use crate::pipelines::{Pipelines, is_replica, unfinished_restores};
+use crate::pipelines::{Pipelines, is_replica};
 use crate::settings::{ClusterOptions, ClusterSettings};
 use crate::util::lock;
 
@@ -45,7 +45,6 @@ impl Cluster {
         let mut settings = settings.clone();
         let backend = start_backend(&mut settings, options, url, data)?;
         let join_timeout = join_timeout(&settings, &backend);
-        let state = initial_state(data);
         let cluster = Arc::new(Self {
             node: backend.settings().node.clone(),
             url: url.to_owned(),
@@ -61,7 +60,7 @@ impl Cluster {
             tombstones: Mutex::new(tombstones),
             origins: Mutex::default(),
             leave_outcome: Mutex::default(),
-            state: Mutex::new(state),
+            state: Mutex::default(),
         });
         cluster.connect_pipelines();
 
@@ -170,16 +169,6 @@ fn join_timeout(settings: &ClusterSettings, backend: &Backend) -> Duration {
     // `seeds` are the gossip addresses of other servers, so without them there is nobody to wait for. On
     // Raft, no extra wait is needed, because the list itself is created only once all peers respond.
     if settings.seeds.is_empty() || backend.is_raft() { Duration::ZERO } else { JOIN_TIMEOUT }
-}
-
-/// Returns the cluster's state at startup, with the unfinished restores from a backup that `data` has.
-fn initial_state(data: &Path) -> State {
-    let restores = unfinished_restores(data);
-    State {
-        pending_restores: restores.definitions,
-        has_found_all_restores: restores.is_complete,
-        ..State::default()
-    }
 }
 
 /// Starts Raft if this server has peers, and otherwise connects to NATS. On Raft, this also changes

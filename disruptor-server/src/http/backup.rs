@@ -463,7 +463,8 @@ pub(super) async fn restore_pipeline(
     let pipelines = Arc::clone(&app.pipelines);
     let restoring = blocking(move || {
         let definition = unpacker.finish(Options { is_stopped: query.stopped })?;
-        pipelines.adopt_restored(unpacker.directory(), definition, query.local)
+        let backup_end = unpacker.backup_end().expect("a complete backup has its bounds");
+        pipelines.adopt_restored(unpacker.directory(), &definition, backup_end, query.local)
     });
     let details = details_after_change(&*restoring.await??);
     log(format_args!("pipeline `{pipeline}`: restored from a backup; its next sequence is {}", details.next));
@@ -542,6 +543,7 @@ async fn add_record(
         unpacker.add(&record)?;
         if !had_definition && let Some(definition) = unpacker.definition() {
             catch_up_for_restore(&app, definition, as_local)?;
+            let _one_at_a_time = app.pipelines.lock_changes();
             app.pipelines.check_restore(definition, as_local)?;
         }
         Ok::<_, ApiError>(unpacker)
@@ -552,17 +554,11 @@ async fn add_record(
 /// Applies any creation, change or deletion of this pipeline that this server has missed in the cluster's
 /// list of pipelines, so that a restore can tell whether the pipeline exists.
 fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -> Result<(), ApiError> {
-    const ACTION: &str = "restore the pipeline";
     let Some(cluster) = &app.cluster else { return Ok(()) };
-    if cluster.has_replica(&definition.name) {
-        // The pipeline may have been deleted without this server knowing. The leftover replica would make the
-        // restore fail with 409 ("exists"), and the client might then skip the pipeline. So if `catch_up`
-        // can't read the list, return its error.
-        cluster.catch_up(&definition.name, ACTION)?;
-    } else if definition.is_replicated() && !as_local {
-        // Another server may have created the pipeline. Ignore errors, because without a replica, a restore
-        // must work even if the list can't be read.
-        let _ = cluster.catch_up(&definition.name, ACTION);
+    // A replica may be that of a deleted pipeline, and the client might skip the pipeline because of it.
+    let will_replicate = definition.is_replicated() && !as_local;
+    if will_replicate || cluster.has_replica(&definition.name) {
+        cluster.catch_up(&definition.name, "restore the pipeline")?;
     }
     Ok(())
 }

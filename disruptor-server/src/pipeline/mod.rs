@@ -12,6 +12,7 @@
 //! | `worker` | the task of a stage: batches, retries, positions |
 //! | `examples` | tries the examples of a definition |
 //! | `stored` | the definition in the pipeline's directory |
+//! | `restore_mark` | the file that holds back a pipeline whose restore hasn't finished |
 //! | `removal` | removes the files of a deleted pipeline |
 //! | `problems` | the errors of files and streams, as problems |
 //! | `groups` | the status of consumer groups |
@@ -29,6 +30,7 @@ mod plan;
 mod problems;
 mod released;
 mod removal;
+pub(crate) mod restore_mark;
 mod runner;
 mod running;
 mod stored;
@@ -43,6 +45,7 @@ use std::time::Duration;
 use disruptor_api::{self as api, build};
 pub use disruptor_api::{Consistency, Example, Producers, Secret, Topology, TopologyStage};
 pub use disruptor_engine::config::Problem;
+use disruptor_engine::replica::Mirror;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
 use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
@@ -135,6 +138,7 @@ impl Pipeline {
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
         let plan = Plan::new(&definition, kinds)?;
+        let is_restoring = restore_mark::exists(directory).map_err(|problem| vec![problem])?;
         // A queue that exceeds the memory budget is normally refused. But if the stored definition already
         // has this queue size, the queue is shrunk instead, so that an existing pipeline still opens.
         let may_shrink_queue = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
@@ -154,7 +158,11 @@ impl Pipeline {
             ));
         }
         let pipeline = Self::assemble(directory, definition, plan, stored, kinds, stream)?;
-        pipeline.resume();
+        if is_restoring {
+            Mirror::new(&pipeline.stream).refuse_events(Some("it is still being restored".to_owned()));
+        } else {
+            pipeline.resume();
+        }
         Ok(pipeline)
     }
 
@@ -409,10 +417,15 @@ impl Pipeline {
 
     /// Removes the pipeline with all its events. A stuck stage doesn't prevent that.
     pub(crate) fn remove(&self) -> Result<(), api::Problem> {
+        self.close();
+        remove_directory(&self.directory)
+    }
+
+    /// Stops the inputs and stages, and closes the stream, without waiting for a stage.
+    pub(crate) fn close(&self) {
         self.inputs.stop();
         self.stages.stop(Duration::ZERO);
         self.stream.clone().close();
-        remove_directory(&self.directory)
     }
 }
 

@@ -17,7 +17,7 @@ use super::refusal::{Refusal, has_damage, lacks_room, may_be_temporary, needs_cl
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Original, Pipelines};
 use crate::pipeline::{
-    DEFINITION, Pipeline, STREAM, file_failed, read_definition, remove_directory, targets,
+    DEFINITION, Pipeline, STREAM, file_failed, read_definition, remove_directory, restore_mark, targets,
 };
 use crate::util::ignore_not_found;
 
@@ -105,7 +105,7 @@ impl Pipelines {
             sync_directory_entries(directory)?;
         }
         // Use its stored definition, because a creation must not change an existing pipeline.
-        Ok(Some(self.open_stored(name)?))
+        Ok(self.open_stored(name)?)
     }
 
     /// Creates a local pipeline that doesn't exist yet.
@@ -129,8 +129,21 @@ impl Pipelines {
         Ok(self.add(created?))
     }
 
+    /// Opens a stored local pipeline, and makes it available to clients. Returns `None` if the pipeline's
+    /// restore hadn't finished, and is now undone.
+    pub(super) fn open_stored(&self, name: &str) -> Result<Option<Arc<Hosted>>, Vec<Problem>> {
+        let directory = self.directory.join(name);
+        let is_restoring = restore_mark::exists(&directory).map_err(|problem| vec![problem])?;
+        let pipeline = self.open_local(name)?;
+        if is_restoring {
+            self.undo_restore(&pipeline).map_err(|problem| vec![problem])?;
+            return Ok(None);
+        }
+        Ok(Some(self.insert(name, pipeline, Instance::of_local(&directory))))
+    }
+
     /// Opens a local pipeline with the definition that is stored in its directory.
-    pub(super) fn open_stored(&self, name: &str) -> Result<Arc<Hosted>, Vec<Problem>> {
+    pub(super) fn open_local(&self, name: &str) -> Result<Pipeline, Vec<Problem>> {
         let directory = self.directory.join(name);
         let read_result = read_definition(&directory);
         // Only a replica has the file `RECORD`. A replica must not be opened as a local pipeline, because it
@@ -141,8 +154,7 @@ impl Pipelines {
         let definition = read_result?;
         self.capacity.check_room_for_pipeline(&definition).map_err(|problem| vec![problem])?;
         let stored_definition = Some(definition.clone());
-        let pipeline = Pipeline::open_with(&directory, definition, stored_definition, &self.kinds())?;
-        Ok(self.insert(name, pipeline, Instance::of_local(&directory)))
+        Pipeline::open_with(&directory, definition, stored_definition, &self.kinds())
     }
 
     /// Opens all pipelines if the definition publishes to any. Such a definition may create a cycle, and the

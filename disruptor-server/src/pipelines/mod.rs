@@ -44,7 +44,7 @@ pub(crate) use refusal::{OUTDATED, Refusal, has_damage};
 pub(crate) use replicas::{RECORD, Replicated, is_replica, moved_aside_from};
 pub(crate) use reserve::adjust_reserve;
 pub(crate) use restoring::{
-    RESTORED_NOTE, UNPACKING_DIRECTORY, move_into_place, restored_note, unfinished_restores,
+    RESTORED_NOTE, UNPACKING_DIRECTORY, has_pipeline, is_unfinished_restore, move_into_place, restored_note,
 };
 
 /// How many pipelines stop their stages at the same time when the server stops. Each stage of an idle

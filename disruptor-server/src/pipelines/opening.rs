@@ -275,7 +275,7 @@ impl Pipelines {
             return self.create_configured(*configured);
         }
         match self.open_stored(name) {
-            Ok(hosted) => Some(hosted),
+            Ok(hosted) => hosted,
             Err(problems) => {
                 tracing::debug!(pipeline = name, "a stored pipeline can't be opened");
                 self.record_failure(name, problems);
@@ -313,7 +313,8 @@ impl Pipelines {
             return;
         }
         match self.open_stored(name) {
-            Ok(_) => log(format_args!("pipeline `{name}`: it is open, because the error has passed")),
+            Ok(Some(_)) => log(format_args!("pipeline `{name}`: it is open, because the error has passed")),
+            Ok(None) => {}
             Err(problems) => self.record_failure(name, problems),
         }
     }

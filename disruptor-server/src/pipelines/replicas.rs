@@ -40,8 +40,15 @@ pub(crate) trait Replicated: Send + Sync {
         original: Option<&Original>,
         limit: Duration,
     ) -> Result<Arc<Hosted>, Refusal>;
-    /// Keeps trying to replicate a restored pipeline that is still local.
-    fn queue_restore(&self, definition: Definition);
+    /// Whether this server has a replica that was a local pipeline, and that the cluster doesn't list yet.
+    fn is_converting(&self, name: &str) -> bool;
+    /// Fails unless the cluster can take a restored pipeline. The caller holds the change lock.
+    fn check_restore(&self, definition: &Definition) -> Result<(), Refusal>;
+    /// Converts a restored pipeline that is open as a local one. The caller holds the change lock.
+    fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal>;
+    /// Waits until the other servers act on a change, and the pipeline has a leader. The caller must not hold
+    /// the change lock.
+    fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal>;
     /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
     fn delete(&self, name: &str) -> Result<bool, Refusal>;
 }

@@ -1,44 +1,38 @@
 //! Adds pipelines that were restored from a backup.
 //!
-//! A crash at any step leaves either no pipeline or a whole one:
+//! A failure or a crash at any step leaves either no pipeline or a whole one:
 //!
 //! 1. The backup is unpacked in [`UNPACKING_DIRECTORY`], which the next start empties.
-//! 2. If the pipeline is to be replicated, the directory gets the file [`REPLICATED_DEFINITION`].
+//! 2. If the pipeline is to be replicated, the directory gets a [`restore_mark`].
 //! 3. One rename makes the directory a local pipeline. It never replaces another.
-//! 4. The cluster converts the pipeline, and the file is removed. While the file exists, the cluster keeps
-//!    trying, also after a restart.
+//! 4. The cluster converts a marked pipeline to a replicated one, and removes the mark.
+//!
+//! Steps 3 and 4 run under one hold of the change lock. Whoever else finds a local pipeline with a mark undoes
+//! its restore. Finishing it later would be a guess, because the name may have been used meanwhile.
 //!
 //! An *instance* is the id that distinguishes a pipeline from earlier and later ones with the same name. The
 //! restored pipeline lacks the events after the backup, and gives their sequences to other events. So it is
 //! another instance, and [`RESTORED_NOTE`] says up to which sequence it agrees with each earlier one. A
 //! reader that resumes beyond that sequence can then be told that its events are gone.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use disruptor_api::{Definition, Problem};
+use disruptor_cluster::replication::move_aside;
+use disruptor_engine::replica::fence_off;
 use disruptor_engine::{Sequence, files};
 
 use super::replicas::is_replica;
-use super::{Hosted, Instance, Pipelines, Refusal};
-use crate::pipeline::{Pipeline, as_local, file_failed, remove_directory};
-use crate::stages::to_stored;
+use super::{Hosted, Instance, Pipelines, Refusal, Replicated};
+use crate::pipeline::{Pipeline, as_local, file_failed, remove_directory, restore_mark};
+use crate::util::log;
 
 /// The directory in the data directory that holds pipelines while they are being restored.
 pub(crate) const UNPACKING_DIRECTORY: &str = ".restoring";
 
 /// The name of the note that records from which pipelines a pipeline was restored.
 pub(crate) const RESTORED_NOTE: &str = "restored";
-
-/// A file in a restored pipeline's directory. It holds the definition with replication, and exists until the
-/// pipeline is converted from local to replicated.
-const REPLICATED_DEFINITION: &str = "replicate.json";
-
-/// How long the stages have to finish their current event before a restored pipeline becomes replicated.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How many earlier pipelines a restored pipeline remembers.
 const MAX_ORIGINS: usize = 100;
@@ -95,65 +89,40 @@ impl Hosted {
     }
 }
 
-/// Searches the data directory for restored pipelines that were to be replicated, and may still be local.
-/// Returns their definitions, and whether the search was free of read errors.
-pub(crate) fn unfinished_restores(data: &Path) -> UnfinishedRestores {
-    let mut found = UnfinishedRestores::default();
-    let Ok(entries) = fs::read_dir(data) else { return found };
-    found.is_complete = true;
-    for entry in entries {
-        match entry.and_then(|entry| read_replicated_definition(&entry)) {
-            Ok(Some(definition)) => found.definitions.push(definition),
-            Ok(None) => {}
-            Err(_) => found.is_complete = false,
-        }
-    }
-    found
-}
-
-#[derive(Default)]
-pub(crate) struct UnfinishedRestores {
-    pub(crate) definitions: Vec<Definition>,
-    /// False if a read error may have hidden one.
-    pub(crate) is_complete: bool,
-}
-
-/// Reads the file [`REPLICATED_DEFINITION`] in an entry of the data directory. Returns `None` if the file is
-/// missing or unusable, or defines another pipeline.
-///
-/// An error makes the cluster repeat its search later. So this fails only for a read error that might be
-/// temporary, and treats a damaged or forbidden file like a missing one.
-fn read_replicated_definition(entry: &fs::DirEntry) -> io::Result<Option<Definition>> {
-    use io::ErrorKind::{InvalidData, NotADirectory, NotFound, PermissionDenied};
-    let text = match files::read_sealed(&entry.path().join(REPLICATED_DEFINITION)) {
-        Ok(text) => text,
-        Err(error) if matches!(error.kind(), NotFound | NotADirectory | InvalidData | PermissionDenied) => {
-            return Ok(None);
-        }
-        Err(error) => return Err(error),
-    };
-    let Ok(definition) = serde_json::from_slice::<Definition>(&text) else { return Ok(None) };
-    let is_for_this_pipeline = entry.file_name() == *definition.name;
-    Ok(is_for_this_pipeline.then_some(definition))
-}
-
-/// Stores the replicated definition in a restored directory, so that the server keeps trying to replicate the
-/// pipeline even after a restart.
-fn write_replicated_definition(restored: &Path, definition: &Definition) -> Result<(), Refusal> {
-    let path = restored.join(REPLICATED_DEFINITION);
-    // The definition contains secrets.
-    let owner_only_mode = 0o600;
-    let write = || {
-        let with_checksum = files::seal(to_stored(definition)?.as_bytes());
-        files::replace_with_mode(&path, &with_checksum, owner_only_mode)
-    };
-    write()
-        .map_err(|error| Refusal::Failed(Problem::new(format!("cannot write {}: {error}", path.display()))))
-}
-
 fn already_exists(name: &str) -> Refusal {
     let text = format!("the pipeline `{name}` exists, and a restore never replaces a pipeline");
     Refusal::Conflict(Problem::new(text).help("delete the pipeline first, or restore to another server"))
+}
+
+/// Whether the directory has a pipeline, and not just some files, or what an unfinished restore has left.
+pub(crate) fn has_pipeline(directory: &Path) -> bool {
+    is_replica(directory) || Pipeline::exists(directory) && !is_unfinished_restore(directory)
+}
+
+/// Whether the directory has a local pipeline with a [`restore_mark`]. After a read error, assumes so.
+pub(crate) fn is_unfinished_restore(directory: &Path) -> bool {
+    !is_replica(directory) && restore_mark::exists(directory).unwrap_or(true)
+}
+
+/// Fails if the data directory has an entry with this name.
+fn check_no_entry(data: &Path, name: &str) -> Result<(), Refusal> {
+    let directory = data.join(name);
+    // Unlike `exists`, `symlink_metadata` also finds a dangling link.
+    if directory.symlink_metadata().is_err() {
+        return Ok(());
+    }
+    if has_pipeline(&directory) {
+        return Err(already_exists(name));
+    }
+    // This is no `Conflict`, because clients take that to mean that the pipeline exists.
+    let text = format!("the data directory already has an entry named `{name}`, which is no usable pipeline");
+    Err(Refusal::Wrong(vec![Problem::new(text).help("move that entry away")]))
+}
+
+/// Returns the error for a restored pipeline that exists, although the cluster may not list it yet.
+fn not_replicated_yet(name: &str, refusal: Refusal) -> Refusal {
+    let text = format!("`{name}` was restored, but isn't replicated yet: {}", refusal.into_text());
+    Refusal::Failed(Problem::new(text).help("fix the cause; the server keeps trying"))
 }
 
 /// Renames a completely restored directory to `name` in the data directory, which makes it a pipeline. Fails
@@ -165,12 +134,9 @@ pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Resul
         restored.starts_with(data.join(UNPACKING_DIRECTORY)),
         "a backup is unpacked in the data directory"
     );
+    // Check first, because a rename would replace an empty directory.
+    check_no_entry(data, name)?;
     let directory = data.join(name);
-    // Check first, because a rename would replace an empty directory. Unlike `exists`, `symlink_metadata`
-    // also finds a dangling link.
-    if directory.symlink_metadata().is_ok() {
-        return Err(already_exists(name));
-    }
     files::rename(restored, &directory).map_err(|error| {
         Refusal::Failed(file_failed(&format!("cannot create {}", directory.display()), &error))
     })
@@ -178,25 +144,14 @@ pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Resul
 
 impl Pipelines {
     /// Checks that a pipeline with this definition can be restored. With `stays_local`, even a replicated
-    /// one is restored as a local pipeline.
+    /// one is restored as a local pipeline. The caller holds the change lock.
     pub(crate) fn check_restore(&self, definition: &Definition, stays_local: bool) -> Result<(), Refusal> {
+        self.assert_changes_locked();
         let name = &definition.name;
-        let kinds = self.kinds();
+        self.check_name_is_unused(name)?;
+        let will_replicate = definition.is_replicated() && !stays_local;
         let cluster = self.cluster();
-        if let Some(host) = kinds.services.owner_of(name) {
-            let text = format!("this server runs the service `{}`, which is using `{name}`", host.name);
-            let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
-            return Err(Refusal::Conflict(Problem::new(text).help(help)));
-        }
-        // The name is taken by an open pipeline, by one that has failed to open, or by a replica on this
-        // server.
-        if self.get(name).is_some()
-            || self.failure(name).is_some()
-            || cluster.as_ref().is_some_and(|cluster| cluster.has_replica(name))
-        {
-            return Err(already_exists(name));
-        }
-        if definition.is_replicated() && !stays_local && cluster.is_none() {
+        if will_replicate && cluster.is_none() {
             let text = format!("`{name}` is replicated, but this server isn't part of a cluster");
             let help = "restore into a cluster, or restore a local pipeline with `disruptor restore --local`";
             return Err(Refusal::Wrong(vec![Problem::new(text).help(help)]));
@@ -205,20 +160,40 @@ impl Pipelines {
         self.open_pipelines_for_cycle_check(definition);
         // Validate the definition without its replication, because every restored pipeline is first opened as
         // a local one.
-        Pipeline::validate(&as_local(definition), &kinds)?;
+        Pipeline::validate(&as_local(definition), &self.kinds())?;
         self.capacity.check_room_for_pipeline(definition).map_err(Refusal::NoRoom)?;
         // Use the name in a path only after the validation, which rejects names that would escape the
         // directory.
-        let directory = self.directory.join(name);
-        if Pipeline::exists(&directory) || is_replica(&directory) {
+        check_no_entry(&self.directory, name)?;
+        match cluster {
+            Some(cluster) if will_replicate => cluster.check_restore(definition),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if a service or a pipeline of this server has the name. Clients may skip the pipeline after a
+    /// `Conflict`, so a pipeline whose restore or conversion hasn't finished gives `Later` instead.
+    fn check_name_is_unused(&self, name: &str) -> Result<(), Refusal> {
+        if let Some(host) = self.kinds().services.owner_of(name) {
+            let text = format!("this server runs the service `{}`, which is using `{name}`", host.name);
+            let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
+            return Err(Refusal::Conflict(Problem::new(text).help(help)));
+        }
+        if let Some(cluster) = self.cluster().filter(|cluster| cluster.has_replica(name)) {
+            if cluster.is_converting(name) {
+                let text = format!("this server has `{name}`, but is still adding it to the cluster");
+                return Err(Refusal::Later(Problem::new(text).help("try again")));
+            }
             return Err(already_exists(name));
         }
-        if directory.symlink_metadata().is_ok() {
-            // This is no `Conflict`, because clients take that to mean that the pipeline exists.
-            let text = format!("the data directory already has an entry named `{name}`");
-            return Err(Refusal::Wrong(vec![Problem::new(text).help("move that entry away")]));
+        if self.get(name).is_none() && self.failure(name).is_none() {
+            return Ok(());
         }
-        Ok(())
+        if is_unfinished_restore(&self.directory.join(name)) {
+            let text = format!("an earlier restore of `{name}` has failed, and isn't undone yet");
+            return Err(Refusal::Later(Problem::new(text).help("try again, or delete the pipeline")));
+        }
+        Err(already_exists(name))
     }
 
     /// Makes a restored directory a pipeline of this server. With `stays_local`, the pipeline stays local
@@ -226,32 +201,68 @@ impl Pipelines {
     pub(crate) fn adopt_restored(
         &self,
         restored: &Path,
-        definition: Definition,
+        definition: &Definition,
+        backup_end: Sequence,
         stays_local: bool,
     ) -> Result<Arc<Hosted>, Refusal> {
-        let name = definition.name.clone();
+        let name = &definition.name;
         let one_at_a_time = self.lock_changes();
-        self.check_restore(&definition, stays_local)?;
+        self.check_restore(definition, stays_local)?;
         let cluster = if definition.is_replicated() && !stays_local { self.cluster() } else { None };
-        let Some(cluster) = cluster else {
-            tracing::debug!(pipeline = name, will_replicate = false, "adopting a restored pipeline");
-            return self.open_restored(restored, &name);
-        };
+        tracing::debug!(pipeline = name, will_replicate = cluster.is_some(), "adopting a restored pipeline");
+        let Some(cluster) = cluster else { return self.open_restored(restored, name) };
 
-        // A replicated pipeline is opened as a local one first, and then converted.
-        write_replicated_definition(restored, &definition)?;
-        tracing::debug!(pipeline = name, will_replicate = true, "adopting a restored pipeline");
-        let opened = self.open_restored(restored, &name);
-        // Unlock, because the conversion takes this lock itself.
+        restore_mark::write(restored, backup_end)
+            .map_err(|error| Refusal::cannot_write_to(restored, &error))?;
+        // The conversion reopens the stream, so no handle may remain.
+        drop(self.open_restored(restored, name)?);
+        self.replicate_or_undo(&*cluster, definition)?;
         drop(one_at_a_time);
-        let replicated = opened.and_then(|local| self.replicate_restored(local, &definition));
-        match &replicated {
-            Ok(_) => self.mark_restore_finished(&name),
-            // Let the cluster keep trying to convert the pipeline, also after a restart. If `open_restored`
-            // has failed and left no pipeline, the cluster notices that, and drops the queued restore.
-            Err(_) => cluster.queue_restore(definition),
+        cluster.complete_change(name).map_err(|refusal| not_replicated_yet(name, refusal))
+    }
+
+    /// Converts a restored pipeline to a replicated one. If it stays local, this undoes the restore.
+    fn replicate_or_undo(&self, cluster: &dyn Replicated, definition: &Definition) -> Result<(), Refusal> {
+        let name = &definition.name;
+        let Err(refusal) = cluster.replicate_restored(definition) else { return Ok(()) };
+        if cluster.has_replica(name) {
+            // The list may have the pipeline already. The cluster finishes the conversion by itself.
+            return Err(not_replicated_yet(name, refusal));
         }
-        replicated
+        // If the pipeline isn't open, or can't be removed, it has a failure. The next opening tries again.
+        if let Some(local) = self.remove_from_open(name) {
+            local.deletion.begin();
+            local.drop_publishers();
+            if let Err(problem) = self.undo_restore(&local.pipeline) {
+                self.record_failure(name, vec![problem]);
+            }
+        }
+        Err(refusal)
+    }
+
+    /// Closes a local pipeline whose restore hasn't finished, and frees its name. Its files are removed if
+    /// the backup has all its events, and are moved aside otherwise.
+    pub(super) fn undo_restore(&self, pipeline: &Pipeline) -> Result<(), Problem> {
+        let name = &pipeline.spec().name;
+        let directory = pipeline.directory();
+        pipeline.close();
+        if restore_mark::read_backup_end(directory) == Some(pipeline.stream().committed()) {
+            remove_directory(directory)?;
+            log(format_args!("pipeline `{name}`: its restore hasn't finished, and is undone; repeat it"));
+        } else {
+            // It has taken events as a replica, before its conversion failed, or under an earlier release.
+            fence_off(&self.stream_directory(name));
+            let moved = move_aside(directory).map_err(|error| {
+                file_failed(&format!("cannot move {} aside", directory.display()), &error)
+            })?;
+            log(format_args!(
+                "pipeline `{name}`: moved it to {}, because its restore hasn't finished, but it may have \
+                 newer events than the backup",
+                moved.display()
+            ));
+        }
+        self.forget(name);
+        Ok(())
     }
 
     /// Moves a restored directory into place, and opens its pipeline. If that fails, the pipeline is removed.
@@ -267,10 +278,13 @@ impl Pipelines {
             }
             return Err(refusal);
         }
-        self.open_stored(name).map_err(|problems| {
-            self.discard_restored(name, problems.clone());
-            problems.into()
-        })
+        match self.open_local(name) {
+            Ok(pipeline) => Ok(self.insert(name, pipeline, Instance::of_local(&self.directory.join(name)))),
+            Err(problems) => {
+                self.discard_restored(name, problems.clone());
+                Err(problems.into())
+            }
+        }
     }
 
     /// Removes a restored pipeline from the data directory, because `problems` make it unusable. If the
@@ -287,34 +301,5 @@ impl Pipelines {
             // that exist. So make the problems visible to the operator.
             self.record_failure(name, problems);
         }
-    }
-
-    /// Converts a restored pipeline, which is open as `local`, to a replicated one.
-    fn replicate_restored(
-        &self,
-        local: Arc<Hosted>,
-        definition: &Definition,
-    ) -> Result<Arc<Hosted>, Refusal> {
-        // The conversion reopens the stream, so no handle may remain.
-        drop(local);
-        let expected_original = None;
-        // Changing a local pipeline to a replicated definition converts it.
-        self.change(definition.clone(), expected_original, STOP_TIMEOUT).map_err(|refusal| {
-            let name = &definition.name;
-            let text = format!("`{name}` was restored, but isn't replicated yet: {}", refusal.into_text());
-            Refusal::Failed(Problem::new(text).help("fix the cause; the server keeps trying"))
-        })
-    }
-
-    /// Whether this pipeline was restored, and still waits to be replicated. After a read error, assumes so.
-    pub(crate) fn is_restoring(&self, name: &str) -> bool {
-        self.directory.join(name).join(REPLICATED_DEFINITION).try_exists().unwrap_or(true)
-    }
-
-    /// Removes the file that marks a restored pipeline as waiting to be replicated.
-    pub(crate) fn mark_restore_finished(&self, name: &str) {
-        // Ignore an error. If the file stays, the next start looks at the pipeline again, and finds nothing
-        // left to do.
-        let _ = fs::remove_file(self.directory.join(name).join(REPLICATED_DEFINITION));
     }
 }

@@ -2,47 +2,109 @@
 //! for the change gets its response. Each server also watches the list, so one that doesn't respond now acts
 //! on the change when it returns.
 //!
-//! A request is [`wire::ANNOUNCE`] and the pipeline's name, and the response is empty.
+//! A request is [`wire::ANNOUNCE`] and the pipeline's name. The response is empty, or [`NOT_APPLIED`].
+//!
+//! A server applies a change under its change lock (`lock_changes`), which another change may hold for long.
+//! But it stops a deleted replica without that lock, because the events that it takes would be erased.
 
+use std::collections::BTreeSet;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, wire};
+use crate::cluster::{Cluster, POLL_INTERVAL, wire};
+use crate::pipelines::Refusal;
+use crate::util::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a server that has stopped a deleted replica waits for its change lock, before it responds anyway.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The response of a server that has failed to act on the change.
+const NOT_APPLIED: [u8; 1] = [wire::ANNOUNCE];
+
+/// The responses to an announcement.
+pub(super) struct Announced {
+    /// The servers that have acted on the change, including this one. `None` if no server was asked.
+    confirmed: Option<BTreeSet<String>>,
+}
+
+impl Announced {
+    /// Whether this server may not have acted on the change yet.
+    pub(super) fn lacks(&self, node: &str) -> bool {
+        self.confirmed.as_ref().is_some_and(|confirmed| !confirmed.contains(node))
+    }
+}
+
 impl Cluster {
     /// Tells all connected servers that a pipeline's entry has changed, and waits for their responses. The
-    /// caller must not hold the change lock (`lock_changes`). A server takes that lock to respond, so two
-    /// servers that announce changes to each other would wait for each other.
-    pub(super) fn announce(&self, name: &str) {
+    /// caller must not hold the change lock. A server takes that lock to respond, so two servers that
+    /// announce changes to each other would wait for each other.
+    pub(super) fn announce(&self, name: &str) -> Announced {
         // On NATS, a paused server looks like a busy one, so every announcement would wait for it. Announce
         // nothing on NATS: the servers act on the change when they see it in the list.
         if !self.is_raft() {
-            return;
+            return Announced { confirmed: None };
         }
-        let backend = self.backend();
-        let request = [&[wire::ANNOUNCE], name.as_bytes()].concat();
+        let mut confirmed = BTreeSet::from([self.node().to_owned()]);
         thread::scope(|scope| {
-            for peer in backend.connected_nodes() {
-                let backend = &backend;
-                let request = request.clone();
-                let tell = move || drop(backend.request(&peer, request, TIMEOUT));
-                // If the thread can't be started, the peer acts a moment later, when it sees the change in
-                // the list.
-                let _ = thread::Builder::new().name("announce".to_owned()).spawn_scoped(scope, tell);
+            let mut askers = Vec::new();
+            for peer in self.backend().connected_nodes() {
+                let ask = move || self.announce_to(&peer, name).then_some(peer);
+                // If the thread can't be started, the peer counts as silent.
+                askers.extend(thread::Builder::new().name("announce".to_owned()).spawn_scoped(scope, ask));
+            }
+            for asker in askers {
+                confirmed.extend(asker.join().expect("a request doesn't panic"));
             }
         });
+        Announced { confirmed: Some(confirmed) }
+    }
+
+    /// Returns whether the peer has acted on the change. A release that doesn't know announcements responds
+    /// with an error. That counts as a yes, so that changes keep working during an upgrade.
+    fn announce_to(&self, peer: &str, name: &str) -> bool {
+        let request = [&[wire::ANNOUNCE], name.as_bytes()].concat();
+        let response = self.backend().request(peer, request, TIMEOUT);
+        matches!(response, Ok(Some(response)) if response != NOT_APPLIED)
     }
 
     /// Makes this server match the list's entry for the pipeline that another server has announced. Returns
-    /// the empty response.
+    /// the response.
     pub(in crate::cluster) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
-        if let Ok(name) = str::from_utf8(name) {
-            let _one_at_a_time = self.pipelines.lock_changes();
-            // If this fails, the periodic reconciliation with the list tries again, and reports the error.
-            let _ = self.reconcile_entry(name);
+        let Ok(name) = str::from_utf8(name) else { return NOT_APPLIED.to_vec() };
+        match self.apply_announced(name) {
+            Ok(()) => Vec::new(),
+            // The next round of reconciliation tries again, and reports the error.
+            Err(_) => NOT_APPLIED.to_vec(),
         }
-        Vec::new()
+    }
+
+    fn apply_announced(&self, name: &str) -> Result<(), Refusal> {
+        if let Some(_one_at_a_time) = self.pipelines.try_lock_changes() {
+            return self.reconcile_entry(name).map(drop);
+        }
+        // This adds the list's tombstones to this server's.
+        self.read_list(Some(name))?;
+        let deleted_id = self.id_of(name).filter(|&id| lock(&self.tombstones).has(name, id));
+        if let Some(id) = deleted_id {
+            return self.stop_and_try_to_remove(name, id);
+        }
+        let _one_at_a_time = self.pipelines.lock_changes();
+        self.reconcile_entry(name).map(drop)
+    }
+
+    /// Stops the replica of a deleted pipeline at once. It is removed too if the change lock is free soon,
+    /// and otherwise by a later round.
+    fn stop_and_try_to_remove(&self, name: &str, id: u64) -> Result<(), Refusal> {
+        self.stop_deleted(name, id)?;
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
+        while Instant::now() < deadline {
+            if let Some(_one_at_a_time) = self.pipelines.try_lock_changes() {
+                return self.reconcile_entry(name).map(drop);
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
     }
 }

@@ -18,16 +18,38 @@ use disruptor_cluster::replication::Role;
 use disruptor_cluster::{Listing, Slot};
 use disruptor_engine::{Reader, Sequence, Stream};
 
+use super::bootstrap::Creator;
 use crate::cluster::disk::{Record, remove_replication_files};
+use crate::cluster::listing::text_for_list;
 use crate::cluster::service::{forget_origin, remove_progress_notes};
 use crate::cluster::{Cluster, Replica, one_line};
 use crate::inputs::copy_positions_to_notes;
-use crate::pipeline::{read_definition, replace_definition};
+use crate::pipeline::{Pipeline, read_definition, replace_definition};
 use crate::pipelines::{Hosted, Refusal};
 use crate::services::{is_log, outputs_name};
 use crate::util::lock;
 
 impl Cluster {
+    /// Fails if a restore would start a second history under this name, or couldn't replicate its pipeline
+    /// now. The caller holds the change lock.
+    pub(in crate::cluster) fn check_restore(&self, definition: &Definition) -> Result<(), Refusal> {
+        Pipeline::validate(definition, &self.pipelines.kinds())?;
+        self.unused_slot(&definition.name)?;
+        match self.ensure_no_peer_has_data(definition, Creator::Operator) {
+            // After a `Conflict`, a client may skip the pipeline, although the cluster doesn't have it.
+            Err(Refusal::Conflict(problem)) => Err(Refusal::Wrong(vec![problem])),
+            other => other,
+        }
+    }
+
+    /// Converts a restored pipeline, which is open as a local one. The caller holds the change lock.
+    pub(in crate::cluster) fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
+        // No stage has started yet, so there is none to wait for.
+        let stop_limit = Duration::ZERO;
+        self.convert(&definition.name, &text_for_list(definition)?, stop_limit)?;
+        self.reconcile_entry(&definition.name).map(drop)
+    }
+
     /// Converts a local pipeline to a replicated pipeline, keeping its events. `text` is the new definition
     /// as the list stores it, and `limit` is how long the stages may take to stop.
     ///

@@ -6,8 +6,8 @@
 //! | `reconcile` | reads the list, and takes those steps; start reading here |
 //! | `rounds` | repeats that, and reports what fails |
 //! | `requests` | creates, changes and deletes pipelines |
-//! | `wanted` | declares the pipelines of the configuration, and finishes restores |
-//! | `convert` | makes a local pipeline a replicated one |
+//! | `wanted` | declares the pipelines of the configuration |
+//! | `convert` | makes a local or a restored pipeline a replicated one |
 //! | `bootstrap` | whether this server may create a pipeline that the list lacks |
 //! | `announce` | makes the other servers act on a change before it is answered |
 

@@ -36,7 +36,8 @@ use crate::cluster::disk::Record;
 use crate::cluster::listing::definition_of;
 use crate::cluster::warnings::{Warning, foreign};
 use crate::cluster::{Cluster, INTERVAL, Replica, one_line};
-use crate::pipelines::Refusal;
+use crate::pipeline::restore_mark;
+use crate::pipelines::{Refusal, is_unfinished_restore};
 use crate::util::{lock, log};
 
 /// How many times an entry is reread while other servers keep changing it.
@@ -244,7 +245,7 @@ impl Cluster {
     ///
     /// A deletion overrides everything else, so this also makes the list and this server agree on the
     /// tombstones, which record the deleted pipelines.
-    fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
+    pub(super) fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
         // Clone this server's tombstones before reading the list. In the other order, a deletion between the
         // two steps would look like a tombstone that the list has lost.
         let own = lock(&self.tombstones).all.clone();
@@ -335,6 +336,9 @@ impl Cluster {
         }
         let previous = self.replica_record(name).unwrap_or_else(|| Record::new(listing.clone()));
         // The list has the pipeline, so any conversion from a local pipeline is complete.
+        if previous.is_converting {
+            restore_mark::remove(&self.pipelines.directory().join(name));
+        }
         let record = Record { listing, seen_micros: written_micros, is_converting: false, ..previous };
         self.run_replica(name, record)
     }
@@ -381,12 +385,14 @@ impl Cluster {
             // The pipeline with this name is a replica, so there is no local one.
             return;
         }
-        if let Some(local) = self.pipelines.get(name).filter(|it| !it.pipeline.spec().is_replicated()) {
-            let reason =
-                "it is local, and the cluster has another pipeline with this name; delete one of them";
-            let refusal = if is_listed { Some(reason.to_owned()) } else { None };
-            Mirror::new(local.pipeline.stream()).refuse_events(refusal);
+        let Some(local) = self.pipelines.get(name) else { return };
+        // A pipeline that is being restored refuses events for a reason of its own.
+        if local.pipeline.spec().is_replicated() || is_unfinished_restore(local.pipeline.directory()) {
+            return;
         }
+        let reason = "it is local, and the cluster has another pipeline with this name; delete one of them";
+        let refusal = if is_listed { Some(reason.to_owned()) } else { None };
+        Mirror::new(local.pipeline.stream()).refuse_events(refusal);
     }
 
     /// Whether [`Step::Follow`] would change nothing: the replica is running, and its record already has both

@@ -14,6 +14,7 @@ use disruptor_cluster::membership::State;
 use disruptor_cluster::replication::Status;
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
+use super::announce::Announced;
 use super::bootstrap::Creator;
 use crate::cluster::listing::{definition_of, text_for_list};
 use crate::cluster::{Cluster, POLL_INTERVAL, one_line};
@@ -168,8 +169,23 @@ impl Cluster {
         }
         self.reconcile_entry(name)?;
         drop(one_at_a_time);
-        self.announce(name);
-        self.wait_for_leader(name)
+        self.complete_change(name)
+    }
+
+    /// Makes the other servers act on a change, and waits for the pipeline's leader. The caller must not hold
+    /// the change lock.
+    pub(in crate::cluster) fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
+        let announced = self.announce(name);
+        let hosted = self.wait_for_leader(name)?;
+        // The leader runs the stages, so the change has no effect until the leader has acted on it.
+        if let Some(leader) = self.other_leader(name).filter(|leader| announced.lacks(leader)) {
+            let text =
+                format!("the pipeline has this definition, but its leader `{leader}` may not use it yet");
+            return Err(Refusal::Later(
+                Problem::new(text).help("retry the request to check whether it does"),
+            ));
+        }
+        Ok(hosted)
     }
 
     /// Writes the definition `text` to the pipeline's entry. The caller holds the change lock.
@@ -218,9 +234,10 @@ impl Cluster {
             self.reconcile_entry(name)?;
             return Err(Refusal::Later(Problem::new("the pipeline has just been recreated")));
         }
+        let voters = self.details(name).map(|details| details.voters).unwrap_or_default();
         self.delete_by_id(name, own.listing.id)?;
         drop(one_at_a_time);
-        self.announce(name);
+        ensure_no_majority_remains(&voters, &self.announce(name))?;
         Ok(true)
     }
 
@@ -289,6 +306,18 @@ impl Cluster {
             thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+/// Fails if the voters of a deleted pipeline that haven't confirmed the deletion could still commit events.
+fn ensure_no_majority_remains(voters: &[String], announced: &Announced) -> Result<(), Refusal> {
+    let silent: Vec<&str> = voters.iter().map(String::as_str).filter(|it| announced.lacks(it)).collect();
+    if silent.len() <= voters.len() / 2 {
+        return Ok(());
+    }
+    let names = silent.join("`, `");
+    let text =
+        format!("the pipeline is deleted, but `{names}` may still accept its events, and then erase them");
+    Err(Refusal::Failed(Problem::new(text).help("check that those servers are down, or no longer list it")))
 }
 
 /// Returns the refusal for a name that is missing from the list, while the server `holder` has its replica.

@@ -11,8 +11,8 @@ use crate::pipelines::Refusal;
 use crate::util::{lock, log};
 
 impl Cluster {
-    /// Runs one round: reconciles this server with the list, declares the configured and the restored
-    /// pipelines, and waits for the next round.
+    /// Runs one round: reconciles this server with the list, declares the configured pipelines, and waits for
+    /// the next round.
     ///
     /// Before `join_deadline`, a starting server declares pipelines only if it has heard from another server.
     pub(in crate::cluster) fn run_round(&self, join_deadline: Instant) {
@@ -21,8 +21,7 @@ impl Cluster {
         self.look_for_warnings(is_reconciled);
         if self.may_declare(join_deadline, is_reconciled) {
             let declared = self.declare_pending();
-            let restored = self.finish_restores();
-            result = result.and(declared).and(restored);
+            result = result.and(declared);
         }
         self.report_round(result);
         self.wait_for_next_round();

@@ -1,5 +1,4 @@
-//! Adds two kinds of pipelines to the cluster's list in the background: those of the server's configuration,
-//! and those whose restore hasn't finished. No client is waiting for either kind.
+//! Adds the pipelines of the server's configuration to the cluster's list, in the background.
 //!
 //! The *list* is the cluster's shared list of replicated pipelines, and to *declare* a pipeline is to add it
 //! there. A pipeline is *pending* until it has been dealt with. A thread works in *rounds*. Each round tries
@@ -14,7 +13,7 @@ use super::bootstrap::Creator;
 use crate::cluster::listing::text_for_list;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
 use crate::cluster::{Cluster, one_line};
-use crate::pipelines::{Hosted, Refusal, unfinished_restores};
+use crate::pipelines::{Hosted, Refusal};
 use crate::util::{lock, log};
 
 /// What kind of local pipeline has the name of a configured pipeline. A *local* pipeline has no replicas.
@@ -102,61 +101,8 @@ impl Cluster {
         replicated.consistency = configured.consistency;
         // The conversion closes and replaces the local pipeline, so don't keep it alive here.
         drop(local);
-        self.replicate_as(&replicated)
-    }
-
-    /// Makes a local pipeline a replicated one with this definition, whichever definition it has now.
-    fn replicate_as(&self, definition: &Definition) -> Result<(), Refusal> {
-        self.change(definition, None, HANDOVER_TIMEOUT).map(drop)
-    }
-
-    /// Finishes the restores from a backup that have failed or were interrupted before their pipeline was
-    /// replicated. Tries all of them, and returns the first error.
-    pub(super) fn finish_restores(&self) -> Result<(), Refusal> {
-        self.queue_overlooked_restores();
-        let pending = lock(&self.state).pending_restores.clone();
-        let mut result = Ok(());
-        for definition in pending {
-            let replicated = self.replicate_restored(&definition);
-            result = result.and(replicated);
-        }
-        result
-    }
-
-    /// Converts a restored pipeline from local to replicated if necessary, and marks its restore as finished.
-    fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
-        let name = &definition.name;
-        // Having a replica isn't enough: while it `is_converting`, the list may not have the pipeline yet.
-        let is_converted = || self.replica_record(name).is_some_and(|record| !record.is_converting);
-        if self.pipelines.is_restoring(name) && !is_converted() {
-            tracing::debug!(pipeline = name, "continuing an unfinished restore");
-            match self.replicate_as(definition) {
-                // A conflict means that the cluster already has another pipeline with this name. Stop trying,
-                // and leave this one local. An alert tells the operator.
-                Ok(()) | Err(Refusal::Conflict(_)) => {}
-                Err(refusal) => return Err(postponed(name, refusal)),
-            }
-        }
-        self.pipelines.mark_restore_finished(name);
-        lock(&self.state).pending_restores.retain(|other| other.name != *name);
-        Ok(())
-    }
-
-    /// Searches the data directory for unfinished restores from a backup, and queues them. Does nothing if an
-    /// earlier search had no read errors, and so has found them all.
-    fn queue_overlooked_restores(&self) {
-        if lock(&self.state).has_found_all_restores {
-            return;
-        }
-        let found = unfinished_restores(self.pipelines.directory());
-        let mut state = lock(&self.state);
-        state.has_found_all_restores = found.is_complete;
-        for definition in found.definitions {
-            let is_queued = state.pending_restores.iter().any(|queued| queued.name == definition.name);
-            if !is_queued {
-                state.pending_restores.push(definition);
-            }
-        }
+        let expected_original = None;
+        self.change(&replicated, expected_original, HANDOVER_TIMEOUT).map(drop)
     }
 }
 

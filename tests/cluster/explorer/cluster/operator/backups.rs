@@ -169,6 +169,9 @@ impl Cluster {
         let line = restore_line(&backup, &streams, if is_stopped { "--stopped" } else { "" });
         self.insist(&line, async || self.command(server, &line).await).await;
         self.rewind_to(&backup, |log| log.kind == Kind::Stream);
+        for pipeline in &streams {
+            self.note(self.check_restore_is_done(server, pipeline).await);
+        }
         if is_stopped {
             self.note(self.check_stages_wait().await);
             for pipeline in &streams {
@@ -178,6 +181,14 @@ impl Cluster {
         }
         self.settle().await;
         Ok(())
+    }
+
+    /// After an exit code of 0, the pipeline must exist as in the backup, even if the command has skipped it.
+    async fn check_restore_is_done(&self, server: &Server, pipeline: &str) -> Checked {
+        let response = self.get(server, &format!("{API}/{pipeline}")).await;
+        ensure!(response.status != 404, FalseExit, "after a restore, {server} lacks {pipeline}");
+        let is_local = response.is_ok() && response.json()["definition"]["consistency"].is_null();
+        check!(!is_local || !self.is_replicated.get(), FalseExit, "after a restore, {pipeline} is local")
     }
 
     async fn check_stages_wait(&self) -> Checked {
