@@ -64,6 +64,22 @@ impl Pipeline {
         self.change_to(serde_json::to_vec(definition).map_err(Error::data)?)
     }
 
+    /// Reads the definition, and [changes](Self::change) it to what `edit` returns. Secrets that stay masked
+    /// keep their values.
+    ///
+    /// # Errors
+    /// Like [`change`](Self::change). The status is 412 if someone else has changed the definition meanwhile.
+    pub fn edit(&self, edit: impl FnOnce(Definition) -> Definition) -> Result<PipelineDetails, Error> {
+        let PipelineDetails { definition, revision, .. } = self.get()?;
+        let current = serde_json::from_value(definition);
+        let current = current.map_err(|error| self.client.http.wrong(error.to_string()))?;
+        let body = serde_json::to_vec(&edit(current)).map_err(Error::data)?;
+        // An older server reports no revision.
+        let revision = if revision.is_empty() { None } else { Some(revision) };
+        let call = self.call("PUT /api/v1/disruptor/{pipeline}").query(&[("revision", revision)]);
+        self.client.http.json(&call.body("text/plain", &body))
+    }
+
     /// Like [`change`](Self::change), but takes a definition in TOML, YAML or JSON.
     pub fn change_to(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
         self.client

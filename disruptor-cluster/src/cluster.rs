@@ -311,6 +311,14 @@ impl Cluster {
         self.require_raft("recover the cluster")?.plan_recovery(lost)
     }
 
+    /// Whether a majority follows a working leader of the stream on Raft, and no replica has another history.
+    /// This waits up to 2 s for an election.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_undisputed_leader(&self, name: &str, id: u64) -> bool {
+        matches!(&self.0, Backend::Raft(raft) if raft.has_undisputed_leader(&Key::new(name, id)))
+    }
+
     /// Removes a node that is lost for good from the voters, which makes the cluster smaller. Returns false
     /// if no voter has this name.
     ///

@@ -10,6 +10,7 @@ mod aliases;
 mod api;
 mod backup;
 mod check;
+mod edits;
 mod groups;
 mod ids;
 mod killed;

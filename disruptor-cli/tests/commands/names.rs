@@ -1,4 +1,4 @@
-//! One name has one history: deletions, edits and restores in a cluster whose servers are busy, or have
+//! One name has one history: deletions and restores in a cluster whose servers are busy, or have
 //! something else under that name.
 
 use std::fs::{self, File};
@@ -16,11 +16,11 @@ fn data(server: &Server) -> PathBuf {
     server.directory.path().join("data")
 }
 
-fn request(server: &Server, method: &str, path: &str, body: &str) -> Response {
+pub(crate) fn request(server: &Server, method: &str, path: &str, body: &str) -> Response {
     call(server.address(), &format!("{method} /api/v1/disruptor{path}"), &[JSON], body.as_bytes())
 }
 
-fn create_replicated(server: &Server, name: &str) {
+pub(crate) fn create_replicated(server: &Server, name: &str) {
     let definition = json!({"name": name, "consistency": "quorum"}).to_string();
     until("the pipeline to exist", || request(server, "POST", "", &definition).status < 300);
     retry(server, &["event", "publish", name, "1", "--id", "first"]);
@@ -37,7 +37,7 @@ fn back_up_and_delete(server: &Server) -> String {
 
 /// Calls `act` while each of these servers is in the middle of another change: the deletion of a local
 /// pipeline, which waits for a consumer's write.
-fn while_busy(servers: &[&Server], act: impl FnOnce()) {
+pub(crate) fn while_busy(servers: &[&Server], act: impl FnOnce()) {
     thread::scope(|scope| {
         let mut writes = Vec::new();
         for &server in servers {
@@ -64,22 +64,6 @@ fn busy_servers_take_no_event_for_a_deleted_pipeline() {
                 let published = request(server, "POST", "/trades/events", "2");
                 assert!(published.status >= 400, "{}", published.text());
             }
-        });
-    });
-}
-
-#[test]
-fn an_edit_succeeds_only_once_the_leader_uses_it() {
-    within("an edit with a busy leader", || {
-        let [a, b, _c] = start_cluster();
-        create_replicated(&a, "trades");
-        retry(&b, &["cluster", "promote", "trades"]);
-        let edited =
-            json!({"name": "trades", "consistency": "quorum", "stages": {"audit": {"filter": "true"}}});
-        while_busy(&[&b], || {
-            until("the edit to succeed", || request(&a, "PUT", "/trades", &edited.to_string()).status == 200);
-            let on_leader = request(&b, "GET", "/trades", "");
-            assert!(on_leader.text().contains("audit"), "{}", on_leader.text());
         });
     });
 }

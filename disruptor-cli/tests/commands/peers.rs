@@ -104,6 +104,40 @@ fn a_recovery_shows_its_plan_and_needs_every_survivor() {
 }
 
 #[test]
+fn a_recovery_waits_for_a_peer_that_only_the_flags_name() {
+    within("a recovery with an unknown peer", || {
+        let [mut a, mut b, mut c] = start_cluster();
+        for server in [&mut a, &mut b, &mut c] {
+            server.process.kill();
+        }
+        let path = c.directory.path().join("arguments");
+        let arguments = fs::read_to_string(&path).expect("the file exists");
+        fs::write(&path, format!("{arguments},n3=127.0.0.1:{}", free_port())).expect("written");
+        start_again(&mut c);
+        let error = c.fail(&["cluster", "recover", "--lost", "n0,n1", "--yes"], 3);
+        assert!(error.contains("`n3` doesn't respond"), "{error}");
+        retry(&c, &["cluster", "recover", "--lost", "n0,n1,n3", "--yes"]);
+    });
+}
+
+#[test]
+fn two_running_servers_with_one_name_raise_a_warning_and_prevent_a_recovery() {
+    within("a recovery with namesakes", || {
+        let [a, mut b, _c] = start_cluster();
+        let arguments = fs::read_to_string(a.directory.path().join("arguments")).expect("the file exists");
+        let first_peer = arguments.split([' ', ',']).find(|it| it.starts_with("n0=")).expect("it is listed");
+        let peers = format!("{first_peer},n2=127.0.0.1:{}", free_port());
+        let directory = tempfile::tempdir().expect("a directory");
+        let _namesake = serve(directory.path(), "127.0.0.1:0", &["--node", "n2", "--peers", &peers]);
+        let problem = "two running servers are named `n2`";
+        until("the warning", || status(&a)["warnings"].to_string().contains(problem));
+        b.process.kill();
+        let error = a.fail(&["cluster", "recover", "--lost", "n1", "--yes"], 3);
+        assert!(error.contains(problem), "{error}");
+    });
+}
+
+#[test]
 fn a_recovery_leaves_out_what_a_survivor_still_has_of_a_deleted_pipeline() {
     within("a recovery past a deletion", || {
         let [mut a, mut b, mut c, d, mut e] = start_cluster();
@@ -215,6 +249,8 @@ fn a_server_that_has_left_says_so_at_once_and_joins_only_by_a_restart() {
         let seed = json!({"seed": format!("127.0.0.1:{}", free_port())}).to_string();
         let joined = call(a.address(), "POST /api/v1/cluster/join", &[JSON], seed.as_bytes());
         assert!(joined.status == 503 && joined.text().contains("restart"), "{}", joined.text());
+        let recovered = call(a.address(), "POST /api/v1/cluster/recover", &[JSON], b"{}");
+        assert!(recovered.status == 503 && recovered.text().contains("has left"), "{}", recovered.text());
     });
 }
 

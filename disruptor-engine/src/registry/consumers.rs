@@ -5,7 +5,7 @@
 //! latest changes in a note of its own. A *hold* is a position that only keeps retention from removing
 //! events. A *save* is one write of an entry's saved state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,6 +45,8 @@ pub(crate) struct Consumers {
     pub(crate) findings: Arc<Findings>,
     /// Never held while waiting for the disk, because the thread of a server's Raft groups reads it.
     by_name: RwLock<ByName>,
+    /// The consumers that the option `order` names.
+    ordered: BTreeSet<String>,
     /// How often the removed consumers had been saved, plus one for each removal. Groups don't count.
     /// `note_version` and `mirrored_saves` add this, so that a removal never lowers them. It changes only
     /// under the write lock of `by_name`.
@@ -78,6 +80,7 @@ impl Consumers {
             memory,
             findings,
             by_name: RwLock::default(),
+            ordered: BTreeSet::new(),
             removed_saves: AtomicU64::new(0),
             changing: Mutex::default(),
             rolled_back: Mutex::default(),
@@ -86,8 +89,9 @@ impl Consumers {
         if let Some(order) = order {
             empty.open_ordered(order, &mut by_name)?;
         }
+        let ordered = by_name.keys().cloned().collect();
         empty.open_remaining(&mut by_name)?;
-        Ok(Self { by_name: RwLock::new(by_name), ..empty })
+        Ok(Self { by_name: RwLock::new(by_name), ordered, ..empty })
     }
 
     /// Opens the consumers that `order` names, each with its upstream consumers, and adds them to `by_name`.
@@ -276,6 +280,23 @@ impl Consumers {
             self.remove_files(&consumer.changes_name())?;
         }
         Ok(())
+    }
+
+    /// Like [`remove`](Self::remove), but a consumer that the option `order` names only loses its position,
+    /// outcomes and state. A new consumer with its name wouldn't be linked to its upstream and downstream ones.
+    pub(crate) fn remove_or_reset(&self, name: &str) -> Result<(), Error> {
+        if !self.ordered.contains(name) {
+            return self.remove(name);
+        }
+        let _changing = self.lock_changes();
+        let Some(consumer) = self.get(name) else { return Ok(()) };
+        if consumer.is_running() {
+            return Err(Error::Taken { name: name.to_owned() });
+        }
+        consumer.start_over(|| {
+            remove_directory(&consumer.directory)?;
+            self.open_named(name, Vec::new())
+        })
     }
 
     /// Removes a consumer's directory, and forgets the consumer if the directory is then gone.

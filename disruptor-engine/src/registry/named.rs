@@ -10,6 +10,7 @@
 //! | fence | It makes writes fail once the stream has been closed and then opened again |
 //! | findings | The stream's record of damaged files |
 
+use std::mem;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -118,6 +119,25 @@ impl Named {
             upstream,
             max_lag: Sequence::MAX.into(),
         })
+    }
+
+    /// Becomes a consumer that has never started. `recreate` replaces the consumer's files with new ones, and
+    /// opens those.
+    pub(super) fn start_over(&self, recreate: impl FnOnce() -> Result<Self, Error>) -> Result<(), Error> {
+        // Whoever reads or writes the consumer's files waits for one of these locks.
+        let mut position_file = lock(&self.position_file);
+        let _slots = lock(&self.slots);
+        let new = self.fence.guard(recreate)?;
+        mem::swap(&mut *position_file, &mut *lock(&new.position_file));
+        mem::swap(&mut *lock(&self.exceptions), &mut *lock(&new.exceptions));
+        *lock(&self.torn_at_open) = None;
+        self.advance(NOT_STARTED, Counts::default());
+        // Release: as in `store`.
+        self.stored_position.store(NOT_STARTED, Ordering::Release);
+        // Relaxed: these guard no other data.
+        self.state_end.store(NO_STATE, Ordering::Relaxed);
+        self.saves.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the sequence below which every event is handled, or `None` if the consumer has never started.

@@ -223,12 +223,13 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes a consumer that the leader has removed, unless it is reading this stream.
+    /// Removes a consumer that the leader has removed, unless it is reading this stream. A consumer in the
+    /// stream's [order](crate::Options::order) keeps its place there, but starts over.
     ///
     /// # Errors
     /// Returns an [`Error`] if its files can't be removed.
     pub fn remove_consumer(&self, name: &str) -> Result<(), Error> {
-        match group::with_group_unloaded(&self.core, name, || self.core.consumers.remove(name)) {
+        match group::with_group_unloaded(&self.core, name, || self.core.consumers.remove_or_reset(name)) {
             Ok(()) => {}
             // The consumer is reading this stream, so it stays.
             Err(Error::Taken { .. }) => return Ok(()),

@@ -412,3 +412,32 @@ fn a_replica_does_not_take_a_lost_note_for_one_that_was_never_saved() {
     assert!(matches!(stream.note("color"), Err(disruptor_engine::Error::Lost { .. })));
     assert_eq!(stream.note("size").expect("readable"), None);
 }
+
+#[test]
+fn a_removed_consumer_of_the_order_starts_over_and_still_follows_its_upstream() {
+    within("an ordered consumer is removed", || {
+        let directory = tempfile::tempdir().expect("a directory");
+        let stream = small().order("< first -> second >").open(directory.path()).expect("opened");
+        publish(&stream, 0..3);
+        for name in ["first", "second"] {
+            let mut consumer = stream.named(name, Start::First).expect("free");
+            take(&mut consumer, 3);
+            assert!(consumer.try_next().expect("readable").is_none());
+            consumer.save_snapshot(b"state").expect("saved");
+        }
+        stream.close();
+        let stream = small().order("< first -> second >").standby().open(directory.path()).expect("opened");
+        let replica = Replica::new(&stream).expect("created");
+        for name in ["first", "second"] {
+            replica.remove_consumer(name).expect("removed");
+            assert_eq!(replica.saved_up_to(name), None);
+        }
+
+        let mut second = stream.named("second", Start::First).expect("free");
+        assert!(second.try_next().expect("readable").is_none(), "`first` has handled nothing yet");
+        let mut first = stream.named("first", Start::First).expect("free");
+        assert_eq!(take(&mut first, 3), numbers(0..3));
+        assert!(first.try_next().expect("readable").is_none());
+        assert_eq!(take(&mut second, 3), numbers(0..3));
+    });
+}

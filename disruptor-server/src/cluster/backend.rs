@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use disruptor_api::Problem;
-use disruptor_cluster::membership::Member;
+use disruptor_cluster::membership::{Member, State};
 use disruptor_cluster::replication::{Role, stored_voters};
 use disruptor_cluster::{Cluster as Backend, Error, RaftSettings, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
@@ -198,16 +198,39 @@ impl Cluster {
             let spawn_halt = |name| scope.spawn(move || self.halt(name));
             // Collect the threads, so that all have started before the first is joined.
             let threads: Vec<_> = names.iter().map(String::as_str).map(spawn_halt).collect();
-            // A thread that has panicked gives no result.
-            threads.into_iter().filter_map(|thread| thread.join().ok()).collect()
+            threads.into_iter().map(|thread| thread.join().expect("a halt doesn't panic")).collect()
         });
         results.into_iter().collect()
+    }
+
+    /// Sends a request to all servers that are connected on Raft, at the same time. Returns the responses that
+    /// arrive within `timeout`, by the servers' names.
+    pub(super) fn ask_connected(&self, request: &[u8], timeout: Duration) -> BTreeMap<String, Vec<u8>> {
+        let backend = &self.backend();
+        thread::scope(|scope| {
+            let mut askers = Vec::new();
+            for peer in backend.connected_nodes() {
+                let ask = move || {
+                    let response = backend.request(&peer, request.to_vec(), timeout).ok().flatten()?;
+                    Some((peer, response))
+                };
+                // If the thread can't be started, the peer counts as silent.
+                askers.extend(thread::Builder::new().name("ask".to_owned()).spawn_scoped(scope, ask));
+            }
+            askers.into_iter().filter_map(|asker| asker.join().expect("a request doesn't panic")).collect()
+        })
     }
 
     /// Removes a lost server from the voters and from gossip. Returns false if the cluster knows no such
     /// server.
     pub(crate) fn remove_server(&self, node: &str) -> Result<bool, Refusal> {
-        let is_down = self.membership.members().named(node).is_some_and(|member| !member.is_active());
+        self.ensure_running()?;
+        // Gossip suspects a server for a while, before it declares it down.
+        let is_gone = |member: &Member| match member.state {
+            State::Suspected => self.is_disconnected_from(node),
+            _ => !member.is_active(),
+        };
+        let is_down = self.membership.members().named(node).is_some_and(is_gone);
         let had_vote = self.backend().remove_voter(node)?;
         // A server that was replaced has no vote, but gossip still shows it as down.
         let is_known = had_vote || is_down;
@@ -218,6 +241,7 @@ impl Cluster {
     }
 
     pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Refusal> {
+        self.ensure_running()?;
         let plan = self.backend().plan_recovery(lost)?;
         self.ensure_none_is_on_nats(&plan.lost)?;
         Ok(plan)

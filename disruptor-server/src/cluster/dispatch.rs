@@ -24,6 +24,7 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
         [wire::ANNOUNCE, name @ ..] => cluster.act_on_change(name),
         [wire::ALERTS, rest @ ..] => cluster.respond_with_alerts(rest),
         [wire::CHANNELS, rest @ ..] => cluster.receive_messages(rest),
+        [wire::CHECK_DEFINITION, text @ ..] => cluster.respond_to_check_definition(text),
         // This is `wire::RELAY`, or a kind that this release doesn't know, which `publish_relayed` refuses.
         _ => wire::encode(&cluster.publish_relayed(request)),
     }

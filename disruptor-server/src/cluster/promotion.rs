@@ -97,6 +97,11 @@ impl Cluster {
     /// events aside. Fails if that takes longer than `limit`. Returns `None` if the pipeline isn't
     /// replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
+        if self.backend().has_undisputed_leader(name, self.id_of(name)?) {
+            // There is nothing to choose from. A new history would only drop the events that the other servers
+            // acknowledge while it begins.
+            return self.promote(name, limit);
+        }
         let start = Instant::now();
         self.with_replication(name, Replication::ask_to_resolve)?;
         loop {

@@ -28,6 +28,9 @@ pub(super) const ALERTS: u8 = 7;
 /// Messages for a service that the receiver leads: `service/channels`.
 pub(super) const CHANNELS: u8 = 8;
 
+/// Whether the receiver can run a definition: `list/consent`.
+pub(super) const CHECK_DEFINITION: u8 = 9;
+
 /// Returns a request or a response for another server: the byte `kind`, followed by `value`, which is encoded
 /// with `postcard`.
 pub(super) fn message(kind: u8, value: &impl serde::Serialize) -> Vec<u8> {

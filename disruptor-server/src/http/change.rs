@@ -96,11 +96,11 @@ fn change_definition(
     let definition = read_definition(app, access, body, secrets_source).map_err(ApiError::definition)?;
     check_same_name(&definition, pipeline)?;
 
-    let previous = find(app, pipeline)?.pipeline.spec().clone();
+    let previous = app.pipelines.get(pipeline).map(|hosted| hosted.pipeline.spec().clone());
     // If there is an `original`, `change` fails if the pipeline has since been recreated, or changed to a
     // definition other than the requested one. The stages have `STOP_TIMEOUT` to finish their events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
-    let is_changed = *hosted.pipeline.spec() != previous;
+    let is_changed = previous.as_ref() != Some(hosted.pipeline.spec());
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
 }
 
@@ -124,6 +124,11 @@ fn check_revision(
     pipeline: &str,
     expected: Option<&str>,
 ) -> Result<Option<Original>, ApiError> {
+    let has_replica = app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(pipeline));
+    if has_replica && expected.is_none() {
+        // The replica needn't be open. The edit may correct a definition that keeps it from opening.
+        return Ok(None);
+    }
     let hosted = find(app, pipeline)?;
     let Some(expected) = expected else { return Ok(None) };
     if expected != revision(&hosted) {

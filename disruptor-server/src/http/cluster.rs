@@ -203,6 +203,7 @@ async fn run_command(
     command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
 ) -> Result<Response, ApiError> {
     let cluster = cluster(app)?;
+    cluster.ensure_running()?;
     let shared = Arc::clone(&cluster);
     let name = pipeline.clone();
     match blocking(move || command(&shared, &name)).await? {

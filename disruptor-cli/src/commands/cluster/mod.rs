@@ -8,12 +8,12 @@ use clap::Subcommand;
 use disruptor_client::api::Replica;
 use disruptor_client::{Code, Error};
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
 use crate::failure::CommandError;
-use crate::output::show;
+use crate::output::{Format, show};
 
 const MEMBERS: &[&str] = &["name", "state", "url", "leads", "copies", "lag", "version"];
 const LAG: &[&str] = &["pipeline", "node", "role", "lag", "state"];
@@ -94,7 +94,7 @@ impl Cluster {
             Self::Members => {
                 let cluster = client()?.cluster()?;
                 cluster.problems.iter().for_each(|problem| anstream::eprintln!("{problem}"));
-                show(shared.output, &json!(cluster.members), MEMBERS)?;
+                show_with_lag(shared.output, json!(cluster.members), MEMBERS)?;
             }
             Self::Lag { pipeline } => {
                 let mut all = client()?.cluster()?.pipelines;
@@ -102,17 +102,16 @@ impl Cluster {
                 let rows = all
                     .iter()
                     .flat_map(|it| it.copies.iter().map(|replica| Lag { pipeline: &it.name, replica }));
-                show(shared.output, &json!(rows.collect::<Vec<_>>()), LAG)?;
+                show_with_lag(shared.output, json!(rows.collect::<Vec<_>>()), LAG)?;
             }
             Self::Promote { pipeline } => {
                 let node = client()?.pipeline(&pipeline).promote()?.node;
                 anstream::eprintln!("`{node}` leads `{pipeline}`");
             }
             Self::Replicate { pipeline, consistency } => {
-                let it = client()?.pipeline(&pipeline);
-                it.change(&it.definition()?.consistency(&consistency)).map_err(|error| match &error {
-                    // The server masks secrets in the definition that it returns, so that definition can't be
-                    // sent back unchanged.
+                let edited = client()?.pipeline(&pipeline).edit(|it| it.consistency(&consistency));
+                edited.map_err(|error| match &error {
+                    // An older server doesn't accept the masked secrets in the definition that it returns.
                     Error::Refused(refusal)
                         if refusal.problems.iter().any(|it| it.code == Code::MissingSecret) =>
                     {
@@ -150,6 +149,17 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+/// Shows rows that have a `state` and a `lag`. A server reports its own lag, so a table shows none for a
+/// server that doesn't respond.
+fn show_with_lag(format: Format, mut rows: Value, fields: &[&str]) -> Result<(), CommandError> {
+    for row in rows.as_array_mut().expect("they are rows") {
+        if !format.is_data() && row["state"] != "alive" {
+            row["lag"] = json!("?");
+        }
+    }
+    show(format, &rows, fields)
 }
 
 /// A row of `cluster lag`.

@@ -217,6 +217,7 @@ impl Embedded {
         if let Some(obstacle) = self.node().endpoint.world.obstacle() {
             warnings.push(obstacle);
         }
+        warnings.extend(self.node().describe_namesakes());
         // Warn about each peer that has another protocol or cluster, or whose host name doesn't resolve.
         warnings.extend(self.node().endpoint.peers.refusals());
         warnings
@@ -310,6 +311,10 @@ impl Embedded {
         async move {
             reading.await.unwrap_or_else(|error| Err(error.into())).map_err(unavailable("confirm the leader"))
         }
+    }
+
+    pub(crate) fn has_undisputed_leader(&self, key: &Key) -> bool {
+        self.block_on(self.node().has_undisputed_leader(key))
     }
 
     pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {

@@ -152,6 +152,42 @@ impl Node {
         is_led_with_majority(standings) && (is_leader_ready || knows_serving_leader)
     }
 
+    /// Whether a group has a leader that serves, and all replicas that have a history have that leader's. This
+    /// waits up to [`ELECTION_TIME`] for such a leader.
+    pub(crate) async fn has_undisputed_leader(&self, key: &Key) -> bool {
+        let deadline = Instant::now() + ELECTION_TIME;
+        loop {
+            let is_first = false;
+            let mut standings = self.endpoint.survey(key, None, is_first).await;
+            if let Ok(own) = self.replica(key) {
+                standings.push(own.standing());
+            }
+            let histories: BTreeSet<_> = standings.iter().filter_map(|it| it.history).collect();
+            if histories.len() == 1 && self.is_served(key, &standings) {
+                return true;
+            }
+            if Instant::now() >= deadline {
+                return false;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Describes the problem if two connected nodes, which may include this one, have the same name.
+    pub(super) fn describe_namesakes(&self) -> Option<String> {
+        let mut names = BTreeSet::from([self.endpoint.settings.node.clone()]);
+        for peer in self.endpoint.peers.all() {
+            let name = &peer.member.name;
+            let is_this_node = peer.member.disk == self.endpoint.identity.id();
+            if !is_this_node && !names.insert(name.clone()) {
+                return Some(format!(
+                    "two running servers are named `{name}`; restart one with another `--node`, or remove it"
+                ));
+            }
+        }
+        None
+    }
+
     /// Sends a request to each survivor, and returns the replies that aren't refusals, each with its sender's
     /// name. Fails if any survivor doesn't respond.
     async fn ask_all(&self, survivors: &Survivors, request: &Request) -> io::Result<Vec<(String, Reply)>> {
@@ -231,9 +267,12 @@ impl Node {
                 }
             }
         }
-        // Until this node has joined a cluster, also add all peers in the settings.
-        if self.cluster_id().is_none() {
-            names.extend(self.endpoint.settings.peers.keys().cloned());
+        // Also add the disconnected peers in the settings, because this node's replicas may have missed that
+        // one has joined.
+        for (name, address) in &self.endpoint.settings.peers {
+            if !self.endpoint.peers.connected.borrow().contains_key(address) {
+                names.insert(name.clone());
+            }
         }
         // Add the connected peers, under their current names.
         names.extend(self.endpoint.peers.all().iter().map(|peer| peer.member.name.clone()));
@@ -257,16 +296,23 @@ impl Node {
 
     /// Divides the other nodes into the lost ones and the survivors. If the operator hasn't named the lost
     /// nodes, this waits to see which stay silent.
-    async fn lost_and_survivors(&self, named_lost: Option<&[String]>) -> (Vec<String>, Survivors) {
+    async fn lost_and_survivors(
+        &self,
+        named_lost: Option<&[String]>,
+    ) -> io::Result<(Vec<String>, Survivors)> {
         let lost = match named_lost {
             Some(named) => named.to_vec(),
             None => self.find_silent_nodes().await,
         };
+        // A recovery asks each name only once, and so would overlook the events of one of them.
+        if let Some(namesakes) = self.describe_namesakes() {
+            return Err(io::Error::other(namesakes));
+        }
         let mut survivors = self.other_node_names();
         survivors.retain(|name| !lost.contains(name));
         assert!(!survivors.contains(&self.endpoint.settings.node), "a node never waits for its own reply");
         tracing::debug!(?lost, ?survivors, "divided the servers for a recovery");
-        (lost, survivors)
+        Ok((lost, survivors))
     }
 
     /// Returns the groups that will exist once the list of pipelines is recovered.
@@ -433,7 +479,7 @@ impl Node {
     /// Returns which replica `recover` would choose for each group that has no serving leader. Changes
     /// nothing. Without `named_lost`, the nodes that stay silent count as lost.
     pub(crate) async fn plan_recovery(&self, named_lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
-        let (lost, survivors) = self.lost_and_survivors(named_lost).await;
+        let (lost, survivors) = self.lost_and_survivors(named_lost).await?;
         let mut plan = RecoveryPlan { lost, ..RecoveryPlan::default() };
         for key in self.surviving_groups(&survivors).await? {
             let standings = self.survey_group(&key, &survivors).await?;
@@ -481,7 +527,7 @@ impl Node {
     /// group fails, the others still finish, and the first error is returned. Without `named_lost`, the
     /// nodes that stay silent count as lost.
     pub(crate) async fn recover(&self, named_lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
-        let (lost, survivors) = self.lost_and_survivors(named_lost).await;
+        let (lost, survivors) = self.lost_and_survivors(named_lost).await?;
         let groups = self.surviving_groups(&survivors).await?;
         let mut sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
         sites.retain(|site| groups.contains(&site.key));

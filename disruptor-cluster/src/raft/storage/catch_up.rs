@@ -115,11 +115,17 @@ impl Shared {
     ) -> io::Result<()> {
         // As a former leader, this replica might have created groups or notes that were never replicated.
         self.remove_groups_and_notes_except(&names)?;
-        // Of the other consumers, remove those that were once replicated here, and that the leader no longer
-        // has. A consumer that was never replicated stays.
+        // Of the other consumers, remove those that were once replicated here, if they have a position or a
+        // state that the leader lacks. The leader has removed such a consumer, and may have a new one with its
+        // name. A consumer that was never replicated stays.
         let replicated = self.state().applied.positions.clone();
-        for removed in replicated.keys().filter(|name| !names.contains(name)) {
-            self.consumers.remove_consumer(removed).map_err(io::Error::other)?;
+        for name in replicated.keys() {
+            let leader_has_position = progress.iter().any(|it| it.consumer == *name);
+            let leader_has_state = states.iter().any(|(consumer, _, _)| consumer == name);
+            let has_extra_state = !leader_has_state && self.consumers.saved_up_to(name).is_some();
+            if !leader_has_position || has_extra_state {
+                self.consumers.remove_consumer(name).map_err(io::Error::other)?;
+            }
         }
         for progress in progress {
             self.consumers.apply(&progress.into()).map_err(io::Error::other)?;

@@ -47,26 +47,15 @@ impl Cluster {
             return Announced { confirmed: None };
         }
         let mut confirmed = BTreeSet::from([self.node().to_owned()]);
-        thread::scope(|scope| {
-            let mut askers = Vec::new();
-            for peer in self.backend().connected_nodes() {
-                let ask = move || self.announce_to(&peer, name).then_some(peer);
-                // If the thread can't be started, the peer counts as silent.
-                askers.extend(thread::Builder::new().name("announce".to_owned()).spawn_scoped(scope, ask));
-            }
-            for asker in askers {
-                confirmed.extend(asker.join().expect("a request doesn't panic"));
-            }
-        });
-        Announced { confirmed: Some(confirmed) }
-    }
-
-    /// Returns whether the peer has acted on the change. A release that doesn't know announcements responds
-    /// with an error. That counts as a yes, so that changes keep working during an upgrade.
-    fn announce_to(&self, peer: &str, name: &str) -> bool {
         let request = [&[wire::ANNOUNCE], name.as_bytes()].concat();
-        let response = self.backend().request(peer, request, TIMEOUT);
-        matches!(response, Ok(Some(response)) if response != NOT_APPLIED)
+        for (peer, response) in self.ask_connected(&request, TIMEOUT) {
+            // A release that doesn't know announcements responds with an error. That counts as a yes, so that
+            // changes keep working during an upgrade.
+            if response != NOT_APPLIED {
+                confirmed.insert(peer);
+            }
+        }
+        Announced { confirmed: Some(confirmed) }
     }
 
     /// Makes this server match the list's entry for the pipeline that another server has announced. Returns

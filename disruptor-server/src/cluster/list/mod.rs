@@ -9,10 +9,12 @@
 //! | `wanted` | declares the pipelines of the configuration |
 //! | `convert` | makes a local or a restored pipeline a replicated one |
 //! | `bootstrap` | whether this server may create a pipeline that the list lacks |
+//! | `consent` | whether enough servers can run a changed definition |
 //! | `announce` | makes the other servers act on a change before it is answered |
 
 mod announce;
 mod bootstrap;
+mod consent;
 mod convert;
 mod reconcile;
 mod requests;

@@ -156,6 +156,7 @@ impl Cluster {
         let text = text_for_list(definition)?;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         self.backend().wait_for_connection("change the pipeline")?;
+        self.ensure_majority_can_run(name, &text)?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
             let instance = self.pipelines.get(name).and_then(|local| local.instance);

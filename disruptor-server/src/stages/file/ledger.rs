@@ -99,6 +99,8 @@ impl Entry {
 pub(super) struct Location {
     pub(super) directory: PathBuf,
     pub(super) ledger: PathBuf,
+    /// Where the ledger is while the pipeline is local. It may be the same as `ledger`.
+    pub(super) local_ledger: PathBuf,
     pub(super) pipeline_directory: PathBuf,
     /// `PIPELINE.STAGE`. It is added to the file names if the directory is shared.
     pub(super) owner: String,
@@ -228,10 +230,21 @@ impl Ledger {
         if was_lost {
             Ok(Candidates::Found(self.rebuild(Vec::new())?))
         } else if read_error.kind() == ErrorKind::NotFound {
-            // There is no marker. The stage may be new, or may have run under a release that kept no ledger.
-            Ok(Candidates::Found(self.files_of_earlier_release()?))
+            self.candidates_without_ledger()
         } else {
             Err(read_error)
+        }
+    }
+
+    /// Returns the candidates if the ledger was never written. The stage may be new, or may have run while
+    /// its pipeline was local, or under a release that kept no ledger.
+    fn candidates_without_ledger(&self) -> io::Result<Candidates> {
+        match fs::read(&self.location.local_ledger) {
+            Ok(text) => self.candidates_from_ledger(&text),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Ok(Candidates::Found(self.files_of_earlier_release()?))
+            }
+            Err(error) => Err(error),
         }
     }
 

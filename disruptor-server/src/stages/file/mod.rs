@@ -88,19 +88,28 @@ fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
         Some(configured) => PathBuf::from(configured),
         None => files_root.join(name),
     };
+    let local_ledger = files_root.join(format!("{name}.ledger"));
     let ledger = if stage.directory.is_some() && context.definition.is_replicated() {
         // Keep the ledger next to the files. The next leader may share this directory, and then needs the
         // ledger to append to the same files.
         directory.join(format!(".{owner}.ledger"))
     } else {
-        files_root.join(format!("{name}.ledger"))
+        local_ledger.clone()
     };
     // The stage's consumer is named after the stage.
     let has_handled_events =
         context.stream.consumers().iter().any(|consumer| consumer.name == name && consumer.position > 0);
     let is_directory_private = stage.directory.is_none();
     let pipeline_directory = context.directory.to_owned();
-    Location { directory, ledger, pipeline_directory, owner, is_directory_private, has_handled_events }
+    Location {
+        directory,
+        ledger,
+        local_ledger,
+        pipeline_directory,
+        owner,
+        is_directory_private,
+        has_handled_events,
+    }
 }
 
 /// Looks in the stream for the event with the stamp's sequence and time.

@@ -177,6 +177,10 @@ pub(crate) enum Action {
         server: Who,
         pipeline: Option<Pipeline>,
     },
+    /// Run `cluster resolve` although nothing is wrong, which must lose nothing
+    Resolve {
+        server: Who,
+    },
     /// Change a pipeline's retention
     Change {
         server: Who,

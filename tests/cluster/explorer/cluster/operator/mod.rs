@@ -47,6 +47,7 @@ impl Cluster {
             | Action::CopyAll
             | Action::Revert { .. }
             | Action::Reconfigure { .. }
+            | Action::Resolve { .. }
             | Action::Resend { .. }
             | Action::Skip { .. }
             | Action::UpgradeService { .. }
@@ -104,6 +105,7 @@ impl Cluster {
                 self.promote(self.one(&server)?, pipeline.map_or(self.main_pipeline(), |it| it.name()))
                     .await?;
             }
+            Action::Resolve { server } => self.resolve_needlessly(self.one(&server)?).await?,
             Action::Change { server, pipeline, retention } => {
                 self.change(self.one(&server)?, pipeline.name(), &retention).await?;
             }
@@ -194,6 +196,18 @@ impl Cluster {
         model.begin_era();
         model.group = None;
         self.load.has_exact_archive.set(false);
+    }
+
+    async fn resolve_needlessly(&self, server: &'static Server) -> Result<(), Skipped> {
+        if !self.is_replicated.get() || self.is_on_nats() || self.has_release {
+            return Err("only this build on Raft checks whether there is something to resolve");
+        }
+        // During a fault, the command may rightly drop events.
+        self.end_faults();
+        if self.routine_command(server, &format!("cluster resolve {}", self.main_pipeline())).await.is_ok() {
+            self.leader.set(Some(server));
+        }
+        Ok(())
     }
 
     async fn promote(&self, server: &'static Server, pipeline: &str) -> Result<(), Skipped> {

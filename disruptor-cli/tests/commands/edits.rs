@@ -1,0 +1,109 @@
+//! Edits of replicated pipelines, and conversions of local ones.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use testkit::{until, within};
+
+use crate::common::Server;
+use crate::names::{create_replicated, request, while_busy};
+use crate::peers::{retry, start_again, start_cluster, stop};
+
+fn trades(stages: &Value) -> String {
+    json!({"name": "trades", "consistency": "quorum", "stages": stages}).to_string()
+}
+
+fn edit(server: &Server, stages: &Value) {
+    until("the edit to succeed", || request(server, "PUT", "/trades", &trades(stages)).status == 200);
+}
+
+fn details(server: &Server) -> Value {
+    serde_json::from_slice(&request(server, "GET", "/trades", "").body).expect("JSON")
+}
+
+#[test]
+fn an_edit_succeeds_only_once_the_leader_uses_it() {
+    within("an edit with a busy leader", || {
+        let [a, b, _c] = start_cluster();
+        create_replicated(&a, "trades");
+        retry(&b, &["cluster", "promote", "trades"]);
+        while_busy(&[&b], || {
+            edit(&a, &json!({"audit": {"filter": "true"}}));
+            let leader = details(&b);
+            assert!(leader["definition"]["stages"]["audit"].is_object(), "{leader}");
+        });
+    });
+}
+
+#[test]
+fn an_edit_that_a_majority_cannot_run_is_refused() {
+    within("an edit that others refuse", || {
+        let [a, b, c] = start_cluster();
+        create_replicated(&a, "trades");
+        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
+        for server in [&b, &c] {
+            request(server, "POST", "", &local).expect(201);
+        }
+        let cycle = trades(&json!({"back": {"route": {"to": "feed"}}}));
+        let response = request(&a, "PUT", "/trades", &cycle).expect(422);
+        let refused = response.text();
+        assert!(refused.contains("`n1` can't run this definition") && refused.contains("cycle"), "{refused}");
+        retry(&b, &["event", "publish", "trades", "2", "--id", "second"]);
+    });
+}
+
+#[test]
+fn a_stage_that_was_added_again_starts_over_on_a_server_that_was_away() {
+    within("a stage is added again", || {
+        let [a, _b, mut c] = start_cluster();
+        let position = |server: &Server| details(server)["status"]["stages"][0]["position"].as_u64();
+        create_replicated(&a, "trades");
+        retry(&a, &["cluster", "promote", "trades"]);
+        edit(&a, &json!({"audit": {"filter": "true"}}));
+        until("the position to be replicated", || position(&c) == Some(1));
+        stop(&mut c);
+        edit(&a, &json!({}));
+        retry(&a, &["pipeline", "stop", "trades"]);
+        edit(&a, &json!({"audit": {"filter": "false"}}));
+        start_again(&mut c);
+        retry(&c, &["cluster", "promote", "trades"]);
+        until("the stage to be at its start", || position(&c) == Some(0));
+    });
+}
+
+#[test]
+fn a_conversion_keeps_secrets_and_the_ledgers_of_file_stages() {
+    within("a conversion", || {
+        let directory = tempfile::tempdir().expect("a directory");
+        let archive = directory.path().join("archive");
+        let config = directory.path().join("server.json");
+        let peers = json!({"n0": format!("127.0.0.1:{}", testkit::free_port())});
+        let allow = json!({"directories": [archive], "targets": ["127.0.0.1:1"]});
+        let settings = json!({"server": {"cluster": {"node": "n0", "peers": peers}}, "allow": allow});
+        fs::write(&config, settings.to_string()).expect("written");
+        let server = Server::configured(directory, &config);
+        let lines = || {
+            let paths = fs::read_dir(&archive).into_iter().flatten().map(|it| it.expect("listed").path());
+            let files = paths.filter(|path| path.extension().is_some_and(|it| it == "ndjson"));
+            files.map(|path| fs::read_to_string(path).expect("read").lines().count()).collect::<Vec<_>>()
+        };
+        let stages = json!({
+            "keep": {"file": {"directory": archive}},
+            "tell": {"http": {"url": "http://127.0.0.1:1/", "headers": {"x-key": "secret"}, "when": "false"}},
+        });
+        for (name, expected) in [("first", &[1][..]), ("second", &[1, 1])] {
+            let definition = json!({"name": name, "flow": "< journal -> (keep, tell) >", "stages": stages});
+            until("the pipeline to exist", || {
+                request(&server, "POST", "", &definition.to_string()).status < 300
+            });
+            server.run(&["event", "publish", name, "1"]);
+            until("the event to be written", || lines() == expected);
+        }
+        for name in ["first", "second"] {
+            retry(&server, &["cluster", "replicate", name]);
+            retry(&server, &["event", "publish", name, "2", "--id", "later"]);
+        }
+        until("the events to be written", || lines().iter().sum::<usize>() == 4);
+        assert_eq!(lines(), [2, 2], "each stage appends to its file");
+    });
+}

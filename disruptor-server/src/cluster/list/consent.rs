@@ -1,0 +1,51 @@
+//! Asks the other servers whether they can run a new definition, before it replaces one that works.
+//!
+//! Servers can differ in what they `allow`, in their custom stages, and in their local pipelines. A server
+//! that can't run a definition closes its replica, so the pipeline would stop if a majority couldn't.
+//!
+//! A request is [`wire::CHECK_DEFINITION`] and the definition, as the cluster's list stores it. The response
+//! is the same byte, followed by the server's objection as text, if it has one.
+
+use std::time::Duration;
+
+use disruptor_api::Problem;
+use disruptor_cluster::Listing;
+
+use crate::cluster::listing::definition_of;
+use crate::cluster::{Cluster, one_line, wire};
+use crate::pipeline::Pipeline;
+use crate::pipelines::Refusal;
+
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Cluster {
+    /// Fails if so many of a pipeline's voters object to the definition `text` that the rest have no majority.
+    /// A server that doesn't respond has no objection, so that edits work while a server is down.
+    pub(super) fn ensure_majority_can_run(&self, name: &str, text: &str) -> Result<(), Refusal> {
+        let Some(details) = self.details(name) else { return Ok(()) };
+        let request = [&[wire::CHECK_DEFINITION], text.as_bytes()].concat();
+        let mut objections = Vec::new();
+        for (peer, response) in self.ask_connected(&request, TIMEOUT) {
+            // An earlier release responds with another first byte.
+            let Some(objection) = response.strip_prefix(&[wire::CHECK_DEFINITION]) else { continue };
+            if !objection.is_empty() && details.voters.contains(&peer) {
+                let text =
+                    format!("`{peer}` can't run this definition: {}", String::from_utf8_lossy(objection));
+                objections.push(Problem::new(text));
+            }
+        }
+        let willing_voters = details.voters.len() - objections.len();
+        if objections.is_empty() || willing_voters > details.voters.len() / 2 {
+            return Ok(());
+        }
+        Err(Refusal::Wrong(objections))
+    }
+
+    /// Tells another server why this one can't run a definition, if it can't.
+    pub(in crate::cluster) fn respond_to_check_definition(&self, text: &[u8]) -> Vec<u8> {
+        let definition = definition_of(&Listing::new(&String::from_utf8_lossy(text)));
+        let checked = definition.and_then(|it| Pipeline::validate(&it, &self.pipelines.kinds()));
+        let objection = checked.err().map(|problems| one_line(&problems)).unwrap_or_default();
+        [&[wire::CHECK_DEFINITION], objection.as_bytes()].concat()
+    }
+}
