@@ -311,8 +311,8 @@ impl Cluster {
         self.require_raft("recover the cluster")?.plan_recovery(lost)
     }
 
-    /// Whether a majority follows a working leader of the stream on Raft, and no replica has another history.
-    /// This waits up to 2 s for an election.
+    /// Whether a majority follows a working leader of the stream on Raft, and all nodes report that they have
+    /// no other history. This waits up to 2 s for an election.
     #[doc(hidden)]
     #[must_use]
     pub fn has_undisputed_leader(&self, name: &str, id: u64) -> bool {

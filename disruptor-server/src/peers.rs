@@ -9,6 +9,7 @@ use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::pki_types::CertificateDer;
 
 use crate::outgoing::{read_certificates, tls_config};
 use crate::util::lock;
@@ -45,8 +46,7 @@ impl Connections {
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         let certificates = match ca_file {
-            Some(path) => read_certificates(path)
-                .map_err(|error| format!("cannot use the certificates in {}: {error}", path.display()))?,
+            Some(path) => read_ca_file(path)?,
             None => Vec::new(),
         };
         let connector = HttpsConnector::from((tcp, tls_config(&certificates)));
@@ -54,4 +54,10 @@ impl Connections {
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);
         Ok(cached.insert(builder.build(connector)).clone())
     }
+}
+
+/// Reads the certificates that verify the other servers.
+pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    read_certificates(path)
+        .map_err(|error| format!("cannot use the certificates in {}: {error}", path.display()))
 }

@@ -237,6 +237,9 @@ impl Running {
     /// and then closes the services and the pipelines. Returns `Error::Busy` if anything is still busy after
     /// `limit`.
     fn stop(self, limit: Duration) -> Result<(), Error> {
+        // A caller may pass `Duration::MAX`, which would overflow the deadline.
+        const MAX_LIMIT: Duration = Duration::from_secs(u32::MAX as u64);
+        let limit = limit.min(MAX_LIMIT);
         let deadline = Instant::now() + limit;
         let Self { opener, monitoring, runtime, app, connections, traces, .. } = self;
         // End the event streams, and make each connection close after its current request.

@@ -78,7 +78,8 @@ fn a_conversion_keeps_secrets_and_the_ledgers_of_file_stages() {
         let archive = directory.path().join("archive");
         let config = directory.path().join("server.json");
         let peers = json!({"n0": format!("127.0.0.1:{}", testkit::free_port())});
-        let allow = json!({"directories": [archive], "targets": ["127.0.0.1:1"]});
+        let webhook = format!("127.0.0.1:{}", testkit::free_port());
+        let allow = json!({"directories": [archive], "targets": [webhook]});
         let settings = json!({"server": {"cluster": {"node": "n0", "peers": peers}}, "allow": allow});
         fs::write(&config, settings.to_string()).expect("written");
         let server = Server::configured(directory, &config);
@@ -89,10 +90,12 @@ fn a_conversion_keeps_secrets_and_the_ledgers_of_file_stages() {
         };
         let stages = json!({
             "keep": {"file": {"directory": archive}},
-            "tell": {"http": {"url": "http://127.0.0.1:1/", "headers": {"x-key": "secret"}, "when": "false"}},
+            "none": {"filter": "false"},
+            "tell": {"http": {"url": format!("http://{webhook}/"), "headers": {"x-key": "secret"}}},
         });
         for (name, expected) in [("first", &[1][..]), ("second", &[1, 1])] {
-            let definition = json!({"name": name, "flow": "< journal -> (keep, tell) >", "stages": stages});
+            let definition =
+                json!({"name": name, "flow": "< journal -> keep -> none -> tell >", "stages": stages});
             until("the pipeline to exist", || {
                 request(&server, "POST", "", &definition.to_string()).status < 300
             });

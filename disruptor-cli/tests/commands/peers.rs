@@ -1,6 +1,8 @@
 //! Clusters on Raft, as the command line starts and repairs them. The explorer's scenarios have the faults.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 
 use serde_json::{Value, json};
 use testkit::http::{Response, call};
@@ -255,6 +257,56 @@ fn a_server_that_has_left_says_so_at_once_and_joins_only_by_a_restart() {
 }
 
 #[test]
+fn a_named_pipeline_is_replicated_even_if_the_configuration_defines_it() {
+    within("a named pipeline", || {
+        let directory = tempfile::tempdir().expect("a directory");
+        let config = directory.path().join("server.json");
+        let cluster = json!({"node": "n0", "peers": {"n0": format!("127.0.0.1:{}", free_port())}});
+        let settings = json!({"server": {"cluster": cluster}, "pipelines": [{"name": "orders", "size": 64}]});
+        fs::write(&config, settings.to_string()).expect("written");
+        let server = Server::configured(directory, &config);
+        until("the pipeline to be replicated", || voters(&server) == json!(["n0"]));
+    });
+}
+
+#[test]
+fn a_standby_blames_a_broken_body_on_the_client() {
+    within("a broken body is forwarded", || {
+        let [a, b, _c] = start_cluster();
+        retry(&a, &["cluster", "promote", "orders"]);
+        retry(&b, &["event", "publish", "orders", "1", "--id", "first"]);
+        let mut connection = TcpStream::connect(b.address()).expect("connected");
+        let request = "POST /api/v1/disruptor/orders/events HTTP/1.1\r\nHost: localhost\r\n\
+                       Content-Type: application/json\r\nTransfer-Encoding: chunked\r\n\r\nno size\r\n";
+        connection.write_all(request.as_bytes()).expect("sent");
+        let mut status_line = String::new();
+        BufReader::new(connection).read_line(&mut status_line).expect("read");
+        assert!(status_line.starts_with("HTTP/1.1 400"), "{status_line}");
+    });
+}
+
+#[test]
+fn a_resolve_outranks_the_recovery_of_a_server_that_is_down() {
+    within("a resolve past a silent rival", || {
+        let [mut a, mut b, mut c] = start_cluster();
+        retry(&a, &["event", "publish", "orders", "1", "--id", "first"]);
+        until("the event to be replicated", || c.data("orders") == ["1"]);
+        a.process.kill();
+        b.process.kill();
+        retry(&c, &["cluster", "recover", "--lost", "n0,n1", "--yes"]);
+        c.process.kill();
+        start_again(&mut a);
+        start_again(&mut b);
+        retry(&a, &["event", "publish", "orders", "2", "--id", "second"]);
+        let epoch = || status(&a)["pipelines"][0]["epoch"].as_u64();
+        retry(&a, &["cluster", "promote", "orders"]);
+        let before = epoch();
+        retry(&a, &["cluster", "resolve", "orders"]);
+        assert!(epoch() > before, "a promotion of the leader would have changed nothing");
+    });
+}
+
+#[test]
 fn validate_refuses_settings_that_cannot_work() {
     let server = Server::start();
     let path = server.directory.path().join("server.json");
@@ -275,6 +327,8 @@ fn validate_refuses_settings_that_cannot_work() {
             "mixes IPv4 and IPv6",
         ),
         (json!({"limits": {"max_request": "0 B"}}), "a limit of 0"),
+        (json!({"limits": {"connections": 0}}), "a limit of 0"),
+        (json!({"cluster": {"node": "a", "peers": peers, "ca_file": "missing.pem"}}), "missing.pem"),
     ] {
         fs::write(&path, json!({"server": settings}).to_string()).expect("written");
         let error = server.fail(&["config", "validate", path.to_str().expect("UTF-8")], 2);

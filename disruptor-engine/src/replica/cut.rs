@@ -25,6 +25,8 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     let journal = directory.join("journal");
     let first = disruptor_journal::Reader::open(&journal)?.first_sequence();
+    // The plan checks `to`, and locks the journal. Make it first, so that a refused cut changes nothing.
+    let plan = Truncation::plan(&journal, Some(to))?;
     let findings = Default::default();
     let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), findings)?;
     for named in consumers.all() {
@@ -32,7 +34,7 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
     }
     Timers::open(&directory)?.roll_back_and_save(to)?;
     files::crash_point("cut.positions");
-    cut_journal(&directory, options, to)
+    cut_journal(&directory, options, plan, to)
 }
 
 /// Rolls a consumer, a note or a consumer group back to the `remaining` events.
@@ -53,9 +55,13 @@ fn cut_consumer(consumers: &Consumers, named: &Named, remaining: Range<Sequence>
 }
 
 /// Removes the events starting at `to` from the journal of the stream in this directory.
-fn cut_journal(directory: &Path, options: &Options, to: Sequence) -> Result<(), ConsumeError> {
+fn cut_journal(
+    directory: &Path,
+    options: &Options,
+    plan: Truncation,
+    to: Sequence,
+) -> Result<(), ConsumeError> {
     let path = directory.join("journal");
-    let plan = Truncation::plan(&path, Some(to))?;
     // The journal can be truncated only at a batch boundary. If `to` lies inside a batch, copy that batch's
     // events before `to`, and append them again after the truncation.
     let kept = if plan.end() < to { read_events(&path, plan.end()..to)? } else { Vec::new() };

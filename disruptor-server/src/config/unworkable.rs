@@ -57,6 +57,10 @@ impl Config {
             let problem = Problem::new("a limit of 0 refuses every request with a body");
             problems.push(problem.help("choose a size such as `64 MiB`").at("/server/limits"));
         }
+        if self.server.limits.connections == 0 || self.server.limits.requests == 0 {
+            let problem = Problem::new("a limit of 0 connections or requests refuses every client");
+            problems.push(problem.help("leave the limit out, or raise it").at("/server/limits"));
+        }
         problems
     }
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, LOCATION, ORIGIN,
-    RETRY_AFTER, WWW_AUTHENTICATE,
+    ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, LOCATION,
+    ORIGIN, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -54,8 +54,8 @@ const REQUEST_HEADERS: [HeaderName; 11] = [
 
 /// The response headers that are passed back to the client. All other headers concern only the connection to
 /// the leader.
-const RESPONSE_HEADERS: [HeaderName; 6] =
-    [ACCEL_BUFFERING, ALLOW, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE];
+const RESPONSE_HEADERS: [HeaderName; 7] =
+    [ACCEL_BUFFERING, ALLOW, CACHE_CONTROL, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE];
 
 /// How often a waiting request checks that its target is still the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -416,6 +416,9 @@ async fn wait_for_response(
         result = pending_response => match result {
             Ok(response) => Ok(response),
             Err(error) if error.is_connect() => Err(cannot_connect(node, &error)),
+            Err(error) if is_request_body_error(&error) => {
+                Err(ApiError::bad_request(format!("the request was interrupted: {}", root_cause(&error))))
+            }
             Err(error) => Err(unanswered(node, &root_cause(&error))),
         },
         reason = give_up => Err(unanswered(node, reason)),
@@ -555,6 +558,12 @@ fn select_headers(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
 /// Returns the innermost error. The outer errors only name the layers of the HTTP client.
 fn root_cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
+}
+
+/// Whether sending a request has failed because the client's body couldn't be read.
+fn is_request_body_error(error: &(dyn Error + 'static)) -> bool {
+    // Only that body's errors have axum's type.
+    std::iter::successors(Some(error), |error| (*error).source()).any(<dyn Error>::is::<axum::Error>)
 }
 
 /// Whether a connection has failed because of the other server's certificate.

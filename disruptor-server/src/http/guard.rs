@@ -70,7 +70,11 @@ pub(super) fn check<B>(
     access: &mut Access,
 ) -> Result<Vec<HeaderValue>, ApiError> {
     let settings = app.settings();
-    if let Some(client) = client {
+    // A supervisor restarts a server whose liveness probe fails, and may share its address with busy clients.
+    let is_liveness_probe = request.uri().path() == "/health/live";
+    if let Some(client) = client
+        && !is_liveness_probe
+    {
         let admitted_requests = admit(&settings, client, now, 1);
         if admitted_requests == 0 {
             return Err(too_many_requests(&settings, client));

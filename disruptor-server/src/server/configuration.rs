@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::pipeline::{Pipeline, StageKinds, read_definition};
 use crate::services::{Services, outputs_name};
 use crate::settings::ADDRESS;
-use crate::{Error, tls};
+use crate::{Error, peers, tls};
 
 impl Builder {
     /// Checks the configuration without starting a server, and without looking up any host name.
@@ -51,6 +51,11 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
     problems.extend(config.find_unworkable(address_or_default));
     if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
         problems.push(Problem::new(error.to_string()).at("/server/tls"));
+    }
+    if let Some(path) = &config.cluster_options.ca_file
+        && let Err(text) = peers::read_ca_file(path)
+    {
+        problems.push(Problem::new(text).at("/server/cluster/ca_file"));
     }
     if let Some(cluster) = &config.server.cluster {
         let found = cluster.check(&config.cluster_options);
@@ -121,11 +126,15 @@ fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> 
     // On a server with peers, the streams are replicated.
     let consistency = if config.cluster_options.peers.is_some() { Some(Consistency::Quorum) } else { None };
     for name in &builder.streams {
-        if config.pipelines.iter().all(|defined| defined.name != *name) {
-            let definition = build!(Definition { consistency, ..Definition::new(name) });
-            Pipeline::validate(&definition, kinds)?;
-            config.pipelines.push(definition);
+        if let Some(defined) = config.pipelines.iter_mut().find(|defined| defined.name == *name) {
+            // Otherwise each server would have an unrelated pipeline with this name.
+            defined.consistency = defined.consistency.or(consistency);
+            continue;
         }
+        let bare = build!(Definition { consistency, ..Definition::new(name) });
+        let definition = bare.with_defaults(&config.options.defaults);
+        Pipeline::validate(&definition, kinds)?;
+        config.pipelines.push(definition);
     }
     Ok(())
 }

@@ -553,6 +553,7 @@ fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
     let mut answers = (0..1_000).map(|_| get(server.address(), "/api/v1/version"));
     let refused = answers.find(|answer| answer.status != 200).expect("there were too many");
     assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
+    assert!((0..100).all(|_| get(server.address(), "/health/live").status == 204), "a probe has no limit");
 }
 
 #[test]

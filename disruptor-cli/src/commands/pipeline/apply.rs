@@ -121,11 +121,11 @@ fn has_secrets(definition: &Definition) -> bool {
 }
 
 /// Returns the definition that a pipeline has on the server, if it exists.
-fn present(client: &Client, name: &str) -> Result<Option<Value>, CommandError> {
+fn present(client: &Client, name: &str) -> Result<Option<Value>, disruptor_client::Error> {
     match client.pipeline(name).get() {
         Ok(found) => Ok(Some(found.definition)),
         Err(error) if error.status() == Some(404) => Ok(None),
-        Err(error) => Err(error.into()),
+        Err(error) => Err(error),
     }
 }
 
@@ -172,7 +172,13 @@ impl Apply {
             let name = &definition.name;
             let failed = |error| CommandError::from(error).in_document(&document, pointer);
             let request = definition.clone().into();
-            let result = match present(client, name)? {
+            let existing = match present(client, name) {
+                // The pipeline may be closed because of its definition, which this file corrects. But the
+                // stages that the file removes are unknown, so this needs `--yes`.
+                Err(error) if self.yes && error.status() == Some(503) => Some(json!({})),
+                other => other?,
+            };
+            let result = match existing {
                 None => {
                     client.create(&request).map_err(failed)?;
                     "created"

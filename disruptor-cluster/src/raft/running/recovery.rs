@@ -152,8 +152,8 @@ impl Node {
         is_led_with_majority(standings) && (is_leader_ready || knows_serving_leader)
     }
 
-    /// Whether a group has a leader that serves, and all replicas that have a history have that leader's. This
-    /// waits up to [`ELECTION_TIME`] for such a leader.
+    /// Whether a group has a leader that serves, and no node has another history. A silent node might have
+    /// one, so all must respond. This waits up to [`ELECTION_TIME`].
     pub(crate) async fn has_undisputed_leader(&self, key: &Key) -> bool {
         let deadline = Instant::now() + ELECTION_TIME;
         loop {
@@ -163,7 +163,9 @@ impl Node {
                 standings.push(own.standing());
             }
             let histories: BTreeSet<_> = standings.iter().filter_map(|it| it.history).collect();
-            if histories.len() == 1 && self.is_served(key, &standings) {
+            let has_responded = |name: &String| standings.iter().any(|it| it.member.name == *name);
+            let have_all_responded = self.other_node_names().iter().all(has_responded);
+            if have_all_responded && histories.len() == 1 && self.is_served(key, &standings) {
                 return true;
             }
             if Instant::now() >= deadline {

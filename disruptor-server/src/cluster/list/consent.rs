@@ -19,22 +19,24 @@ use crate::pipelines::Refusal;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Fails if so many of a pipeline's voters object to the definition `text` that the rest have no majority.
-    /// A server that doesn't respond has no objection, so that edits work while a server is down.
+    /// Fails if a voter of the pipeline objects to the definition `text`, unless a majority accepts it.
+    /// Silence is no objection, so that edits work while a server is down.
     pub(super) fn ensure_majority_can_run(&self, name: &str, text: &str) -> Result<(), Refusal> {
         let Some(details) = self.details(name) else { return Ok(()) };
         let request = [&[wire::CHECK_DEFINITION], text.as_bytes()].concat();
+        let mut responses = self.ask_connected(&request, TIMEOUT);
+        responses.retain(|peer, _| details.voters.contains(peer));
         let mut objections = Vec::new();
-        for (peer, response) in self.ask_connected(&request, TIMEOUT) {
-            // An earlier release responds with another first byte.
-            let Some(objection) = response.strip_prefix(&[wire::CHECK_DEFINITION]) else { continue };
-            if !objection.is_empty() && details.voters.contains(&peer) {
-                let text =
-                    format!("`{peer}` can't run this definition: {}", String::from_utf8_lossy(objection));
-                objections.push(Problem::new(text));
+        for (peer, response) in &responses {
+            // An earlier release responds with another first byte, and so has no objection.
+            let objection = response.strip_prefix(&[wire::CHECK_DEFINITION]).unwrap_or_default();
+            if !objection.is_empty() {
+                let reason = String::from_utf8_lossy(objection);
+                objections.push(Problem::new(format!("`{peer}` can't run this definition: {reason}")));
             }
         }
-        let willing_voters = details.voters.len() - objections.len();
+        let own_votes = details.voters.iter().filter(|voter| *voter == self.node()).count();
+        let willing_voters = own_votes + responses.len() - objections.len();
         if objections.is_empty() || willing_voters > details.voters.len() / 2 {
             return Ok(());
         }

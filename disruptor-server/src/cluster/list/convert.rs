@@ -199,9 +199,9 @@ impl Cluster {
     /// Returns why a local pipeline can't be converted while the list has its name.
     fn name_taken(&self, name: &str) -> Refusal {
         let help = if self.has_service(name) {
-            "to continue from this server's data, stop all servers, and empty the other servers' data \
-             directories, and remove `cluster.raft` from this server's, or empty the NATS stores; to join \
-             the cluster instead, empty this server's data directory"
+            "to join the cluster, empty this server's data directory; or, to drop all calls that the cluster has \
+             answered and continue from this server's data, stop all servers, and empty the other servers' \
+             data directories, and remove `cluster.raft` from this server's, or empty the NATS stores"
         } else {
             "delete that pipeline through a server that has it, and retry"
         };
