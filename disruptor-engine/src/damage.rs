@@ -57,12 +57,12 @@ struct Found {
 const MAX_REPAIRS: usize = 100;
 
 impl Findings {
-    /// Records `damage`. Only one `Damage` is kept. If there is an earlier one, it stays, unless it
-    /// `may_be_torn`: a crash may merely have left that file half written.
+    /// Records `damage`, unless definite damage is already known. Only one `Damage` is kept.
     pub(crate) fn report(&self, damage: Damage) {
         let mut found = lock(&self.0);
-        // A check of all files (a scrub) uses this count to notice reports that arrive while it runs.
+        // `record_scrub` uses this count to notice reports that arrive during a check of all files.
         found.reports += 1;
+        // `may_be_torn` means that a crash may merely have left the file half written.
         let has_definite_damage = found.damage.as_ref().is_some_and(|earlier| !earlier.may_be_torn);
         if !has_definite_damage {
             found.damage = Some(damage);

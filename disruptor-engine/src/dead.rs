@@ -94,12 +94,12 @@ impl Consumer {
         let reason = reason.into();
         let LastEvent { named, sequence, stored } = self.last_event();
         let outcome = Outcome::Dead(cut_reason(&reason).to_owned());
-        // Reserve the memory first, so that a full budget fails before the letter or the outcome is stored.
+        // Reserve the outcome's memory first. If the budget is full, nothing has been stored yet.
         self.reserve_outcome_memory(named, &outcome)?;
         let letters = DeadLetters::of(&self.core)?;
-        // Fail if another owner may have opened the stream's directory. Don't run `add` inside `fence.guard`:
-        // `add` can block on a full disk, and the guard would then keep the stream from closing. The
-        // dead-letter stream is protected by its own lock.
+        // Fail if this stream has closed, and another owner may have opened its directory. A single check is
+        // enough, because the dead-letter stream has its own lock. Holding `fence.guard` during `add` would
+        // keep this stream from closing while `add` blocks on a full disk.
         self.core.consumers.fence.check_still_owner()?;
         letters.add(&named.name, [Failed { sequence, reason: &reason, stored }])?;
         files::crash_point("dead.added");
@@ -115,7 +115,8 @@ impl DeadLetters {
             return Ok(Self { stream });
         }
         let options = stream_options(core);
-        // `guard` fails if the stream has been closed, and another owner has opened its directory since.
+        // If `core` has been closed, and another owner has opened its directory since, `guard` fails instead
+        // of opening the dead letters.
         let opened = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)));
         let stream = opened.map_err(|error| core.record_if_damage(error))?;
         *cached = Some(stream.clone());
@@ -141,8 +142,8 @@ impl DeadLetters {
         // Publish all letters before waiting for any, so that they share their syncs.
         for letter in letters {
             let payload = encode(consumer, letter);
-            // The stream drops a message whose id it already has. The id includes a checksum, because a
-            // sequence alone doesn't name an event: after an event is lost, another one gets its sequence.
+            // The stream drops a message whose id it already has. A lost event's sequence is reused for
+            // another event, so the id also includes a checksum that tells the two apart.
             let id = format!("{consumer}/{}/{:08x}", letter.sequence, crc32c::crc32c(&payload));
             let message = Message::new(&payload).id(&id);
             receipts.push(publisher.publish(message).map_err(|error| self.write_error(&error))?);
@@ -153,10 +154,9 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Fails if the memory budget has no room for more dead letters, which count as `Use::Outcomes`. This
-    /// only tests whether one byte can be reserved. The server reserves the real memory, for its index of
-    /// the dead letters.
+    /// Fails if the memory budget for dead letters (`Use::Outcomes`) is used up.
     fn check_budget(&self) -> Result<(), Error> {
+        // Only test whether one byte is left. It is the server's index of dead letters that uses the memory.
         let probe = self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?;
         drop(probe);
         Ok(())
@@ -207,10 +207,10 @@ impl DeadLetters {
         self.wait_for_commit(&receipt)
     }
 
-    /// Waits until a dead letter is committed, and returns its number. If the journal of the dead letters is
-    /// broken, this fails at once. Waiting for a repair would deadlock: the repair needs the consumer's
-    /// stream to close, and a waiting consumer keeps it from closing.
+    /// Waits until a dead letter is committed, and returns its number.
     fn wait_for_commit(&self, receipt: &Receipt) -> Result<Sequence, Error> {
+        // If the journal of the dead letters is broken, fail at once. Its repair needs the consumer's stream
+        // to close, and a waiting consumer keeps that stream open. So waiting would deadlock.
         receipt.wait_unless_broken().map_err(|error| match self.stream.unavailable() {
             Some(reason) => self.write_error(&std::io::Error::other(reason)),
             None => self.write_error(&error),

@@ -160,14 +160,13 @@ impl<'a> Message<'a> {
         digest
     }
 
-    /// Returns the metadata of the message's idempotency key, or `None` if it was published without one. Such
-    /// a key is stored in `id`. Its metadata, the `Mark`, is stored as a reserved value of `version`.
+    /// Returns the `Mark`, the metadata of the message's idempotency key, or `None` if it has no such key.
     fn mark(&self) -> Option<Mark> {
+        // The key is stored in `id`, and its mark as a reserved value of `version`.
         if self.id.is_some() { Mark::from_version(self.version?) } else { None }
     }
 
-    /// In a message with an id, some values of `version` are reserved: they encode a `Mark`, the metadata of
-    /// an idempotency key. This clears `version` if it holds such a mark.
+    /// Clears `version` if it holds no real version, but a `Mark`: the metadata of an idempotency key.
     pub(crate) fn without_mark(self) -> Self {
         if self.mark().is_some() { Self { version: None, ..self } } else { self }
     }
@@ -508,8 +507,8 @@ impl<'a> Event<'a> {
     /// Returns the idempotency key with which the event was published, or `None` if the event has only a
     /// plain message id.
     pub(crate) fn idempotency_key(&self) -> Option<IdempotencyKey<'a>> {
-        // The key is encoded in `id`, and the message's *mark* says how to decode it. Don't use
-        // `self.message()` here, because that removes the mark.
+        // `id` holds the encoded key, and `mark()` says how to decode it. `self.message()` would remove the
+        // mark, so read the stored fields directly.
         let message = Fields(self.stored).message()?;
         IdempotencyKey::of_stored(message.id?, message.mark()?)
     }

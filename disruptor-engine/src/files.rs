@@ -52,11 +52,10 @@ pub(crate) fn crash_point(_step: &str) {
     disruptor_crash::point(_step);
 }
 
-/// Creates a directory and any missing parents, and syncs each one's entry in its parent. Otherwise a power
-/// failure could lose the directory, even if the files in it were synced.
+/// Creates a directory and any missing parents, and syncs the parent of each new directory. Otherwise a power
+/// failure could lose a directory, even if the files in it were synced.
 ///
-/// If the directory already exists and is empty, its entry is synced too. An earlier call may have created
-/// the directory, and then been interrupted before the sync.
+/// If the directory already exists and is empty, its parent is synced too.
 ///
 /// # Errors
 /// Returns the OS error.
@@ -67,13 +66,15 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
 /// Like [`create_directories`], but never creates `ancestor`, which someone else may have removed on purpose.
 ///
 /// # Errors
-/// Returns the OS error, also if `path` is inside `ancestor`, and `ancestor` is missing.
+/// Returns the OS error. In particular, creating a directory inside a missing `ancestor` fails.
 pub fn create_directories_except(path: &Path, ancestor: &Path) -> io::Result<()> {
     // The parent of a relative path such as `data` is the empty path, which ends the recursion.
     if path.as_os_str().is_empty() || path == ancestor {
         return Ok(());
     }
     if path.is_dir() {
+        // If the directory is empty, an earlier call may have created it, and been interrupted before the
+        // sync. So sync it here.
         let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
         return if is_empty { sync_name_if_possible(path) } else { Ok(()) };
     }
@@ -89,12 +90,12 @@ pub fn create_directories_except(path: &Path, ancestor: &Path) -> io::Result<()>
     sync_name_if_possible(path)
 }
 
-/// Syncs the parent of `directory`, so that `directory` survives a power failure. If this process can never
-/// sync that parent, the error is ignored.
+/// Syncs the parent of `directory`, so that `directory` survives a power failure. Ignores the errors which
+/// mean that this process can never sync the parent.
 fn sync_name_if_possible(directory: &Path) -> io::Result<()> {
     let Err(error) = sync_parent(directory) else { return Ok(()) };
     match error.kind() {
-        // A user may be allowed to write to a directory, but not to open it.
+        // A sync must open the parent, which the user may be allowed to write to, but not to read.
         ErrorKind::PermissionDenied => Ok(()),
         // The parent of a mount point may be on a file system that has no sync.
         ErrorKind::ReadOnlyFilesystem | ErrorKind::InvalidInput | ErrorKind::Unsupported => Ok(()),
@@ -267,10 +268,10 @@ pub fn witness(path: &Path) -> PathBuf {
     path.with_extension("written")
 }
 
-/// Records that a file has been durably written, by creating an empty file beside it, its witness.
-/// [`check_not_lost`] then notices if the file is lost.
+/// Records that a file has been durably written, so that [`check_not_lost`] notices if the file is lost. The
+/// record is a *witness*: an empty file beside the written one.
 ///
-/// Errors are ignored, and the witness isn't synced. If it is missing, the next call creates it again.
+/// Errors are ignored, and the witness isn't synced, because the next call recreates a missing witness.
 pub fn add_witness(path: &Path) {
     let witness = witness(path);
     if !witness.exists() {
@@ -294,7 +295,7 @@ pub fn remove_witness(path: &Path) -> io::Result<()> {
 /// that the file was written.
 ///
 /// # Errors
-/// Returns [`Error::Lost`] if it is missing.
+/// Returns [`Error::Lost`] if the witness exists, and the file is missing.
 pub fn check_not_lost(path: &Path) -> Result<(), Error> {
     let witness = witness(path);
     let was_written = witness.exists();
@@ -323,8 +324,8 @@ pub fn seal(text: &[u8]) -> Vec<u8> {
     sealed
 }
 
-/// Reads a file, and checks and removes the checksum that [`seal`] has appended. A file without such a
-/// checksum is returned as it is.
+/// Reads a file that ends with a checksum from [`seal`], verifies the checksum, and returns the text before
+/// it. A file without such a checksum is returned as it is.
 ///
 /// # Errors
 /// Returns [`ErrorKind::InvalidData`] if the text doesn't match its checksum, or else the OS error.

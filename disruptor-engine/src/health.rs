@@ -219,7 +219,7 @@ impl Tracker {
     #[must_use]
     pub fn new(reading: Reading, now: Instant) -> Self {
         let last = Sample { time: now, reading };
-        // The clock for a stall runs whenever there is work to do. The next progress resets it.
+        // Waiting events count as a stall from the start, until a later reading shows progress.
         let has_work = reading.waiting > 0 && !reading.is_paused;
         let stalled_since = if has_work { Some(now) } else { None };
         Self {
@@ -272,13 +272,13 @@ impl Tracker {
         if reading.waiting == 0 {
             self.stalled_since = None;
         } else if self.stalled_since.is_none() {
-            // Start the clock whenever events wait, even right after progress. The next progress resets it.
+            // Events are waiting, so a new stall may begin here, even right after progress.
             self.stalled_since = Some(now);
         }
     }
 
-    /// Restarts the count of recent errors, if the stall that ends now was long. Its failed retries were
-    /// already reported as a stall, and must not be reported again as too many errors.
+    /// Called when a stall ends. If the stall was long, this restarts the count of recent errors: the stall
+    /// was already reported, so its failed retries must not be reported again as too many errors.
     fn forget_errors_of_long_stall(&mut self, reading: &Reading, now: Instant) {
         if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
             // Recent errors are the current total minus the oldest sample's total. Raising every sample to
@@ -289,10 +289,10 @@ impl Tracker {
         }
     }
 
-    /// Whether the consumer has made progress although its position stands still, as during a long batch or
-    /// a replay. It must have begun a later event than before, and had no failure since the position moved.
+    /// Whether the consumer has made progress although its position stands still, as during a long batch or a
+    /// replay.
     fn has_advanced_within_position(&self, reading: &Reading) -> bool {
-        // After a failure, retries also change the `current` event, which isn't progress.
+        // If the consumer has failed at this position, a change of `current` may be just a retry.
         let has_failed = reading.errors != self.errors_before_position;
         // `None` is less than any event.
         let has_begun_later_event = reading.current > self.highest_begun_event;
@@ -352,10 +352,8 @@ impl Tracker {
         }
     }
 
-    /// Returns how fast the consumer works and its backlog grows, if the backlog has been too large
-    /// throughout the last half minute.
-    ///
-    /// Returns `None` otherwise, and also if the consumer has made no progress in that time.
+    /// Returns the consumer's speed and the growth of its backlog, but only if the consumer is behind: it
+    /// makes progress, yet its backlog has been too large throughout the last `BACKLOG_WINDOW`.
     #[must_use]
     pub fn trend(&self) -> Option<Trend> {
         // The window begins with the newest sample that is old enough.

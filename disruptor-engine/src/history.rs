@@ -34,11 +34,11 @@ use crate::registry::{Consumers, GROUP_PREFIX, Named};
 use crate::stream::StreamCore;
 use crate::{Error, Stream, id_notes};
 
-/// Whether a consumer's position or saved state includes events from `end` on. A group may save the latest
-/// changes to its state separately (`changes_of`), so those count too.
+/// Whether a consumer's position or saved state includes events from `end` on.
 pub(crate) fn is_ahead(consumers: &Consumers, named: &Named, end: Sequence) -> bool {
     named.position().is_some_and(|position| position > end)
         || named.has_state_beyond(end)
+        // A consumer group may save the latest changes to its state separately.
         || consumers.changes_of(named).is_some_and(|changes| changes.has_state_beyond(end))
 }
 
@@ -49,17 +49,16 @@ pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequ
         saved::roll_back(consumers, named, events.end)?;
         named.cut(events)
     } else if named.is_note() && is_ahead(consumers, named, events.end) {
-        // This consumer only holds a *note*: a value that is stored as its snapshot. The value must survive,
-        // but `cut` would set aside a snapshot that is ahead of the events.
+        // A note is a value that is stored as a consumer's snapshot. `cut` would set aside a snapshot that is
+        // ahead of the events, and the note would lose its value.
         move_note_back(named, events.end)
     } else {
         named.cut(events)
     }
 }
 
-/// Rolls back a *note*: a value that is stored, with a sequence, as a consumer's snapshot. Replication holds
-/// the note back until the stream has reached that sequence. So this lowers the sequence to `end`, the
-/// stream's new end.
+/// Lowers the sequence that is stored with a note to `end`, the stream's new end. Replication sends a note
+/// only once the stream has reached the note's sequence, so a higher sequence would delay the note.
 fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
     // A damaged note is reported when it is read.
     if let Ok(Some((_, value))) = note.load_snapshot() {
@@ -81,9 +80,8 @@ fn reported_name(named: &Named) -> String {
 }
 
 impl StreamCore {
-    /// Rolls back the timers and the consumers of a stream that was just opened, in case it has lost its
-    /// newest events. A standby gets such events back from the leader, so its consumers stay as they are
-    /// until it leads.
+    /// Rolls back the timers and the consumers of a stream that was just opened, in case the stream has lost
+    /// its newest events.
     pub(crate) fn roll_back_after_opening(self: &Arc<Self>) -> Result<(), Error> {
         let end = self.synced();
         if self.timers.covered_end() > end {
@@ -91,15 +89,16 @@ impl StreamCore {
         }
         let covered_end = self.timers.covered_end();
         assert!(covered_end <= end, "the file of timers covers no sequence that a new event can get");
+        // A standby gets lost events back from the leader, so its consumers stay as they are until it leads.
         if self.is_standby() { Ok(()) } else { self.roll_back_consumers(end) }
     }
 
-    /// Makes the consumers and groups forget the events from `end` on, which the stream may have had and
-    /// lost. If a consumer can't be rolled back, the others still are, and the first error is returned.
+    /// Makes the consumers and groups forget any events from `end` on, in case the stream has lost such
+    /// events. If one rollback fails, this still does the others, and then returns the first error.
     pub(crate) fn roll_back_consumers(self: &Arc<Self>, end: Sequence) -> Result<(), Error> {
         let mut result = Ok(());
-        // If a crash has torn a consumer's file, the file may lack its last save. This stream is about to
-        // lead, so no other replica can supply that save any more.
+        // A crash may have damaged the last save in a consumer's file. This stream is about to lead, so no
+        // other replica can supply that save any more. Go on without it.
         self.consumers.accept_torn_files();
         for named in self.consumers.all() {
             if named.is_running() {
@@ -139,7 +138,8 @@ impl StreamCore {
         if named.is_group() { Ok(()) } else { rolled_back }
     }
 
-    /// Rolls a consumer of an open stream back to the remaining `events`.
+    /// Rolls a consumer back to the remaining `events`. A consumer group is first unloaded from memory, so
+    /// that it can't overwrite its rolled-back files.
     fn unload_and_roll_back(self: &Arc<Self>, named: &Named, events: Range<Sequence>) -> Result<(), Error> {
         let end = events.end;
         let rolled_back =
@@ -150,6 +150,7 @@ impl StreamCore {
                 // result. The error is still returned: the callers decide whether it matters.
                 group::roll_back_in_memory(self, named, end);
             }
+            // Tell replication that the group's saved state has changed.
             self.notes.announce_save();
         }
         rolled_back

@@ -30,13 +30,13 @@ pub(crate) fn is_id_note(consumer: &str) -> bool {
     consumer.starts_with(NAME_PREFIX)
 }
 
-/// Returns the number of the note that holds the id of the event `sequence`. The stream remembers the ids of
-/// its last `id_window` events, spread over `NOTES` stored values called notes. Each note takes a range of
-/// consecutive sequences, and after the last note, the first one is used again.
+/// Returns the number of the note that stores the id of the event `sequence`. The stream remembers the ids of
+/// its last `id_window` events. Each note takes a range of consecutive sequences, and after `NOTES` ranges,
+/// the first note is used again.
 pub(crate) fn number_of(sequence: Sequence, id_window: Sequence) -> usize {
-    // The remembered events usually begin and end in the middle of a range, so they touch one extra range.
-    // They must therefore fit into `NOTES - 1` ranges, or the newest ids would share a note with the oldest.
-    // The `+ 1` makes up for the division, which rounds down.
+    // The newest ids must not share a note with the oldest. The window usually begins in the middle of a
+    // range, and so touches one extra range. So size the ranges such that `NOTES - 1` of them hold the
+    // window. The `+ 1` makes up for the division, which rounds down.
     let events_per_note = id_window / (NOTES as Sequence - 1) + 1;
     (sequence / events_per_note) as usize % NOTES
 }

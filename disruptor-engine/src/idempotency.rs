@@ -75,7 +75,7 @@ impl<'a> IdempotencyKey<'a> {
     /// is the event's place in that batch.
     pub(crate) fn of_event(self, index: usize, event_count: usize) -> Self {
         let is_last = index + 1 >= event_count;
-        // `next` says what follows the event. `self.next` says that for the last event of the batch.
+        // Another event follows each event but the last. `self.next` says what follows the whole batch.
         let next = if is_last { self.next } else { Next::Event };
         // A request may have several batches, so this batch needn't begin at index 0.
         let index_in_request = self.first_index.saturating_add(index as u32);

@@ -101,9 +101,11 @@ impl Options {
         Self { leave_free: bytes, ..self }
     }
 
-    /// Tells a [standby](Self::standby) that its leader has removed the events below this sequence. Retention
-    /// may then remove them here too, even if a group or a consumer without a saved state hasn't handled
-    /// them. Use this if the standby's disk is too full to replicate the progress of those consumers.
+    /// Tells a [standby](Self::standby) that its leader has removed the events below this sequence.
+    ///
+    /// The standby's retention may then remove those events too. It doesn't wait for consumer groups, or for
+    /// consumers that have no saved state. Use this if the standby's disk is too full to store the new
+    /// positions of those consumers.
     pub fn release_before(self, sequence: Sequence) -> Self {
         Self { released: sequence, ..self }
     }
@@ -151,14 +153,16 @@ impl Options {
         Self { id_window: events.into(), ..self }
     }
 
-    /// Saves the ids that begin with this prefix, so that the stream still knows them after retention has
-    /// removed their events. The stream knows such an id for as long as it is in the [id
-    /// window](Self::id_window), unless the disk is nearly full, or the [memory budget](Self::memory) is
-    /// full.
+    /// Saves the message ids that begin with this prefix, so that the stream still knows them after retention
+    /// has removed their events.
     ///
-    /// This is for publishers that send their last events again after a crash, however late. Unless retention
-    /// is [shared](Self::share_retention), ids may be saved up to a minute after their events are removed, so
-    /// such a publisher must also call [`hold_retention`](crate::Publisher::hold_retention).
+    /// This is for publishers that send their last events again after a crash, however late. The limits are:
+    ///
+    /// - An id is known only while it is in the [id window](Self::id_window).
+    /// - Ids can be lost if the disk is nearly full, or the [memory budget](Self::memory) is full.
+    /// - Unless retention is [shared](Self::share_retention), an id may be saved up to a minute after its
+    ///   event is removed. To cover that gap, the publisher must also call
+    ///   [`hold_retention`](crate::Publisher::hold_retention).
     pub fn keep_ids(self, prefix: &'static str) -> Self {
         Self { kept_id_prefix: Some(prefix), ..self }
     }
@@ -168,8 +172,8 @@ impl Options {
         Self { segment_size: bytes, ..self }
     }
 
-    /// Sets the sequence of a new stream's first event. The default is 0. A replica starts at the oldest
-    /// event that its leader retains.
+    /// Sets the sequence of a new stream's first event. The default is 0. For a new replica, use the sequence
+    /// of the oldest event that its leader retains.
     pub fn first_sequence(self, sequence: Sequence) -> Self {
         Self { first_sequence: sequence, ..self }
     }
@@ -208,10 +212,12 @@ impl Options {
 
     /// Opens the stream as a [standby](Self::standby) that relies on an external log, such as Raft's.
     ///
-    /// That log makes the events durable and commits them, through a
-    /// [`WriteAhead`](crate::replica::WriteAhead). `consumer` names the consumer whose position shows how far
-    /// the events are committed. The journal gets the events only after that log, so a
-    /// [`Reader`](crate::Reader) sees them with a delay.
+    /// The external log makes the events durable, and commits them through a
+    /// [`WriteAhead`](crate::replica::WriteAhead). The position of the named `consumer` shows how far the
+    /// events are committed.
+    ///
+    /// Events reach the external log first and the journal later, so a [`Reader`](crate::Reader) sees them
+    /// with a delay.
     pub fn write_ahead(self, consumer: impl Into<String>) -> Self {
         // Publishers wait for the external log, and not for the journal's syncs, so `fallocate_in_bulk` suits
         // this stream.

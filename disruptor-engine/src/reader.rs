@@ -88,11 +88,11 @@ impl Reader {
     }
 
     /// Copies the next event into `event_bytes`, and returns its sequence. Returns `None` if the journal has
-    /// no further event yet. It skips timers, which are scheduled messages: each is published as an event of
-    /// its own when it is due.
+    /// no further event yet.
     #[inline]
     fn copy_next_event(&mut self) -> Result<Option<Sequence>, ConsumeError> {
         while let Some(event) = self.follow.next_event()? {
+            // Skip a timer, which is a scheduled message. It is published again when it is due.
             if !Event::is_timer(event.bytes) {
                 self.event_bytes.clear();
                 self.event_bytes.extend_from_slice(event.bytes);

@@ -101,8 +101,9 @@ impl Scrub {
     /// Continues a pass whose stream has been closed and opened again.
     pub fn resume(&mut self, stream: &Stream) {
         self.core = Arc::downgrade(stream.core());
-        // The reopened stream counts its reports of damage from 0. This pass must not clear any of them,
-        // because they may be about files that it has already read.
+        // A clean pass clears the stream's known damage only if the count of damage reports still equals
+        // `reports_at_start`. The reopened stream counts from 0. So with 0 here, any report since the
+        // reopening is kept: it may be about a file that this pass has already read.
         self.reports_at_start = 0;
         // The reader belongs to the old journal. The next step opens a new one at the same event.
         if let Some(cursor) = &mut self.cursor {
@@ -110,14 +111,16 @@ impl Scrub {
         }
     }
 
-    /// Checks the next file, or about 1 MiB of events, and returns what was read.
+    /// Checks the next file, or about 1 MiB of events. Returns what was read, or `None` once the pass is
+    /// complete.
     ///
-    /// A damaged file whose contents are in memory is [rewritten](Stream::take_repairs). Returns `None` once
-    /// the pass is complete. [`Stream::damage`] then forgets the damage that was found before this pass.
+    /// If a damaged file's contents are in memory, the file is [rewritten](Stream::take_repairs). Once the
+    /// pass is complete, [`Stream::damage`] forgets the damage that was found before the pass.
     ///
     /// # Errors
-    /// Returns the first damage, which [`Stream::damage`] then has, too, or any other failure to read.
-    /// Returns [`Error::Fenced`] once the stream is closed.
+    /// - Fails at the first damage, which [`Stream::damage`] then reports too.
+    /// - Fails if a file can't be read for another reason.
+    /// - Returns [`Error::Fenced`] once the stream is closed.
     pub fn step(&mut self) -> Result<Option<Scrubbed>, Error> {
         let core = self.core.upgrade().filter(|core| !core.is_closed()).ok_or(Error::Fenced)?;
         let stepped = self.read_next_part(&core);
@@ -134,8 +137,8 @@ impl Scrub {
         match stepped {
             // The pass goes on.
             Ok(Some(_)) => {}
-            // The pass is complete. But the steps ignore a consumer's file that was
-            // already torn when the stream opened, so report such a file now.
+            // The pass is complete. The steps don't report a consumer's file that was already partly
+            // unreadable when the stream opened. `torn_damage` returns that damage, or else `None`.
             Ok(None) => core.findings().record_scrub(self.reports_at_start, core.consumers.torn_damage()),
             Err(error) => {
                 if let Some(damage) = error.damage() {
@@ -145,22 +148,21 @@ impl Scrub {
         }
     }
 
-    /// Does one step of the pass: reads the next of the remaining `parts`, or only a portion if that part
-    /// consists of events. Returns `None` if no part is left.
+    /// Reads the next of the remaining `parts`, or returns `None` if no part is left. Events and dead letters
+    /// take several calls, and `cursor` tracks how far they have been read.
     fn read_next_part(&mut self, core: &StreamCore) -> Result<Option<Scrubbed>, Error> {
         let Some(part) = self.parts.last() else { return Ok(None) };
         let scrubbed = match part {
             Part::Consumer(name) => Scrubbed::without_events(core.consumers.scrub(name)?),
             Part::Timers => {
-                // A damaged timer file is rewritten. The fence prevents that write if the stream has been
-                // closed, and opened by another owner.
+                // `scrub` rewrites a damaged timer file. `guard` prevents that write if another owner has
+                // opened the stream in the meantime.
                 let bytes = core.consumers.fence.guard(|| core.timers.scrub(core.findings()))?;
                 Scrubbed::without_events(bytes)
             }
             Part::DeadLetters => Scrubbed::without_events(self.read_dead_letters(core)?),
             Part::Events => self.read_events(core)?,
         };
-        // Only events and dead letters have a cursor. Any other part takes one step.
         let needs_more_steps = self.cursor.as_ref().is_some_and(|cursor| !cursor.unread.is_empty());
         if !needs_more_steps {
             self.cursor = None;
@@ -177,22 +179,23 @@ impl Scrub {
     }
 
     /// Reads the next events of `core`, which is either the scrubbed stream or the stream of its dead
-    /// letters. The first call for a stream fixes the range of events that the pass covers there.
+    /// letters.
     fn read_events(&mut self, core: &StreamCore) -> Result<Scrubbed, Error> {
         let tail = core.tail();
         let cursor = match &mut self.cursor {
             Some(cursor) => {
-                // The stream may have been opened again since the last step, and may now be shorter.
-                // `durable` is the end of the events in the journal's files.
+                // The stream may have been reopened with fewer events since the last step. Stop at `durable`,
+                // the end of the events in the journal's files.
                 cursor.unread.end = cursor.unread.end.min(tail.durable());
                 cursor
             }
+            // The first call for this stream fixes the range of events that the pass covers.
             not_begun => not_begun.insert(EventCursor::all(core, &tail)?),
         };
         match cursor.read(&tail) {
             Ok(scrubbed) => Ok(scrubbed),
-            // This needn't be damage: a scrub doesn't hold retention back, so retention may have removed the
-            // events.
+            // Retention may have removed the events, because a scrub doesn't hold it back. If the events are
+            // damaged instead, the second read fails too.
             Err(_) => cursor.skip_removed_and_read(core, &tail),
         }
     }

@@ -124,12 +124,11 @@ impl<'a, M: MessageType> Context<'a, M> {
 
     /// Publishes a message that the current one has caused. `due` is when to publish it, or `None` for now.
     fn publish_when(&mut self, message: M, due: Option<SystemTime>) -> Result<(), PublishError> {
-        // The new message inherits the current message's *root*: the first message in its chain of causes. In
-        // memory, the ring's `notes` record each message's root. A durable event names its root in its
-        // correlation id, and an event without that id is a root itself.
+        // The new message inherits the current message's *root*: the first message in its chain of causes.
         let root = match &self.input {
             Input::Memory(notes) => Root::Sequence(notes.root(self.sequence)),
             Input::Durable(event) => {
+                // The correlation id names the root. An event without one is a root itself.
                 event.correlation().map_or(Root::Sequence(self.sequence), |text| Root::Text(text.into()))
             }
         };
@@ -173,8 +172,8 @@ impl<'a, M: MessageType> Context<'a, M> {
     #[cfg(feature = "tracing")]
     #[inline]
     pub(super) fn trace<R>(&mut self, agent: &str, handle: impl FnOnce(&mut Self) -> R) -> R {
-        /// An in-memory engine traces only every 64th *root*, which is a message that no other message has
-        /// caused. It also traces all messages that descend from that root.
+        /// An in-memory engine traces a message only if the sequence of its *root* is a multiple of this. The
+        /// root is the first message in its chain of causes, so a chain is traced whole or not at all.
         const ROOTS_PER_TRACE: Sequence = 64;
         if !tracing::enabled!(tracing::Level::INFO) {
             return handle(self);

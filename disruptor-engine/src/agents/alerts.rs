@@ -101,8 +101,8 @@ impl Probe {
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
         let mut probed = Vec::with_capacity(statuses.len());
         for (worker, status) in statuses.into_iter().enumerate() {
-            // A worker's lag includes the messages that its upstream workers haven't handled yet. It can't
-            // take those, so they don't count as waiting for it.
+            // A worker's lag includes the messages that its upstream workers haven't handled yet. The worker
+            // can't take those messages, so subtract them.
             let upstream_lag = self.upstream[worker].iter().map(|index| lags[*index]).max().unwrap_or(0);
             let waiting = status.lag.saturating_sub(upstream_lag);
             let recent_latency = self.workers[worker].recent_latency(&status.histogram);

@@ -94,11 +94,11 @@ fn read_until_resume(reader: &mut Consumer, agent: &str) -> Result<bool, Failure
 }
 
 impl<M: MessageType> Durable<M> {
-    /// Carries out a control message, if it is for this agent. `Drain` and `Reload` take effect when the
-    /// supervisor next asks for a plan.
+    /// Carries out a control message, if it is for this agent.
     fn obey(&mut self, event: &Event<'_>) -> Taken {
         match control_for(event, &self.setup.settings.name) {
             Some(Control::Pause) => return self.pause_at(event.sequence),
+            // These two take effect when `begin` returns `requested_plan` to the supervisor.
             Some(Control::Drain) => self.requested_plan = Some(Plan::End),
             Some(Control::Reload) => self.requested_plan = Some(Plan::Restart),
             // The message is for another agent, or it is a `Resume`. A `Resume` needs no action here, because
@@ -188,13 +188,13 @@ impl<M: MessageType> Durable<M> {
         catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
     }
 
-    /// Drops the agent after its handler has failed, and returns the failure for the supervisor. If the
-    /// outbox then can't be flushed, that failure is returned instead of the handler's.
+    /// Drops the agent after its handler has failed, and returns the failure for the supervisor.
     #[inline]
     fn fail_message(&mut self, reason: String) -> Failure {
         self.agent = None;
         let failure = self.setup.output.end_failed_attempt(reason);
-        // Flush the outbox now: the retry needs room in it, and nothing empties it during the backoff.
+        // The retry needs room in the outbox, and nothing empties the outbox during the backoff. So flush it
+        // here. If the flush fails, its failure replaces the handler's.
         if self.setup.shared.outbox_len() > 0
             && let Err(flush_failure) = self.setup.output.flush_and_await_commit(&self.stream)
         {
@@ -209,14 +209,14 @@ impl<M: MessageType> Task for Durable<M> {
         self.agent = None;
         self.requested_plan = None;
         self.pause = None;
-        // The stream may already have outputs of the messages from `position` on. Find those outputs, so that
-        // handling the messages again doesn't publish them twice.
+        // The agent may have handled some messages from `position` on before, and published their outputs.
+        // Find those outputs in the stream, so that they aren't published twice.
         self.setup.output.prepare_start(&self.stream, position)?;
         let new_agent = self.agent.insert(self.setup.factory.make());
         // An agent counts as stateful if it returns a snapshot.
         let has_state = new_agent.save().is_some();
-        // Workers with state must not share messages by load, because a replay could give a message to
-        // another worker.
+        // If workers share messages by load, a replay could give a message to a different worker, and so
+        // rebuild the wrong state. So such workers must be stateless.
         let route = &self.setup.route;
         route.refuse_state_if_by_load(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
         Ok(has_state)
@@ -236,8 +236,8 @@ impl<M: MessageType> Task for Durable<M> {
         if self.setup.route.is_alone() {
             return Ok(());
         }
-        // Workers with state must not share messages by load. `start` has checked this already, but a new
-        // agent may report no state while it is empty. The snapshot proves that the agent has state.
+        // Workers that share messages by load must be stateless. The check in `start` can miss a state,
+        // because `save` may return `None` while the state is empty. A snapshot proves that there is one.
         let has_state = true;
         self.setup.route.refuse_state_if_by_load(has_state)
     }
@@ -268,7 +268,8 @@ impl<M: MessageType> Task for Durable<M> {
             // A replay only rebuilds the state, so it doesn't obey old control messages again.
             return Ok(if is_replay { Taken::Skipped } else { self.obey(&event) });
         }
-        // Until `decode` succeeds, `self.message` isn't this event, and mustn't reach the dead-letter hook.
+        // `self.message` doesn't hold this event yet. The flag keeps `gave_up` from passing the wrong message
+        // to the user's dead-letter hook.
         self.is_decoded = false;
         if self.setup.settings.given_up.contains(&sequence) {
             return self.skip_given_up(sequence, is_replay);
@@ -304,9 +305,9 @@ impl<M: MessageType> Task for Durable<M> {
     }
 
     fn must_store(&self) -> bool {
-        // If the stream has lost messages that this agent has published, ask the supervisor to store the
-        // position now. The supervisor calls `sync` first, which reports the loss. The supervisor then
-        // delivers the messages since the last stored position again.
+        // The stream may have lost outputs that this agent has published. Returning true makes the supervisor
+        // call `sync`, which reports the loss. The agent then restarts at its stored position, and publishes
+        // the outputs again.
         self.setup.output.has_lost_outputs()
     }
 

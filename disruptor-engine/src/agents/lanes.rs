@@ -79,15 +79,14 @@ impl Lanes {
     }
 
     /// The async version of `retry_in_turn`. Repeats `attempt`, which returns `None` while the ring is full,
-    /// until it returns a value. The urgent and the normal lane take turns at making attempts.
-    ///
-    /// While `are_required` is false, the engine has no urgent publisher to take turns with. The task then
-    /// neither counts as waiting nor records its turn.
+    /// until it returns a value. It makes no attempt while it is the other lane's turn.
     pub(super) async fn retry_in_turn_async<T>(
         &self,
         lane: Lane,
         mut attempt: impl FnMut() -> Option<T>,
     ) -> T {
+        // If `are_required` is false, the engine has no urgent publisher. There are no turns to take then, so
+        // the bookkeeping is skipped.
         let attempt_in_turn = || {
             // A task counts as waiting only during an attempt, and not in the pauses between attempts.
             // Otherwise, a task that is never polled again would block the other lane forever.
@@ -122,12 +121,12 @@ impl Lanes {
         self.waiting[lane as usize].load(Ordering::Relaxed) > 0
     }
 
-    /// Records that a message was published in `lane`. `urgent_in_a_row` counts the urgent messages that have
-    /// overtaken a waiting publisher of the normal lane, and each normal message resets it.
+    /// Records that a message was published in `lane`.
     fn record_turn(&self, lane: Lane) {
         if lane == Lane::Normal {
             self.urgent_in_a_row.store(0, Ordering::Relaxed);
         } else if self.has_waiting(Lane::Normal) {
+            // This urgent message has overtaken a normal one.
             self.urgent_in_a_row.fetch_add(1, Ordering::Relaxed);
         }
     }

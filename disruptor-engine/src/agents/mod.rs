@@ -197,12 +197,14 @@ impl<M: MessageType> Engine<M> {
         !self.agents().iter().any(has_work)
     }
 
-    /// Tells an agent, with all its workers, to pause, resume, drain or reload. The command is ordered with
-    /// the other messages, so it takes effect after all messages that were published before it.
+    /// Tells an agent, with all its workers, to pause, resume, drain or reload.
+    ///
+    /// The command is ordered with the other messages, so it takes effect after all messages that were
+    /// published before it. The exception is [`Control::Resume`] in an in-memory engine, which takes effect
+    /// immediately.
     ///
     /// A durable agent stays paused across a restart of the process. In an in-memory engine, a paused agent's
-    /// messages stay in the ring, so publishers block once the ring is full. [`Control::Resume`] takes effect
-    /// immediately in an in-memory engine.
+    /// messages stay in the ring, so publishers block once the ring is full.
     ///
     /// # Errors
     /// Returns a [`ControlError`].
@@ -231,8 +233,7 @@ impl<M: MessageType> Engine<M> {
         workers.all(|worker| worker.progress.state() == AgentState::Stopped && !worker.is_told_to_stop())
     }
 
-    /// Passes a command to an agent of an in-memory engine. Fails for a drain of an agent that has downstream
-    /// agents.
+    /// Passes a command to an agent of an in-memory engine.
     fn control_in_memory(
         &self,
         ring: &ring::Ring<M>,
@@ -330,8 +331,8 @@ impl<M: MessageType> Drop for Engine<M> {
         if let Backend::Durable(stream, _) = &self.backend
             && self.workers.iter().any(has_outlived_stop)
         {
-            // Those workers must not write once the engine is gone. `fence` guards all writes to the
-            // consumers' files, and `revoke` makes them fail as soon as the stream is closed.
+            // Those workers must not write once the engine is gone. After `revoke`, every write to the
+            // consumers' files fails as soon as the stream is closed.
             stream.core().consumers.fence.revoke();
         }
         self.tell_to_stop();

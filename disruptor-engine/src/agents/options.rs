@@ -87,11 +87,15 @@ impl<M: MessageType> AgentOptions<M> {
     }
 
     /// Makes the agent handle the messages of [urgent](super::TypedPublisher::urgent) publishers before its
-    /// backlog. After eight of them in a row, it handles one message of the backlog.
+    /// backlog. After eight urgent messages in a row, the agent handles one message of the backlog.
     ///
-    /// Urgent messages keep their order among themselves. They overtake neither a control message for this
-    /// agent, nor a message that is being retried. With [`after`](Self::after), they wait until those agents
-    /// have passed all earlier messages. A durable engine refuses this option, and so does
+    /// Urgent messages keep their order among themselves. An urgent message also waits:
+    ///
+    /// - for an earlier control message to this agent, such as a pause
+    /// - for an earlier message that is being retried
+    /// - until the agents named in [`after`](Self::after) have passed all earlier messages
+    ///
+    /// This option can't be combined with a durable engine, or with
     /// [`workers_by_load`](Self::workers_by_load).
     pub fn urgent_first(mut self) -> Self {
         self.settings.is_urgent_first = true;
@@ -114,8 +118,10 @@ impl<M: MessageType> AgentOptions<M> {
     }
 
     /// Makes the message with this sequence a dead letter without decoding or handling it. Use this to skip a
-    /// message at which a durable agent has [halted](crate::AgentStatus::halted). If the message was already
-    /// handled, it is only omitted from replays. An in-memory engine ignores this.
+    /// message at which a durable agent has [halted](crate::AgentStatus::halted).
+    ///
+    /// If the agent has already handled the message, the message doesn't become a dead letter, but replays
+    /// skip it. An in-memory engine ignores this option.
     pub fn give_up_on(mut self, message: Sequence) -> Self {
         self.settings.given_up.push(message);
         self

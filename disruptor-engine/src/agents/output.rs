@@ -129,7 +129,7 @@ impl<M: MessageType> Output<M> {
         }
         let has_failed_before = self.failed_cause == self.cause;
         if has_failed_before {
-            // An earlier attempt may have got further than this one.
+            // This attempt has `next_index` outputs, but an earlier attempt may have got further.
             self.failed_output_count = self.failed_output_count.max(self.next_index);
         } else {
             self.failed_cause = self.cause;
@@ -139,8 +139,8 @@ impl<M: MessageType> Output<M> {
         self.cause = NO_CAUSE;
     }
 
-    /// Returns `reason`, the text of the handler's error. If the outbox is full and `reason` quotes
-    /// `PublishError::Full`, that quote is replaced with a text that names the fix.
+    /// Returns `reason`, the text of the handler's error, with advice added if a full outbox has caused the
+    /// error.
     fn explain_full_outbox(&self, reason: String) -> String {
         if self.outbox.len() < self.outbox_capacity {
             return reason;
@@ -150,6 +150,7 @@ impl<M: MessageType> Output<M> {
              `EngineBuilder::ring`",
             self.outbox_capacity
         );
+        // The handler's error usually quotes the error that `publish` has returned.
         reason.replace(&PublishError::Full.to_string(), &with_fix)
     }
 
@@ -320,14 +321,14 @@ impl<M: MessageType> Output<M> {
         true
     }
 
-    /// Prepares for a start of a durable agent at `position`. The agent may have handled messages from
-    /// `position` on before. This finds their outputs in the journal, so that they aren't published twice.
+    /// Prepares a durable agent to start at `position`. An earlier run may already have handled messages
+    /// beyond that point. So this finds their outputs in the journal, to avoid publishing them twice.
     pub(super) fn prepare_start(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
         if self.has_reported_loss() {
             self.forget_outputs();
         }
-        // Search the journal only at the first start, and after it has lost outputs. After an ordinary
-        // failure, this `Output` still knows which outputs the retry must skip.
+        // `outputs_in_journal` is `None` only at the first start, and after `forget_outputs`. After an
+        // ordinary failure, this `Output` still knows which outputs the retry must skip.
         if self.outputs_in_journal.is_some() {
             return Ok(());
         }
@@ -341,10 +342,9 @@ impl<M: MessageType> Output<M> {
         Ok(())
     }
 
-    /// Whether the journal has lost outputs, and `flush_and_await_commit` has already reported that. The
-    /// report makes the agent restart at its stored position.
+    /// Whether `flush_and_await_commit` has returned `Failure::Rewind`, because the journal has lost outputs.
     fn has_reported_loss(&self) -> bool {
-        // `flush_and_await_commit` reports a loss only once the outbox is empty and no receipt is left.
+        // `has_lost_outputs` can be set earlier. The loss is reported only once no output is pending.
         self.has_lost_outputs && self.outbox.is_empty() && self.last_receipt.is_none()
     }
 
@@ -400,7 +400,8 @@ impl<M: MessageType> Output<M> {
     fn note_error(&mut self, error: PublishError) -> PublishError {
         let is_unrelated_to_message = match error {
             PublishError::Unavailable { .. } | PublishError::Closed => true,
-            // In memory, the agent itself may keep the ring full, so unlimited retries might never end.
+            // In an engine without a journal, the agent itself may be what keeps the ring full. Unlimited
+            // retries might then never end, so the failure must count.
             PublishError::Full => !self.publisher.is_in_memory(),
             _ => false,
         };

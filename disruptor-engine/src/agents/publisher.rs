@@ -154,7 +154,8 @@ impl<M: MessageType> TypedPublisher<M> {
         match &mut self.target {
             Target::Memory(memory) if !self.lanes.are_required() => memory.publish_batch(messages),
             Target::Durable(stream) if !self.lanes.are_required() => stream.publish_batch(messages),
-            // The engine has an urgent publisher or is stopping, so each message goes through the lanes.
+            // The engine has an urgent publisher or is stopping. Publish the messages one by one, so that
+            // each waits for its turn, or is refused.
             _ => {
                 let mut last = None;
                 for message in messages {
@@ -165,9 +166,10 @@ impl<M: MessageType> TypedPublisher<M> {
         }
     }
 
-    /// Publishes output number `origin.index` of an agent that handles the message `origin.cause`. Agents
-    /// never block and don't use lanes, so this fails if the ring is full. The message stays in its `Option`
-    /// after an error.
+    /// Publishes a message that an agent has produced while it handles the message `origin.cause`.
+    ///
+    /// Agents never wait for a slot, so this fails if the ring is full. After an error, `message` is still
+    /// `Some`.
     pub(super) fn try_publish_output(
         &mut self,
         message: &mut Option<M>,
@@ -179,8 +181,8 @@ impl<M: MessageType> TypedPublisher<M> {
             Target::Memory(memory) => memory.try_publish_with_root(message, &origin.root),
             Target::Durable(stream) => {
                 let Origin { agent, cause, index, root, due } = origin;
-                // If the agent handles `cause` again, this output gets the same id. By that id, the agent can
-                // tell that the stream already has the output.
+                // `index` numbers the outputs of one `cause`. If the agent handles `cause` again, this output
+                // gets the same id, so the agent can tell that the stream already has the output.
                 let id = format!("agent/{agent}/{cause}/{index}");
                 let causation = cause.to_string();
                 let envelope = Message {
@@ -200,10 +202,11 @@ impl<M: MessageType> TypedPublisher<M> {
         matches!(self.target, Target::Memory(_))
     }
 
-    /// Publishes a message from outside the engine, and blocks until a slot is free. Publishers wait for
-    /// slots in two lanes, urgent and normal, which take turns.
+    /// Publishes a message from outside the engine, and blocks until a slot is free.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
+        // Publishers wait for slots in two lanes, urgent and normal, which take turns. The lanes are required
+        // only once the engine has an urgent publisher or is stopping.
         let may_skip_lanes = !lanes.are_required();
         if may_skip_lanes && let Target::Durable(stream) = target {
             // The stream waits for room by itself.
@@ -214,13 +217,15 @@ impl<M: MessageType> TypedPublisher<M> {
         lanes.retry_in_turn(*lane, || target.publish_if_room(lanes, *lane, &mut message, envelope))
     }
 
-    /// The async version of `publish_in_lane`: the task sleeps until a slot is free.
+    /// Publishes a message from outside the engine. The task sleeps until a slot is free.
     async fn publish_in_lane_async(
         &mut self,
         message: M,
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
+        // Publishers wait for slots in two lanes, urgent and normal. The lanes are required only once the
+        // engine has an urgent publisher or is stopping.
         let may_skip_lanes = !lanes.are_required() && !lanes.is_closed();
         if may_skip_lanes && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target {
             let payload = (codec.encode)(buffer, &message).map_err(not_encoded)?;

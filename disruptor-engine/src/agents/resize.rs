@@ -62,17 +62,16 @@ pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(
 }
 
 /// Whether the workers have built up state, so that their number must not change.
-///
-/// That takes both a snapshot and a handled message. An interrupted first start may have created only some of
-/// the workers. They may have snapshots, but if they have handled nothing, the next start can add the rest.
 fn have_built_state(workers: &[Arc<Named>]) -> bool {
     let has_snapshot = workers.iter().any(|worker| worker.state_end().is_some());
+    // A snapshot alone isn't enough. An interrupted first start may have created only some of the workers,
+    // with snapshots. If those workers have handled nothing, the next start must be able to add the rest.
     has_snapshot && workers.iter().any(has_handled_a_message)
 }
 
 fn has_handled_a_message(worker: &Arc<Named>) -> bool {
     let Some((_position, counts)) = worker.position_and_counts() else { return false };
-    // The total covers every message before the worker's position, even those from before the worker's start.
-    // Those count as `expired`, so they must be left out.
+    // `counts.total()` covers every message before the worker's position. That includes the messages from
+    // before the worker started, which count as `expired`.
     counts.total() > counts.expired
 }

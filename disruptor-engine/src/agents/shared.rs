@@ -155,9 +155,10 @@ impl Shared {
         self.progress.count_dead();
     }
 
-    /// Whether an in-memory agent dead-lettered this message. The caller must already have seen that the
-    /// agent's position in the ring is past the message. Otherwise `progress.dead()`, a Relaxed count of the
-    /// dead letters, may be stale.
+    /// Whether an in-memory agent dead-lettered this message.
+    ///
+    /// Call this only after seeing that the agent's position in the ring is past the message. Before that,
+    /// the Relaxed count in `progress.dead()` may be stale.
     #[inline]
     pub(super) fn has_dead_lettered(&self, message: Sequence) -> bool {
         // Check the count first, to avoid the lock if there are no dead letters.
@@ -189,8 +190,8 @@ impl Shared {
     /// Takes a status that was built from `self.progress`, and fills in the fields that only `Shared` knows.
     fn complete_status(&self, status: Status) -> Status {
         let time_on_batch = status.busy_for;
-        // Report the time spent on the current message, not on its whole batch. The estimate may be too high,
-        // but the message can't have taken longer than the batch.
+        // Report the time spent on the current message instead. Its estimate may be too high, so cap it at
+        // the time spent on the whole batch.
         let busy_for = time_on_batch.map(|limit| self.estimate_time_on(status.message).min(limit));
         Status {
             busy_for,
@@ -201,16 +202,17 @@ impl Shared {
         }
     }
 
-    /// Estimates how long the agent has been handling `message`. The agent records no start time, because
-    /// reading the clock can take longer than handling a message. So this function remembers in `last_seen`
-    /// which message it was last called with, and when it first saw that message.
+    /// Estimates how long the agent has been handling `message`, from what earlier calls have seen.
+    ///
+    /// The agent records no start time, because reading the clock can take longer than handling a message.
     fn estimate_time_on(&self, message: Option<Sequence>) -> Duration {
         let mut last_seen = lock(&self.last_seen);
         if message.is_some() && message == last_seen.message {
             // An earlier call saw the same message, so the agent has been handling it at least since then.
             return last_seen.since.elapsed();
         }
-        // At `last_seen.since`, the agent wasn't handling this message yet, so it began no earlier than that.
+        // This is the first call that sees this message. So the agent began the message after
+        // `last_seen.since`, and the result is an upper bound.
         let earliest_start = last_seen.since;
         *last_seen = Sighting { message, since: Instant::now() };
         earliest_start.elapsed()

@@ -29,7 +29,7 @@ fn shared_states(workers: &Workers, started: Instant) -> SharedStates {
     let mut states = BTreeMap::new();
     for (agent, names) in workers {
         for name in names {
-            // `None`: a worker in memory has no consumer that must be interrupted to stop it.
+            // The last argument would stop the worker's consumer, but a worker in memory has none.
             states.insert(name.clone(), Arc::new(Shared::new(name, agent, started, None)));
         }
     }
@@ -62,8 +62,8 @@ fn open_consumers<M: MessageType>(
 /// Creates the state that a durable worker shares with the engine.
 fn durable_state(worker: &str, agent: &str, started: Instant, consumer: &Consumer) -> Arc<Shared> {
     let shared = Arc::new(Shared::new(worker, agent, started, Some(consumer.stopper())));
-    // A worker that resumes may have to replay earlier messages. Until its thread has counted them, the lag
-    // in its status is too low, so the worker is marked as starting.
+    // A worker that resumes may have to replay earlier messages. Its reported lag leaves those out until its
+    // thread has counted them. The flag `is_starting` shows that the lag may still be too low.
     let may_need_replay = consumer.next_sequence() > 0;
     shared.progress.set_starting(may_need_replay);
     shared

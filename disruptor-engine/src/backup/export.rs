@@ -52,19 +52,18 @@ impl State {
     /// # Errors
     /// Fails like [`Stream::first_sequence`].
     pub fn of(stream: &Stream) -> Result<Self, Error> {
-        // The copy's events start at `first`. Read it before any consumer's position: retention keeps raising
-        // the first sequence, so a later reading could be past a position that was already copied.
+        // The backup's events start at `first`. Read it before any consumer's position. Retention keeps
+        // raising the first sequence, so a later value could be past a position that was already exported.
         let first = stream.first_sequence()?;
         let core = Arc::clone(stream.core());
         let mut consumers = core.consumers.all();
-        // Leave out two entries that belong to this stream's replication:
-        // - the confirmer: an event is committed once this consumer has passed it (`Options::commit_after`),
-        // - `RETENTION_NOTE`, under which the leader saves the first sequence to keep.
+        // Leave out two entries that belong to this stream's replication: the consumer whose progress commits
+        // the events (the confirmer), and the note with the leader's decisions on retention.
         consumers.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
-        // Consumers keep moving during the export. Read each consumer's position before those of its upstream
-        // consumers, so that it can't end up ahead of them in the copy.
+        // Consumers keep moving during the export, so a position that is read later may be further ahead. A
+        // consumer must not be ahead of its upstream consumers in the backup, so read it before them.
         let mut unread_positions = downstream_first(consumers.clone());
-        // The list is read from its end.
+        // `next_progress` pops from the end.
         unread_positions.reverse();
         Ok(Self {
             // The timers that were set from `first` on are copied as part of the events.
@@ -88,20 +87,20 @@ impl State {
         if let Some((sequence, stored)) = self.timers.pop() {
             return Ok(Some(Part::Timer(sequence, stored)));
         }
-        // States are read before positions, so that no state is ahead of its consumer's position.
+        // A consumer keeps moving. Read its state before its position, so that the state isn't ahead.
         if let Some(state) = self.next_state()? {
             return Ok(Some(Part::State(state)));
         }
         Ok(self.next_progress().map(Part::Progress))
     }
 
-    /// Reads the next saved state, such as a consumer's snapshot. For a consumer group, this also records the
-    /// first event that the state still needs. The group's position in the copy must not be past that event.
+    /// Reads the next saved state, such as a consumer's snapshot.
     fn next_state(&mut self) -> Result<Option<SavedState>, Error> {
         while let Some(named) = self.unread_states.pop() {
             let Some(state) = self.load_state(&named)? else { continue };
             if named.is_group() {
-                // If the state can't be decoded, assume that the group needs every event.
+                // Record the first event that this state still needs, for `max_position`. If the state can't
+                // be decoded, assume that it needs every event.
                 let first_needed = group::stored_position(state.next, &state.bytes).unwrap_or(self.first);
                 self.first_needed_by_group.insert(named.name.clone(), first_needed);
             }
@@ -110,10 +109,10 @@ impl State {
         Ok(None)
     }
 
-    /// Loads the saved state of `named`, if it has one. In the result, `next` is the first event that the
-    /// state doesn't include, but at most the stream's committed sequence.
+    /// Loads the saved state of `named`, if it has one. The state covers the events below its `next`, which
+    /// is capped at the stream's committed sequence.
     fn load_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
-        // Despite its path, `load` works for any consumer. For a group, it also applies the saved changes.
+        // `group::saved::load` works for any consumer, and not only for groups.
         let Some((next, bytes)) = group::saved::load(&self.core.consumers, named)? else { return Ok(None) };
         let committed = self.core.signal.committed();
         // A note is a value from `Stream::save_note`. It is stored like a consumer that has no position.
@@ -127,8 +126,8 @@ impl State {
         Ok(Some(SavedState { consumer: named.name.clone(), next: next.min(committed), bytes }))
     }
 
-    /// Reads the position of the next consumer. Call this only after `next_state` has returned all states: a
-    /// consumer group's position is capped at the first event that its exported state still needs.
+    /// Reads the position of the next consumer. Call this only after `next_state` has returned all states,
+    /// because a consumer group's exported position depends on its exported state (see `max_position`).
     fn next_progress(&mut self) -> Option<Progress> {
         while let Some(named) = self.unread_positions.pop() {
             if let Some(progress) = self.progress_of(&named) {
@@ -139,10 +138,10 @@ impl State {
     }
 
     /// Reads a consumer's position, and its *outcomes*: the records of what it did with events, such as
-    /// rejecting them. Returns `None` if the copy gets no position for the consumer.
+    /// rejecting them. Returns `None` if the backup gets no position for the consumer.
     fn progress_of(&self, named: &Arc<Named>) -> Option<Progress> {
         // Leave out a consumer that was removed since the export began. Its position would never move in the
-        // copy, and so would block retention there.
+        // restored stream, and so would block retention there.
         if !self.core.consumers.has(named) {
             return None;
         }
@@ -151,22 +150,22 @@ impl State {
         // This is `None` if `named` has no position, such as a consumer that has never started.
         let (outcomes, position) = named.export_progress(self.first, max_position, max_bytes)?;
         let consumer = named.name.clone();
-        // The copy gets only committed events, so no position may be beyond them.
+        // The backup gets only committed events, so no position may be beyond them.
         let position = position.min(self.core.signal.committed());
         Some(Progress { consumer, from: self.first, position, outcomes })
     }
 
-    /// Returns the highest position that a consumer may have in the copy, or `None` for a group whose state
-    /// the copy lacks.
+    /// Returns the highest position that a consumer may have in the backup. Returns `None` for a consumer
+    /// group whose state wasn't exported.
     fn max_position(&self, named: &Named) -> Option<Sequence> {
-        // A group's position only keeps retention from removing the events that its saved state needs. The
-        // position may have advanced since that state was copied. Without a limit, the copy could then lose
-        // events that its older state still needs.
+        // A group's position keeps retention from removing the events that the group's saved state needs. The
+        // position may have advanced since the state was exported, and then no longer protects all events
+        // that the exported state needs. So cap it at the first of those events.
         if named.is_group() {
             self.first_needed_by_group.get(&named.name).copied()
         } else if named.is_hold() {
-            // A hold is a position with the same purpose, for some other saved state. It isn't known here
-            // which events that state needs, so keep every event.
+            // A hold is a position that likewise protects the events of some saved state. Which events that
+            // state needs isn't known here, so protect all of them.
             Some(self.first)
         } else {
             Some(Sequence::MAX)
@@ -184,8 +183,8 @@ impl Iterator for State {
 
 /// Sorts consumers so that each comes before its upstream consumers.
 fn downstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
-    // Put the consumers that aren't running first, because they might be downstream of any running one.
-    // Within each round of the loop below, the consumers stay in this order.
+    // Put the consumers that aren't running first, because they might be downstream of any running one. The
+    // loop below keeps this order among the consumers that it takes in one round.
     remaining.sort_by_cached_key(|named| named.is_running());
     let mut sorted = Vec::new();
     // Each round takes the consumers that no remaining consumer waits for, and appends them to `sorted`.
@@ -215,8 +214,8 @@ impl Events {
     #[must_use]
     pub fn of(stream: &Stream, range: Range<Sequence>) -> Self {
         let mut consumer = stream.consumer(Start::At(range.start));
-        // A consumer applies its `Start` only when it is read in the usual way. `Events::read` bypasses that,
-        // so set the position here.
+        // A consumer normally sets `next` from its `Start` at its first read. But `Events::read` uses `next`
+        // directly, so set it here.
         consumer.next = range.start;
         Self { consumer: Some(consumer), end: range.end.min(stream.committed()) }
     }

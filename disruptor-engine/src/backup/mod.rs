@@ -52,8 +52,8 @@ impl Stream {
         for part in state {
             restore.add(&part?)?;
         }
-        // The next two lines only choose the ranges to copy. The events' range is chosen last, so that
-        // neither the state nor a dead letter refers to an event beyond its end.
+        // The next two lines only fix the ranges to copy. Read `committed` last, so that the copied events
+        // include every event that the state or a dead letter refers to.
         let letters = Events::dead_letters(self, 0..self.dead_letter_count()?)?;
         let events = Events::of(self, first..self.committed());
         copy(events, |stored| restore.append(stored))?;

@@ -82,7 +82,7 @@ impl Restore {
         })
     }
 
-    /// Adds a part of the state. Add all timers before the first event.
+    /// Adds a consumer's saved state or progress, or a timer. Add all timers before the first event.
     ///
     /// # Errors
     /// Returns an [`Error`] if a consumer's name is invalid, or if the part can't be written.
@@ -91,8 +91,8 @@ impl Restore {
             Part::State(state) => {
                 let named = self.consumers.get_or_add(&state.consumer)?;
                 let group_state = if named.is_group() {
-                    // A group leases events to its workers by sequence. The restored stream reuses sequences
-                    // for other events, so the old leases must end.
+                    // The saved state has the workers' leases, which name events by sequence. The restored
+                    // stream may reuse those sequences for other events, so end the leases.
                     group::stored::with_leases_ended(&state.bytes, state.next)
                 } else {
                     None
@@ -111,8 +111,8 @@ impl Restore {
                 Ok(())
             }
             Part::Timer(sequence, stored) => {
-                // Add the timer as pending. If it has fired meanwhile, `append` later sees the event that the
-                // timer has published, and removes the timer. That is why timers must come before the events.
+                // Add the timer as pending. If it has already fired, `append` will see the event that it
+                // published, and remove the timer. That works only if the timer is added first.
                 self.timers.update_from_event(*sequence, stored);
                 Ok(())
             }

@@ -85,9 +85,10 @@ impl Document {
         self.root.take(pointer);
     }
 
-    /// Moves a key to another JSON pointer, and creates the tables on the way. Errors about the key still
-    /// show its place in the text. If the other pointer already has a value, this only removes the key.
-    /// Returns whether the key was moved.
+    /// Moves the key at the JSON pointer `from` to the pointer `to`. Returns whether the key was moved.
+    ///
+    /// This creates any missing tables above `to`. If `to` already has a value, that value stays, and the key
+    /// at `from` is only removed. Errors about a moved key still show its original place in the text.
     pub fn rename(&mut self, from: &str, to: &str) -> bool {
         self.root.take(from).is_some_and(|entry| self.root.insert(to, entry))
     }

@@ -43,8 +43,8 @@ fn all_faults<T: DeserializeOwned>(first: Fault, root: &Node, source: Source<'_>
     let mut next = Some(first);
     while let Some(fault) = next {
         let pointer = fault.0.pointer.clone();
-        // If an earlier round has removed an invalid value from a table, serde can report its key as missing
-        // from that table. That isn't an error in the user's file.
+        // An earlier round may have removed a required key from a table. Serde then reports the key as
+        // missing, although the user's file has it. Skip such an error.
         let follows_from_removal = pruned.find_closest(&pointer).node.has_removed_child();
         if !follows_from_removal {
             faults.push(fault);
@@ -112,9 +112,10 @@ impl Fault {
     }
 }
 
-/// Returns why a key is deliberately unsupported, if it is. Returns `None` for a likely misspelling of a
-/// `known` key, so that the caller suggests that key instead.
+/// If `key` resembles a deliberately unsupported key, returns the reason. `unsupported` holds pairs of a key
+/// and its reason.
 fn why_unsupported(key: &str, known: &[&str], unsupported: &[(&str, &str)]) -> Option<String> {
+    // For a likely misspelling of a `known` key, it helps more if the caller suggests that key.
     let may_be_misspelt_known_key = closest(key, known.iter().copied()).is_some();
     if may_be_misspelt_known_key {
         return None;

@@ -8,7 +8,8 @@ use super::{ConfigError, Problem};
 /// Decodes the bytes, and normalizes line endings to `\n`.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
     let (encoding, bom_bytes) = match bytes {
-        // A configuration begins with an ASCII character, so a zero byte next to it means UTF-16.
+        // Detect UTF-16 without a byte order mark (BOM). A configuration begins with an ASCII character,
+        // which UTF-16 pads with a zero byte.
         [1..=255, 0, ..] => (UTF_16LE, 0),
         [0, 1..=255, ..] => (UTF_16BE, 0),
         _ => Encoding::for_bom(bytes).unwrap_or((UTF_8, 0)),
@@ -64,8 +65,8 @@ pub(super) fn byte_offset(text: &str, line: usize, column: usize) -> usize {
     }
 }
 
-/// Translates `byte`, an offset in a parsed `value`, into an offset in `source`, where the value may be
-/// quoted or indented. Returns 0 if the value isn't found there, as can happen if it has escapes.
+/// Translates `byte` from an offset in `value` into an offset in `source`, the text from which `value` was
+/// parsed. Returns 0 if `value` isn't found in `source`, as can happen if `source` uses escapes.
 pub(super) fn offset_in_source(source: &str, value: &str, byte: usize) -> usize {
     let byte = byte.min(value.len());
     if let Some(value_start) = source.find(value) {

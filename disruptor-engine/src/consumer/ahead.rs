@@ -11,8 +11,10 @@ use crate::WaitStrategy;
 
 #[doc(hidden)]
 impl Consumer {
-    /// Lets a consumer without a name read events as soon as they are on the disk. Its user must not act on
-    /// an event before it is [committed](Self::ends).
+    /// Lets this consumer read events as soon as they are on the disk. The caller must not act on an event
+    /// before it is [committed](Self::ends).
+    ///
+    /// The consumer must have no name, no upstream consumer and no key filter.
     pub fn read_ahead(&mut self) {
         let is_plain_consumer = self.named.is_none() && self.followed.is_none() && self.key_filter.is_none();
         assert!(is_plain_consumer, "it reads all events");
@@ -28,10 +30,11 @@ impl Consumer {
         (self.core.signal.committed(), self.core.synced())
     }
 
-    /// Returns the committed events that a service has already checked on the leader. Each event is a call to
-    /// the service, and the check concerns the call's outputs. The standbys needn't repeat the check; see
-    /// [`WriteAhead::checked`](crate::replica::WriteAhead::checked). The range is empty if the stream has no
-    /// write-ahead log.
+    /// Returns the committed events (calls to a service) for which the leader has checked that the outputs
+    /// can be read back. The standbys needn't repeat that check.
+    ///
+    /// The range is empty if the stream has no write-ahead log. See
+    /// [`WriteAhead::checked`](crate::replica::WriteAhead::checked).
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
         // Only a stream with a write-ahead log has `unwritten`.
@@ -59,7 +62,7 @@ impl Consumer {
         let wait_result = || {
             // Read `has_ended` before calling `is_ready`. Otherwise the stream could add its last events and
             // end between the two, and those events would be missed.
-            // Relaxed: the flag guards no other data.
+            // Relaxed: `stop_requested` guards no other data.
             let is_over = self.core.signal.has_ended() || self.stop_requested.load(Ordering::Relaxed);
             if is_ready(self.ends()) {
                 Some(true)

@@ -75,8 +75,8 @@ impl Consumer {
         self.skip_to_hit(limit)
     }
 
-    /// Moves to the next *hit*, an event that the index has found for the key, and loads that event. If there
-    /// is no hit below `limit`, this moves past the events that were searched, and returns false.
+    /// Moves to the next event that the index has found for the key (a *hit*), and loads that event. Returns
+    /// false if there is no hit below `limit`, after skipping the events that are known to lack the key.
     fn skip_to_hit(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &mut self.key_filter else { return Ok(true) };
         let Some(hit) = filter.hits.front().copied() else {
@@ -86,8 +86,8 @@ impl Consumer {
             return Ok(false);
         };
         if hit.sequence >= limit {
-            // The hit may not be read yet: `limit` has dropped since the search, because an upstream consumer
-            // was moved back. Keep the hit for later. The events before it lack the key, so skip to `limit`.
+            // An upstream consumer was moved back since the search, so `limit` has dropped. Keep the hit for
+            // later. The events before the hit lack the key, so skip to `limit`.
             self.next = self.next.max(limit);
             return Ok(false);
         }
@@ -98,8 +98,9 @@ impl Consumer {
         Ok(true)
     }
 
-    /// Searches the index for the key's events below `limit`, if a new search is useful. Returns true if this
-    /// search or the previous one covers the event `self.next`. Otherwise the caller must check that event.
+    /// Returns whether an index search covers the event `self.next`. If none does yet, this searches the
+    /// index up to `limit`, where that is useful. After `false`, the caller must check the event's key
+    /// itself.
     fn search_index_if_useful(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &self.key_filter else { return Ok(false) };
         if self.next < filter.searched_until {

@@ -16,8 +16,8 @@ use crate::ConsumeError;
 const READ_BYTES: usize = 64 << 10;
 
 impl Consumer {
-    /// Called when the consumer has caught up. Asks the journal's thread to keep new batches in memory, and
-    /// to sync them at once. Also closes `file_reader`, since the next events will come from memory.
+    /// Marks the consumer as *live*: it has caught up, and waits for new events. While a consumer is live,
+    /// the journal's thread keeps new batches in memory, and syncs them at once.
     pub(crate) fn go_live(&mut self) {
         if !self.is_live {
             self.is_live = true;
@@ -57,13 +57,14 @@ impl Consumer {
     /// Loads a batch with the next event from the journal's files.
     fn load_from_files(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
-        // No `?` here: the next two checks take precedence over a read error.
+        // Handle a read error only after the next two checks, which take precedence.
         let read_result = self.read_batch_with_retry();
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // After the stream is closed, a new writer may change its files, so a read error doesn't prove
-        // corruption. Report `Closed` instead. Any real corruption is reported when the stream is reopened.
+        // Once this stream is closed, someone else may open it and change its files. A read error then
+        // doesn't prove corruption, so report `Closed`. Real corruption is reported when the stream is
+        // reopened.
         if self.core.signal.has_ended() {
             return Err(ConsumeError::Closed { sequence });
         }
@@ -82,8 +83,8 @@ impl Consumer {
         if self.batch.get(self.next).is_some() {
             return Ok(());
         }
-        // The event exists, but the open files lack it. So they are outdated: the journal has failed, and was
-        // reopened after this consumer opened them. Close them, so that the current files are opened.
+        // The event exists, so `file_reader` is outdated: the journal has failed and was reopened since this
+        // consumer opened the files. Drop the reader, so that `read_batch` opens the current files.
         self.file_reader = None;
         self.read_batch()
     }
@@ -97,8 +98,8 @@ impl Consumer {
         }
     }
 
-    /// Stops asking the stream to keep new batches in memory for this consumer, if the consumer is so far
-    /// behind that it reads from the files anyway.
+    /// Undoes `go_live`, if the consumer is so far behind that it reads from the files anyway. The stream
+    /// then needn't keep new batches in memory for this consumer.
     fn stop_being_live_if_far_behind(&mut self) {
         if !self.is_live {
             return;
@@ -146,9 +147,9 @@ impl Consumer {
                     break;
                 }
             }
-            // A replica must store the events of a conditional append either all or not at all. Such events
-            // share one *frame*, a record in the journal's files, but the files don't mark that frame. So use
-            // `join` to tell replication to keep the events of every frame together.
+            // A replica must store either all events of a conditional append, or none. Those events share one
+            // *frame*, a record in the journal's files. But their frame looks like any other. So treat every
+            // frame alike: `join` tells replication to keep the frame's events together.
             let just_read = batch.end() - 1;
             batch.join(just_read..reader.frame_end());
         }

@@ -131,17 +131,17 @@ impl Stream {
 }
 
 impl Consumer {
-    /// Creates a consumer without a name. `next` is a placeholder until the first read works it out from
-    /// `start`.
+    /// Creates a consumer without a name.
     pub(crate) fn new(core: Arc<StreamCore>, start: Start) -> Self {
         // A publisher may have let the sync of its events be delayed. Start that sync now, because this
         // consumer may want those events.
         core.hurry();
         Self {
-            // The fast path doesn't check whether the events in `batch` are committed. Some may not be if the
-            // stream has a *confirmer*: a consumer that must handle each event before its commit.
+            // The fast path assumes that all events in `batch` are committed. That isn't so if commits wait
+            // for a replicating consumer, the confirmer.
             may_use_fast_path: !core.has_confirmer(),
             core,
+            // A placeholder, until the first read works it out from `start`.
             next: 0,
             start: Some(start),
             batch: Arc::default(),
@@ -171,8 +171,8 @@ impl Consumer {
         let named = consumer.named.as_ref().expect("it has a name");
         let is_first_start = named.position().is_none();
         if is_first_start {
-            // The `Counts` must add up to the position. This consumer never sees the events before its start,
-            // so count those as expired. If the start is negative, there are none.
+            // `Counts` tallies the events by outcome, and must add up to the position. This consumer never
+            // sees the events before its start, so count them as expired. A negative start counts as 0.
             let expired = u64::try_from(consumer.next).unwrap_or(0);
             named.advance(consumer.next, Counts { expired, ..Counts::default() });
         }
@@ -190,9 +190,11 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Switches to manual confirmation, for handling events in batches. Only [`done`](Self::done) then marks
-    /// events as handled, and only [`store`](Self::store) stores the position. By default, asking for the
-    /// next event does both. Events that this consumer has dead-lettered aren't redelivered.
+    /// Switches to manual confirmation, for handling events in batches.
+    ///
+    /// By default, asking for the next event marks the earlier ones as handled, and periodically stores the
+    /// position. After this call, only [`done`](Self::done) marks events, and only [`store`](Self::store)
+    /// stores the position. Events that this consumer has dead-lettered still aren't redelivered.
     pub fn confirm_by_hand(&mut self) {
         self.confirms_by_hand = true;
     }
@@ -408,10 +410,10 @@ impl Consumer {
     /// Whether the stream has stopped adding events for this consumer.
     fn has_stream_ended(&self) -> bool {
         if self.is_confirmer() {
-            // The confirmer reads events before they are committed, so only the writing matters to it.
+            // The confirmer replicates events before they are committed. It gets no more once writing stops.
             self.core.has_stopped_writing()
         } else {
-            // `has_ended` means that the stream has stopped committing too.
+            // Other consumers can get more events until committing stops too.
             self.core.signal.has_ended()
         }
     }
@@ -449,11 +451,12 @@ impl Consumer {
         Ok(is_received)
     }
 
-    /// Whether this consumer skips the event: it is a timer, has another key, or was rejected or
-    /// dead-lettered upstream.
+    /// Whether this consumer skips the event. It skips:
     ///
-    /// With `confirms_by_hand`, the position moves only when the user calls `done`. After a restart, the
-    /// consumer can then meet events that it has already rejected or dead-lettered. It skips those too.
+    /// - timers, and events that don't match the key filter;
+    /// - events that were rejected or dead-lettered upstream;
+    /// - with `confirms_by_hand`, events that it has rejected or dead-lettered itself. Only `done` moves the
+    ///   position then, so these events can come up again after a restart.
     #[inline]
     fn skips(&self, sequence: Sequence, stored: &[u8]) -> bool {
         Event::is_timer(stored)
@@ -482,8 +485,8 @@ impl Consumer {
         followed.withholds_from_followers(sequence)
     }
 
-    /// Calls `done` for the events from `first_skipped` on, which the consumer has just skipped. This is for
-    /// `confirms_by_hand`: the user normally calls `done` then, but never sees the skipped events.
+    /// Confirms the events from `first_skipped` on, which the consumer has just skipped. With
+    /// `confirms_by_hand`, confirming is the user's job, but the user never sees these events.
     fn confirm_skipped(&mut self, first_skipped: Sequence) -> Result<(), ConsumeError> {
         // `done` confirms all earlier events too, so call it only if the user has confirmed those already.
         if self.confirms_by_hand && self.has_confirmed_up_to(first_skipped) {
@@ -525,8 +528,8 @@ impl Drop for Consumer {
                 // it is redelivered. If the position can't be stored, earlier events are redelivered too.
                 let _ = named.store();
             }
-            // After `Consumer::hold`, the journal's writer waits while this consumer is more than `max_lag`
-            // events behind. Lift that limit. The `wake` below then lets a waiting writer go on.
+            // The journal's writer may be waiting for this consumer to come within `max_lag` events (see
+            // `Consumer::hold`). Lift that limit. The `wake` below then lets the writer go on.
             named.max_lag.store(Sequence::MAX, Ordering::Relaxed);
             // Release: pairs with the Acquire in `Consumers::join`.
             named.is_reading.store(false, Ordering::Release);

@@ -43,8 +43,8 @@ impl Consumer {
         let Some(named) = &self.named else { return Ok(()) };
         if named.position() != Some(self.next) {
             named.move_to(self.next);
-            // Wake whoever waits for this consumer. If the stream's commits wait for it, as they can for a
-            // replicating consumer, this also commits the events below `self.next`.
+            // Wake whoever waits for this consumer. If the consumer replicates the stream, this also commits
+            // the events below `self.next`.
             self.core.announce_position(named, self.next);
         }
         if self.is_store_due() {
@@ -110,8 +110,8 @@ impl Consumer {
     /// Drops from `named.exceptions` the outcomes of events that retention has removed.
     fn prune_expired_outcomes(&self, named: &Named) -> Result<(), Error> {
         let first = self.core.first_sequence()?;
-        // Pruning rewrites a file. `guard` refuses that write if the stream has been closed, and another
-        // owner has opened its directory since.
+        // Pruning rewrites a file. `guard` refuses the write if this stream is closed and its directory may
+        // have a new owner.
         self.core.consumers.fence.guard(|| lock(&named.exceptions).prune_below(first))
     }
 

@@ -22,9 +22,11 @@ pub(crate) enum Found {
 }
 
 impl Consumer {
-    /// Moves past the next event, and returns whether it needs handling, or why not. Returns `None` if no
-    /// event is available. Unlike `try_next`, this never skips an event, and doesn't advance the position of
-    /// `named`. The caller must advance it.
+    /// Reads the next event, and returns whether it needs handling, or why not. Returns `None` if no event is
+    /// available.
+    ///
+    /// Unlike `try_next`, this also stops at events that need no handling. It advances only `self.next`, so
+    /// the caller must advance the position of `named`.
     #[inline]
     pub(crate) fn read_next(&mut self, named: &Named) -> Result<Option<Found>, ConsumeError> {
         let sequence = self.next;
@@ -45,7 +47,7 @@ impl Consumer {
             Some(_) => return Found::AlreadyRejected,
             None => {}
         }
-        // A timer holds an event that is published later, so consumers skip the timer itself.
+        // A timer only stores an event that will be published later, so consumers skip the timer itself.
         let is_timer = self.batch.get(sequence).is_some_and(Event::is_timer);
         // An event is withheld if an upstream consumer has rejected or dead-lettered it.
         if is_timer || named.withheld_by(sequence).is_some() { Found::NotForConsumer } else { Found::Event }

@@ -37,12 +37,12 @@ impl Deadlines {
         list.push(sequence);
     }
 
-    /// Records that one event no longer has the deadline `until`. This lowers the deadline's `count`, but
-    /// leaves the event in its `list` as a stale entry. The list is cleaned once it is mostly stale.
-    /// `deadline_of` returns an event's present deadline.
+    /// Records that one event no longer has the deadline `until`. `deadline_of` returns an event's present
+    /// deadline.
     pub(super) fn decrement(&mut self, until: Millis, deadline_of: impl Fn(Sequence) -> Option<Millis>) {
         let Entry::Occupied(mut entry) = self.0.entry(until) else { panic!("no event is due at {until}") };
         let Due { count, list } = entry.get_mut();
+        // Lower only `count`. The event stays in `list`, as a stale entry.
         *count -= 1;
         if *count == 0 {
             entry.remove();
@@ -62,6 +62,7 @@ impl Deadlines {
     pub(super) fn due(&self, now: Millis, deadline_of: impl Fn(Sequence) -> Option<Millis>) -> Vec<Sequence> {
         let mut due = Vec::new();
         for (until, Due { list, .. }) in self.0.range(..=now) {
+            // `list` may still have events whose deadline has since changed or been removed.
             due.extend(list.iter().copied().filter(|sequence| deadline_of(*sequence) == Some(*until)));
         }
         // An event that has left a deadline and come back to it is listed twice.

@@ -195,8 +195,8 @@ impl Changes {
     /// Records that an event was added to the dispatcher, has changed its state, or was finished.
     #[inline(always)]
     fn record(&mut self, sequence: Sequence) {
-        // `base_frontier` is the first event that was still unread when the recording began. Events from
-        // there on need no record: `changed_states` reports them all as changed, unless they are finished.
+        // The events from `base_frontier` on were still unread when the recording began. They need no record,
+        // because `changed_states` returns every unfinished one anyway.
         if sequence < self.base_frontier {
             self.sequences.insert(sequence);
         }
@@ -301,15 +301,15 @@ impl Dispatcher {
         self.update_indexes(sequence, key, old_phase, Some(state.phase));
     }
 
-    /// Adds an event to the queue of the key with this hash. The queue is sorted by sequence, so a retried
-    /// event goes before the key's later events.
+    /// Adds an event to its key's queue, which is sorted by sequence. `hash` is the hash of the key.
     #[inline]
     fn add_to_key(&mut self, sequence: Sequence, hash: u64) {
         let key = self.keys.entry(hash).or_default();
         if let Some(&first) = key.queue.front()
             && sequence < first
         {
-            // Only a key's first event may be ready for delivery, and `first` is about to lose that place.
+            // A retried event goes before `first`. Only a key's first event may be ready for delivery, so
+            // `first` must leave `ready`.
             self.ready.remove(&first);
         }
         key.enqueue(sequence);
@@ -362,13 +362,13 @@ impl Dispatcher {
         }
     }
 
-    /// Updates `keys` and `ready` after an event with a key has changed its phase from `old` to `new`. `hash`
-    /// is the hash of that key, and `new` is `None` if the event is finished.
+    /// Updates `keys`, and the set of events that are `ready` for delivery, after an event with a key has
+    /// changed its phase. `hash` is the hash of the key. `new` is `None` if the event is finished.
     #[inline(always)]
     fn update_key(&mut self, sequence: Sequence, hash: u64, old: Phase, new: Option<Phase>) {
         let key = self.keys.get_mut(&hash).expect("the key has an open event");
-        // `ready` has the events that can be delivered now. It may have the key's first event if the key is
-        // free, that is, if no worker has an event of the key. Take that event out, and decide anew below.
+        // A key is free while no worker has any of its events. Only then can its first event be in `ready`.
+        // Take that event out, and decide again after the update.
         if key.is_free() {
             self.ready.remove(&key.queue[0]);
         }
@@ -398,15 +398,15 @@ impl Dispatcher {
         Delivery { attempt: deliveries, key }
     }
 
-    /// Returns another event that `lease` may take from a key whose events it already holds. The event must
-    /// be waiting, and `lease` must hold all the key's earlier events. `hash` is the hash of the key.
+    /// Returns the next event of a key, if `lease` holds the key's earlier events and may take this one too.
+    /// `hash` is the hash of the key.
     pub(super) fn next_of_held_key(&self, hash: u64, lease: u64) -> Option<Sequence> {
         let key = self.keys.get(&hash)?;
         if key.is_free() || key.lease != lease {
             return None;
         }
-        // Normally the queue begins with all its leased events. But an event that was given back or retried
-        // may stand among them. So check that `previous` is really leased, and that `next` is waiting.
+        // Normally the first `leased_count` events of the queue are the leased ones. But an event that was
+        // given back or retried can stand among them, so check the phases.
         let previous = key.queue[key.leased_count - 1];
         let next = *key.queue.get(key.leased_count)?;
         match self.phases_of(previous, next)? {
@@ -428,8 +428,8 @@ impl Dispatcher {
         Some((earlier_entry.state.phase, later_entry.state.phase))
     }
 
-    /// Takes back an event that a pull has leased, but that no worker has received. This applies only if the
-    /// event still has the lease `pull_lease`. `is_filtered` means that the pull's filter skipped the event.
+    /// Undoes the delivery of an event that was leased under `pull_lease`, but that no worker has received.
+    /// `is_filtered` means that the worker's filter has skipped the event.
     pub(super) fn take_back(&mut self, sequence: Sequence, pull_lease: u64, is_filtered: bool) {
         let Some(state) = self.state(sequence) else { return };
         let Phase::Leased { lease, is_acked_late, .. } = state.phase else { return };
@@ -453,8 +453,9 @@ impl Dispatcher {
         }
     }
 
-    /// Whether this is an unfinished event that has no key, has no recorded delivery, and isn't the retry of
-    /// a dead letter. A worker may get such an event before the group has saved the delivery to disk.
+    /// Whether an unfinished event has no key, no recorded delivery, and isn't the retry of a dead letter.
+    ///
+    /// The group may give such an event to a worker before it has saved the delivery to disk.
     pub(super) fn is_new_without_key(&self, sequence: Sequence) -> bool {
         self.open.get(&sequence).is_some_and(|Entry { key, state }| {
             key.is_none() && state.deliveries == 0 && state.retry_of.is_none()
@@ -477,8 +478,7 @@ impl Dispatcher {
         }
     }
 
-    /// Applies a worker's report, and returns whether it was accepted. A report without a lease is assumed to
-    /// come from the worker that has the event.
+    /// Applies a worker's report about an event, such as an ack, and returns whether it was accepted.
     pub(super) fn report(
         &mut self,
         sequence: Sequence,
@@ -490,6 +490,7 @@ impl Dispatcher {
         if !was_delivered {
             return false;
         }
+        // A report that names no lease is assumed to come from the worker that has the event.
         let worker_holds = |lease: u64| worker_lease.is_none() || worker_lease == Some(lease);
         match state.phase {
             Phase::Leased { lease, is_acked_late, .. } if worker_holds(lease) => {
@@ -548,13 +549,13 @@ impl Dispatcher {
         true
     }
 
-    /// Applies a report about an event whose lease has ended, and returns whether it was accepted. No other
-    /// worker has the event, so an ack or a reject still counts. There is no lease left to extend or to give
-    /// back with a nack.
+    /// Applies a report about an event whose lease has ended, and returns whether it was accepted.
     fn report_after_lease(&mut self, sequence: Sequence, state: State, report: Report<'_>) -> bool {
         match report {
+            // No other worker has the event, so an ack or a reject still counts.
             Report::Ack => self.acknowledge(sequence),
             Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
+            // There is no lease left to extend or to give back.
             Report::Extend { .. } | Report::Nack { .. } => return false,
         }
         true
@@ -603,19 +604,21 @@ impl Dispatcher {
         }
     }
 
-    /// Gives the failed events another attempt later, because their dead letters can't be written.
+    /// Schedules another delivery of the `failed` events, because their dead letters can't be written.
     pub(super) fn postpone_failed(&mut self, now: Millis) {
         for (sequence, _) in std::mem::take(&mut self.failed) {
             let state = self.open[&sequence].state;
-            // The backoff should grow each time, so base it on `state.deliveries`. `state.failures` wouldn't
-            // grow, because it never includes the failure that made the group give up on the event.
+            // The backoff should grow with each postponement, and `deliveries` does. `failures` stays the
+            // same, because an event's last, fatal failure isn't added to it.
             let phase = Phase::Delayed { until: now + backoff(state.deliveries) };
             self.set_state(sequence, State { phase, ..state });
         }
     }
 
-    /// Marks the unfinished event `sequence` as a retry of the dead letter with the number `letter`. If the
-    /// event fails again, this mark ensures that it gets a new dead letter.
+    /// Marks an unfinished event as the retry of the dead letter with the number `letter`.
+    ///
+    /// Equal dead letters are stored only once. If the event fails again, `letter` goes into the new dead
+    /// letter's reason, so that the two differ.
     pub(super) fn mark_retry(&mut self, sequence: Sequence, letter: u32) {
         self.set_state(sequence, State { retry_of: Some(letter), ..self.open[&sequence].state });
     }
@@ -655,9 +658,9 @@ impl Dispatcher {
         self.frontier = self.frontier.max(first);
     }
 
-    /// Starts afresh at the event `to`, and forgets all events in `open` and their leases. Each event below
-    /// `to` counts as skipped if it was in `open`, or hadn't been read yet.
+    /// Starts afresh at the event `to`, and forgets all unfinished events and their leases.
     pub(super) fn rewind(&mut self, to: Sequence) {
+        // The unfinished and the unread events below `to` count as skipped.
         let newly_skipped = self.open.range(..to).count() as u64 + self.unread_below(to);
         let counts = GroupCounts { skipped: self.counts.skipped + newly_skipped, ..self.counts };
         *self = Self::new(to, counts, self.attempts);

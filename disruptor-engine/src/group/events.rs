@@ -52,8 +52,8 @@ struct Letters {
 }
 
 impl Letters {
-    /// A dead letter contains a copy of its event. This loads the copy of the event `sequence` into
-    /// `self.batch`, from the group's newest dead letter for that event. Returns false if there is none.
+    /// Loads the event `sequence` into `self.batch`, from the copy that the group's newest dead letter for
+    /// that event contains. Returns false if the group has no dead letter for the event.
     fn load_copy(&mut self, core: &StreamCore, sequence: Sequence) -> Result<bool, ConsumeError> {
         let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
         // Index the letters that were written since the last call.
@@ -70,15 +70,15 @@ impl Letters {
     }
 }
 
-/// Loads the batch with this event into `consumer.batch`. After an error, that batch is empty.
+/// Loads the batch with this event into `consumer.batch`. After an error, `consumer.batch` is empty.
 fn load(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError> {
     if consumer.batch.get(sequence).is_some() {
         return Ok(());
     }
     consumer.next = sequence;
     if let Err(error) = consumer.load_next_event() {
-        // Forget the old batch. Otherwise `load_nearby` would read on from it, through events that retention
-        // may have removed.
+        // Forget the old batch. Otherwise the next `load_nearby` could try to read the events that follow the
+        // old batch, which retention may have removed.
         consumer.batch = Arc::default();
         return Err(error);
     }
@@ -200,12 +200,11 @@ impl Events {
         self.new_reader.next = current_next;
     }
 
-    /// Whether `new_reader` has a file of the journal open, the cache had room for the reader's batch, and
-    /// more events follow that batch.
+    /// Whether `read_ahead` should load the batch after the current batch of `new_reader`.
     fn may_read_ahead(&self) -> bool {
         let batch = &self.new_reader.batch;
-        // The purpose of reading ahead is to open the journal less often. If no file is open, the batch came
-        // from memory, so reading ahead would gain nothing.
+        // Reading ahead serves to open the journal's files less often, so it gains nothing if `batch` came
+        // from memory. If `batch` isn't cached, the cache has no room for more.
         self.new_reader.reads_files() && self.is_cached(batch) && batch.end() < self.new_reader.limit()
     }
 
@@ -229,7 +228,7 @@ impl Events {
             if self.cached_bytes <= MAX_CACHE_BYTES && self.try_reserve_cached_bytes() {
                 return;
             }
-            // The oldest events are delivered first, so the newest batch gives way.
+            // Drop the newest batch, because the oldest events are delivered first.
             let Some((_, newest)) = self.batches_by_end.pop_last() else { return };
             self.cached_bytes -= newest.held_bytes();
         }

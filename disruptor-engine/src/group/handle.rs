@@ -218,8 +218,8 @@ impl Group {
         // `lease_chosen` always sets the lease if it succeeds, so the 0 is never used.
         let mut pulled = Pulled { lease: pull.lease.unwrap_or(0), offers: pull.taken };
 
-        // The group must recognise this delivery even after a crash. A *range lease* ensures that, because
-        // its number encodes which events the worker has got. Without one, the group's state must be saved.
+        // Even after a crash, the group must know that the worker has got these events. So either the lease's
+        // number encodes their range of sequences (`range_lease`), or the group's state must be saved.
         let range_lease = self.0.try_range_lease(pulled.lease, &pulled.offers);
         pulled.lease = range_lease.unwrap_or(pulled.lease);
         let must_save_delivery = range_lease.is_none() && !pulled.is_empty();
@@ -266,8 +266,8 @@ impl Group {
         Ok(pull)
     }
 
-    /// Leases more events, and adds those that `choose` takes to the pull. Returns the other events, after
-    /// undoing their leases or turning them into dead letters.
+    /// Leases more events, and asks `choose` about each. Adds the events that it takes to `pull.taken`, and
+    /// returns the events that it declines.
     fn run_round(
         &self,
         pull: &mut Pull,
@@ -286,10 +286,11 @@ impl Group {
         let declined = choose_among(offers, choose, &mut pull.taken);
         let is_first_decline = declined.has_events() && pull.version_with_declined.is_none();
         if is_first_decline {
-            // If this or a later version of the group's state is saved, the file may wrongly show the
-            // declined events as leased. `pull_with` checks for that.
+            // The group's state has shown the declined events as leased since `version_after_leasing`.
+            // Another thread may have saved that state. `pull_with` then saves again, to correct the file.
             pull.version_with_declined = Some(version_after_leasing);
         }
+        // End the leases of the declined events. The `failed` ones become dead letters.
         if let Some(lease) = pull.lease {
             self.0.take_back(lease, &declined.undelivered);
         }
@@ -333,7 +334,8 @@ impl Group {
         self.0.change_durably(|state| state.report(sequences, lease, Report::Ack))
     }
 
-    /// Gives the worker until `ack_wait` from now for these events. `None` stands for the group's `ack_wait`.
+    /// Sets the worker's deadline for these events to `ack_wait` from now. If `ack_wait` is `None`, the
+    /// group's option of the same name applies.
     ///
     /// Returns the sequences that were ignored, for example because the worker's time had already run out.
     ///

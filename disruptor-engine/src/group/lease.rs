@@ -21,14 +21,15 @@ const RUN_SHIFT: u32 = FIRST_BITS + LENGTH_BITS + 1;
 
 const _: () = assert!(RUN_BITS + RUN_SHIFT == f64::MANTISSA_DIGITS);
 
-/// Packs a counter and `run` into a lease number. `run` identifies the period in which the lease is issued.
+/// Returns a lease number that consists of `run` and `counter`. `run` is the id of the group's current `Run`.
 pub(super) fn counted(run: u64, counter: u64) -> u64 {
-    // The bit `IS_RANGE` marks the other kind of lease, so the counter wraps around below that bit.
+    // The bit `IS_RANGE` marks the leases from `of_range`. The counter wraps around, so it never sets that
+    // bit.
     run << RUN_SHIFT | (counter % IS_RANGE)
 }
 
-/// Packs a range of events and `run` into a lease number. `run` identifies the period in which the lease is
-/// issued. Returns `None` if there are no events, or more than 256.
+/// Returns a lease number that encodes the range `events`, or `None` if the range is empty or has more than
+/// 256 events. `run` is the id of the group's current `Run`.
 pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
     const MAX_EVENTS: Sequence = 1 << LENGTH_BITS;
     let count = events.end - events.start;
@@ -38,6 +39,7 @@ pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
     let last_offset = (count - 1).cast_unsigned();
     // Only the low bits of the first sequence fit into a lease.
     let first = events.start.cast_unsigned() % (1 << FIRST_BITS);
+    // From the high bits to the low: `run`, the flag `IS_RANGE`, `first`, `last_offset`.
     Some(run << RUN_SHIFT | IS_RANGE | first << LENGTH_BITS | last_offset)
 }
 

@@ -56,11 +56,10 @@ const MAX_NAME_BYTES: usize = 90;
 /// How long a change waits for the replicas.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs `change`, which rewrites or removes the files of a consumer. If the files belong to a loaded group,
-/// this first unloads the group, so that it can't overwrite them. The group's existing handles then fail, and
-/// its next use loads it again.
+/// Runs `change`, which rewrites or removes the files of `consumer`. If the files belong to a loaded group,
+/// this first unloads the group, so that the group can't overwrite them.
 pub(crate) fn with_group_unloaded<T>(core: &StreamCore, consumer: &str, change: impl FnOnce() -> T) -> T {
-    // `consumer` may be either of a group's two consumers: one holds its whole state, the other its changes.
+    // A group is stored as two consumers: one holds its whole state, the other its later changes.
     let group_name = consumer.strip_prefix(GROUP_PREFIX).or(consumer.strip_prefix(CHANGES_PREFIX));
     let Some(name) = group_name else { return change() };
     // This lock is held until `change` returns, so that no other thread loads the group meanwhile.
@@ -69,14 +68,17 @@ pub(crate) fn with_group_unloaded<T>(core: &StreamCore, consumer: &str, change: 
     if let Some(group) = removed
         && let Ok(shared) = group.downcast::<Shared>()
     {
+        // The group's existing handles fail from here on. The next lookup loads the group again.
         shared.disable_and_await_save();
     }
     change()
 }
 
-/// Rolls a group back to `end`, the stream's new end, after the group's files couldn't be written. The
-/// rollback happens only in memory, and the group's next save stores it. The caller must have unloaded the
-/// group.
+/// Rolls a group back to `end`, the stream's new end, without writing its files. The group's next save stores
+/// the rollback. This is the fallback if rolling back the files has failed.
+///
+/// The caller must have unloaded the group, because `load` rolls back only a group that it reads from the
+/// files.
 pub(crate) fn roll_back_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequence) {
     let mut loaded = lock(&core.groups);
     let name = &group.name[GROUP_PREFIX.len()..];
@@ -125,12 +127,12 @@ fn start_sequence(core: &StreamCore, start: Start) -> Result<Sequence, GroupErro
     }
 }
 
-/// Returns the first event that a group still needs, according to its stored `state`. `end` is the sequence
-/// that was saved with the state, and the result is at most `end`. Returns `None` if `state` can't be
-/// decoded.
+/// Returns the first event that a group still needs, or `None` if its stored `state` can't be decoded. `end`
+/// is the sequence that was saved with `state`, and limits the result.
 pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
     let (head, open) = stored::decode(state, end, SystemTime::now())?;
-    // Without unfinished events, the group needs the first one that it hasn't read.
+    // `open` lists the unfinished events. If there are none, the group needs its first unread event,
+    // `frontier`.
     Some(open.first().map_or(head.frontier, |(sequence, _)| *sequence))
 }
 
@@ -173,8 +175,7 @@ fn load(
     Ok(Some(shared))
 }
 
-/// Reads a group's state from the files of its consumer, or returns `None` if they hold nothing. With
-/// `roll_back_to`, the saved state's events from that sequence on count as unread.
+/// Reads a group's state from the files of `consumer`, or returns `None` if they hold nothing.
 fn read_state(
     core: &Arc<StreamCore>,
     consumer: &Named,
@@ -184,20 +185,20 @@ fn read_state(
     let saved_state = saved::load(&core.consumers, consumer)?;
     let (head, open_events) = match (saved_state, consumer.position()) {
         (Some((saved_end, bytes)), _) => {
+            // The events from `end` on count as unread.
             let end = roll_back_to.map_or(saved_end, |new_end| saved_end.min(new_end));
             let decoded = stored::decode(&bytes, end, SystemTime::now());
             let reason = "a newer version wrote this group, or its format is invalid";
             decoded.ok_or(Error::Damaged { path: consumer.snapshot_path(), reason })?
         }
-        // A position without a state is left if the group's creation or removal was interrupted. That
-        // position holds back retention, so load it as a group with default options, which an operator can
-        // see and remove.
+        // The group's creation or removal was interrupted, and has left only a position. That position holds
+        // back retention. So load a group with default options, which an operator can see and remove.
         (None, Some(position)) => (Head { frontier: position, ..Head::default() }, Vec::new()),
         (None, None) => return Ok(None),
     };
     let mut state = GroupState::new(core, name, head, open_events);
-    // The files don't list all leases that were handed out. This flag makes the group number its next leases
-    // under a new random id, so that no lease is handed out twice.
+    // The files don't list all earlier leases, so continuing their numbering could repeat a lease. This flag
+    // makes `new_lease` start a new numbering.
     state.is_run_inherited = true;
     Ok(Some(state))
 }
@@ -227,8 +228,9 @@ fn add_new(
     start: Start,
 ) -> Result<Arc<Shared>, GroupError> {
     let frontier = start_sequence(core, start)?;
-    // An earlier group with this name may have left dead letters, and equal letters are stored only once.
-    // `is_rerun` makes this group's letters differ from the old ones.
+    // An earlier group with this name may have left dead letters. If the new group fails on the same event,
+    // its equal letter would be dropped as a duplicate. With `is_rerun`, each letter's reason gets a prefix
+    // that makes the letter differ.
     let is_rerun = has_dead_letters(core, name)?;
     let run = Run::new(is_rerun);
     let head = Head { options: options.clone(), frontier, run, ..Head::default() };
@@ -337,11 +339,11 @@ impl Stream {
         let core = self.core();
         let consumer = format!("{GROUP_PREFIX}{name}");
         check_writable(core)?;
-        // Report a missing group only after the wait for the replicas. This may be the retry of a removal
-        // that has succeeded here, but isn't replicated yet.
+        // Even if the group doesn't exist, go on and wait for the replicas. An earlier call may have removed
+        // the group here, and that removal may not be replicated yet.
         let existed = core.consumers.get(&consumer).is_some();
         with_group_unloaded(core, &consumer, || self.remove_consumer(&consumer))?;
-        // The removal counts as a save, so that `wait_for_replicas` waits for it.
+        // `wait_for_replicas` waits only for saves, so announce the removal as a save.
         core.notes.announce_save();
         wait_for_replicas(core)?;
         if existed { Ok(()) } else { Err(GroupError::Unknown { name: name.to_owned() }) }

@@ -30,15 +30,15 @@ impl Save {
 
 /// Returns a consumer's saved state and the sequence that was saved with it, like [`Named::load_snapshot`].
 ///
-/// A group is stored as two consumers. One holds its whole state, which this returns merged with the later
-/// changes. The other only holds those changes, and for that consumer this returns `None`.
+/// A group is stored as two consumers: one holds its whole state, and the other holds the later changes.
+/// - For the first, this returns the whole state with the changes merged in.
+/// - For the second, this returns `None`.
 pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
     if named.is_changes_note() {
         return Ok(None);
     }
-    // Read the changes first, so that a save between the two reads loses nothing. If that save writes a new
-    // whole state, the new state already includes these changes. `merge` then rejects the changes, and the
-    // new state is returned as it is.
+    // A new whole state may be saved between the two reads, so read `changes` first. The new state then
+    // already includes `changes`, and `merge` returns `None` because they belong to the old state.
     let changes = match consumers.changes_of(named) {
         Some(holder) => holder.load_snapshot()?,
         None => None,
@@ -52,9 +52,10 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
     Ok(Some((next, whole)))
 }
 
-/// Rolls back the saved state of a group that isn't in memory. The group forgets the events from `end` on,
-/// and the leases that it has given out so far count only for the events before `end`. New events will get
-/// the sequences from `end` on, and an old lease must not acknowledge them.
+/// Rolls back the saved state of a group that isn't in memory, so that it forgets the events from `end` on.
+///
+/// New events will reuse those sequences, and an old lease must not acknowledge them. So the leases given out
+/// so far stay valid only for the events before `end`.
 pub(crate) fn roll_back(consumers: &Consumers, group: &Named, end: Sequence) -> Result<(), Error> {
     let (saved_end, state) = match load(consumers, group) {
         Ok(Some(saved)) => saved,
@@ -66,8 +67,8 @@ pub(crate) fn roll_back(consumers: &Consumers, group: &Named, end: Sequence) -> 
     if let Some(rolled_back) = stored::rolled_back(&state, saved_end, end) {
         return group.save_snapshot(end, &rolled_back);
     }
-    // `rolled_back` returns `None` if the state needs no change, or can't be decoded. A state that is ahead
-    // of `end` always needs a change, so for such a state the decoding has failed.
+    // Here, `state` either needs no change, or can't be decoded. If it is ahead of `end`, it does need a
+    // change, so it must be undecodable.
     let is_ahead_and_undecodable = saved_end > end;
     if is_ahead_and_undecodable {
         // Keep the bytes, and roll back only the sequence that is saved with them.

@@ -98,13 +98,12 @@ impl Summary {
         self.next_due.is_some_and(|due| due <= Instant::now())
     }
 
-    /// Whether `GroupState::refresh` must run even if no worker pulls. `refresh` finishes loading the group,
-    /// ends expired leases, and writes dead letters. If the group has a `problem`, that work may have failed,
-    /// and is tried again.
+    /// Whether `GroupState::refresh` must run even if no worker pulls.
     fn needs_refresh(&self) -> bool {
-        // A group that was just loaded may have leased (`pending`) events, but `next_due` includes their
-        // deadlines only after a refresh.
+        // A group that was just loaded may have `pending` (leased) events. Only a refresh puts the deadlines
+        // of their leases into `next_due`.
         let lacks_deadlines = self.info.pending > 0 && self.next_due.is_none();
+        // A `problem` may come from a failed refresh, which must be tried again.
         self.has_expired() || lacks_deadlines || self.info.problem.is_some()
     }
 }
@@ -164,9 +163,9 @@ struct SavedFrontier {
 }
 
 impl SavedFrontier {
-    /// Returns how far `state` has read. A pull needs this to deliver events without saving first. Returns
-    /// `None` if the group follows an upstream consumer, because such a group must always save first.
+    /// Returns how far `state` has read. `try_range_lease` needs the result to let a pull skip its save.
     fn of(state: &GroupState) -> Option<Self> {
+        // The group follows an upstream consumer. Its pulls must always save, and `None` makes them do so.
         if state.options.after.is_some() {
             return None;
         }
@@ -186,13 +185,13 @@ struct OpenCounts {
 fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
     let tally = state.dispatcher.tally();
     let open = (state.dispatcher.open_events() + state.not_in_dispatcher.len()) as u64;
-    // A worker may acknowledge an event late, when a second worker already has it. Such an event is still in
-    // `open`, but isn't part of the lag.
+    // A worker may acknowledge an event after a second worker has got it. The event then still counts in
+    // `open`, but not in `lag`.
     let lag = open - tally.acked_late;
     let pending = tally.leased + count_leased_not_in_dispatcher(state);
     if tally.delayed > 0 && !has_ready {
-        // The other events may be queued behind a delayed event with the same key, so none counts as waiting
-        // for a worker.
+        // No event can be pulled now. The events may all be queued behind a delayed event with the same key,
+        // so don't count them as `waiting` for a worker.
         return OpenCounts { lag, pending, waiting: 0 };
     }
     // An event of the lag is either with a worker, or delayed, or waiting for a worker.
@@ -296,8 +295,8 @@ impl Shared {
         }
     }
 
-    /// Turns leased events into dead letters, each with its reason. Without a `lease`, the caller is assumed
-    /// to be the worker that has the events.
+    /// Turns leased events into dead letters, each with its reason. If `lease` is `None`, this doesn't check
+    /// that the caller holds the events' lease.
     pub(super) fn reject(&self, lease: Option<u64>, events: &[(Sequence, String)]) -> Result<(), GroupError> {
         if events.is_empty() {
             return Ok(());
@@ -419,15 +418,16 @@ impl Shared {
         .await;
     }
 
-    /// Tries to spare a pull from saving the state. It replaces `old_lease` with a [range lease](lease): a
-    /// lease number that encodes the offered events, and so proves their delivery even after a crash. Returns
-    /// the new lease, or `None` if the caller must save the state after all.
+    /// Tries to replace `old_lease` with a [range lease](lease), so that a pull needn't save the state.
+    ///
+    /// The number of a range lease encodes the offered events, so it proves their delivery even after a
+    /// crash. Returns the new lease, or `None` if the caller must save the state.
     pub(super) fn try_range_lease(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
         let confirmed = lock(&self.saving).last_confirmed?;
         let events = range_if_new_without_keys(offers)?;
-        // A crash may set the group back to `confirmed`, the last state that the replicas have confirmed. The
-        // lease must still count then. So it must contain that state's `run` id, and its events must be near
-        // `frontier`, that state's first unread event.
+        // A crash may set the group back to `confirmed`, the last state that the replicas have confirmed.
+        // That state must accept the new lease. It does so only if the lease has the state's `run` id, and
+        // the events are near the state's `frontier` (its first unread event).
         let is_same_run = lease::run_of(old_lease) == confirmed.run;
         let is_near = events.end <= confirmed.frontier + MAX_UNSAVED_EVENTS;
         if !is_same_run || !is_near {
@@ -450,18 +450,18 @@ impl Shared {
     /// Waits until all earlier changes are on disk and replicated.
     pub(super) fn commit(&self) -> Result<(), GroupError> {
         self.save()?;
-        // Read `last_saved` before the wait. Another thread may save a newer state meanwhile, and the wait
-        // doesn't confirm that state.
+        // During the wait, another thread may save a newer state, which the wait doesn't confirm. So read
+        // `last_saved` first.
         let saved_before_wait = lock(&self.saving).last_saved;
         wait_for_replicas(&self.core)?;
         lock(&self.saving).last_confirmed = saved_before_wait;
         Ok(())
     }
 
-    /// Waits until all earlier changes are on disk. One thread saves at a time, and its sync covers the
-    /// changes of all threads that were waiting. Now and then, this also stores the group's position, which
-    /// tells retention which events to keep.
+    /// Waits until all earlier changes are on disk.
     fn save(&self) -> Result<(), GroupError> {
+        // One thread saves at a time. Its write covers the changes of all threads that were waiting, so those
+        // threads needn't write.
         let must_write = self.begin_save();
         if !must_write {
             return Ok(());
@@ -469,6 +469,7 @@ impl Shared {
         let version = self.write_state().inspect_err(|error| self.end_failed_save(error))?;
         let must_store_position = self.end_save(Some(version));
         lock(&self.summary).info.problem = None;
+        // The stored position tells retention which events to keep. It is updated only now and then.
         if must_store_position {
             self.store_position()?;
         }
@@ -518,8 +519,7 @@ impl Shared {
         must_store_position
     }
 
-    /// Writes the state, and returns its version. Also updates the position of `self.named`, the consumer
-    /// under which the group is stored. Retention keeps the events from that position on.
+    /// Writes the state to disk, and returns the version that it has written.
     fn write_state(&self) -> Result<u64, GroupError> {
         let mut state = lock(&self.state);
         self.check_usable()?;
@@ -537,7 +537,8 @@ impl Shared {
         encoded.write(&self.core.consumers, &self.named, required_end)?;
         files::crash_point("group.saved");
 
-        // Only now may the consumer move forward, which lets retention remove the finished events.
+        // The position of `self.named` tells retention which events it may remove. So that position moves
+        // forward only after the state is written.
         self.named.move_to(position);
         self.core.notes.announce_save();
         lock(&self.saving).last_saved = saved_frontier;
@@ -546,13 +547,13 @@ impl Shared {
 
     /// Makes retention keep the events from `position` on. Call this before saving a state that needs them.
     fn retain_events_from(&self, position: Sequence) -> Result<(), Error> {
-        // Retention keeps the events from the position of the group's consumer on.
+        // Retention goes by the position of `self.named`, the consumer that stands for this group.
         let are_retained = self.named.position().is_some_and(|first_kept| first_kept <= position);
         if are_retained {
             return Ok(());
         }
-        // The consumer has no position yet, or the group was rewound. Store the position at once: after a
-        // crash, retention must keep the events that the saved state needs.
+        // `self.named` has no position yet, or the group was rewound. Store the position at once, so that the
+        // events are kept after a crash too.
         self.named.move_to(position);
         self.store_position()
     }
@@ -562,7 +563,8 @@ impl Shared {
         let Some(position) = self.named.position() else { return Ok(()) };
         let mut saving = lock(&self.saving);
         let is_unchanged = saving.stored_position.is_some_and(|stored| stored.position == position);
-        // Renew `checked_at` even if the position is unchanged, so that the next saves skip this check.
+        // Renew `checked_at` even if the position is unchanged. `save` then doesn't call this function again
+        // for `POSITION_INTERVAL`.
         saving.stored_position = Some(StoredPosition { position, checked_at: Instant::now() });
         drop(saving);
         if is_unchanged {
@@ -577,8 +579,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Does the work that can't wait for the next worker: ends expired leases, saves the state and the
-    /// position, and frees the buffers of a group that is no longer used.
+    /// Does the upkeep that a group needs even if no worker pulls. It ends expired leases, saves the state
+    /// and the position, and frees the buffers of an unused group.
     pub(super) fn maintain(&self) -> Result<(), GroupError> {
         let summary = lock(&self.summary);
         let must_refresh = summary.needs_refresh();
@@ -594,7 +596,8 @@ impl Shared {
         self.store_position()?;
         let is_in_use = last_change.is_some_and(|time| time.elapsed() < RELEASE_TIMEOUT);
         if !is_in_use {
-            // This keeps the buffers if the refresh above or a worker has changed the state meanwhile.
+            // Since `last_change` was read, the refresh above or a worker may have changed the state. The
+            // buffers then stay.
             self.release_if_unchanged(last_change);
         }
         Ok(())

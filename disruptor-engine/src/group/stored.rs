@@ -43,8 +43,9 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Begins a run, a period in which a group hands out leases. Its id is random. `is_rerun` says whether an
-    /// earlier run may have made dead letters under the group's name.
+    /// Begins a run, a period in which a group hands out leases.
+    ///
+    /// `is_rerun` is true if the group may already have dead letters from an earlier run.
     pub(super) fn new(is_rerun: bool) -> Self {
         Self { id: fastrand::u64(1..1 << lease::RUN_BITS), is_rerun }
     }
@@ -69,8 +70,8 @@ pub(super) struct Head {
     pub(super) frontier: Sequence,
 }
 
-/// Records that `run`, a period in which the group handed out leases, has ended. Also limits the leases of
-/// all `sealed_runs` to the events below `end`.
+/// Adds `run`, a period in which the group handed out leases, to the runs that have ended: `sealed_runs`.
+/// Afterwards, their leases count only for events below `end`.
 pub(super) fn seal(sealed_runs: &mut Vec<SealedRun>, run: Run, end: Sequence) {
     let is_sealed = sealed_runs.iter().any(|sealed| sealed.id == run.id);
     if !is_sealed {
@@ -167,8 +168,8 @@ impl Encoder {
 
     /// Appends a range, followed by its state, which gets a new index.
     fn put_range_with_new_state(&mut self, gap: u64, length: u64, state: State) {
-        // `retry_of` is the number of the dead letter that is being retried. A stored state has no field for
-        // it, so it goes into an extra record, an *extension*, before the range.
+        // If the events are retries of a dead letter, its number must be stored too. `state_fields` has no
+        // place for it, so an extra record before the range holds it.
         if let Some(letter) = state.retry_of {
             let unused = 0;
             self.put_extension(RETRY, [letter.into(), unused]);
@@ -383,9 +384,10 @@ pub(super) fn hash(state: &[u8]) -> u64 {
     XxHash64::oneshot(0, state)
 }
 
-/// Encodes the changes since the *base*, an earlier state with the hash `base_hash`. `outdated` lists the
-/// events whose entries in the base no longer apply. `new_state` is an encoded state with the current head,
-/// but with entries only for the events that are new or have changed.
+/// Encodes how a group's state differs from the *base*, an earlier state with the hash `base_hash`.
+///
+/// - `outdated` lists the events whose state in the base no longer applies.
+/// - `new_state` comes from `encode`. It has the current `Head`, but only the new and changed events.
 pub(super) fn encode_changes(base_hash: u64, outdated: &BTreeSet<Sequence>, new_state: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(16 + outdated.len() + new_state.len());
     let mut previous = 0;
@@ -399,27 +401,27 @@ pub(super) fn encode_changes(base_hash: u64, outdated: &BTreeSet<Sequence>, new_
     bytes
 }
 
-/// Applies encoded changes to an encoded state. Returns `None` if they belong to another state, or if either
-/// is malformed.
+/// Applies `changes` from `encode_changes` to a group's encoded `state`, and returns the new encoded state.
+/// Returns `None` if the changes belong to another state, or if either argument is malformed.
 pub(super) fn merge(state: &[u8], changes: &[u8]) -> Option<Vec<u8>> {
-    // A state has one *entry* for each unfinished event. `outdated` lists the events whose old entries no
-    // longer apply. `new_state` has the current head, and only the new entries.
+    // `state` has one entry for each unfinished event. The result keeps those entries, except for the
+    // `outdated` events. It takes its head and all new entries from `new_state`.
     let (outdated, new_state) = decode_changes(hash(state), changes)?;
     // Use the time at which the changes were saved, and not the current time, so that the same changes always
     // give the same bytes.
     let time = time_of_save(new_state)?;
     let no_limit = Sequence::MAX;
     let (head, new_entries) = decode(new_state, no_limit, time)?;
-    // This drops the old entries from `head.frontier` on, because those events now count as unread.
+    // `head.frontier` is the first unread event, so drop the old entries from there on.
     let (_, old_entries) = decode(state, head.frontier, time)?;
     let unchanged = old_entries.into_iter().filter(|(sequence, _)| outdated.binary_search(sequence).is_err());
     let open: BTreeMap<_, _> = unchanged.chain(new_entries).collect();
     Some(reencode(&head, open.into_iter(), time))
 }
 
-/// Reads what `encode_changes` wrote about a base state. Returns the events whose entries in the base are
-/// outdated, in ascending order, and an encoded state with only the new entries. Returns `None` if the base's
-/// hash isn't `expected_hash`, or if the list of events is malformed.
+/// Reverses `encode_changes`, and returns its arguments `outdated`, in ascending order, and `new_state`.
+///
+/// Returns `None` if its `base_hash` wasn't `expected_hash`, or if `outdated` is malformed.
 fn decode_changes(expected_hash: u64, mut changes: &[u8]) -> Option<(Vec<Sequence>, &[u8])> {
     let [base_hash, count] = take(&mut changes)?;
     if base_hash != expected_hash {
@@ -441,24 +443,26 @@ fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))
 }
 
-/// Rolls an encoded state back to `end`, the sequence after the stream's last event, and returns the new
-/// bytes. The group forgets the events from `end` on. `seal` makes sure that the leases handed out so far
-/// don't count for those sequences.
+/// Returns a group's encoded state without the events from `end` on. Returns `None` if the state needs no
+/// change, or can't be decoded.
 ///
-/// `saved_end` is the sequence that was saved with the state. If it is above `end`, the stream has lost
-/// events. Returns `None` if the state needs no change, or can't be decoded.
+/// `end` is the sequence after the stream's last event. `saved_end` is the sequence that was saved with the
+/// state, and is higher than `end` if the stream has lost events since.
 pub(super) fn rolled_back(bytes: &[u8], saved_end: Sequence, end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (mut head, open) = decode(bytes, saved_end.min(end), time)?;
     let sealed_before = head.sealed_runs.clone();
+    // New events will get the sequences from `end` on. The leases handed out so far must not count for them.
     seal(&mut head.sealed_runs, head.run, end);
     let has_lost_events = saved_end > end;
     let needs_change = has_lost_events || head.sealed_runs != sealed_before;
     needs_change.then(|| reencode(&head, open.into_iter(), time))
 }
 
-/// Adapts a group's encoded state to a restored stream. That stream reuses sequences, so no earlier lease may
-/// count any more. The events from `end` on count as unread. Returns `None` if `bytes` can't be decoded.
+/// Returns a group's encoded state with all leases ended, or `None` if `bytes` can't be decoded. The events
+/// from `end` on count as unread.
+///
+/// This is for a restored stream. It reuses sequences, so an old lease could name a different event.
 pub(crate) fn with_leases_ended(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
     let (head, mut open) = decode(bytes, end, time)?;
@@ -473,7 +477,7 @@ pub(crate) fn with_leases_ended(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> 
             Phase::Waiting
         };
     }
-    // Each lease contains the id of its `Run`. Forgetting the old ids makes the group ignore the old leases.
+    // A lease counts only if the id in it belongs to `run` or to one of `sealed_runs`. So forget those ids.
     let head = Head { run: Run::new(head.run.is_rerun), sealed_runs: Vec::new(), ..head };
     Some(reencode(&head, open.into_iter(), time))
 }

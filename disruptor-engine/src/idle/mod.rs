@@ -125,8 +125,7 @@ impl IdlePolicy {
         let max_waking = if lacks_queue_memory(memory) { MAX_WAKING_WITHOUT_MEMORY } else { MAX_WAKING };
         let mut admission = lock(&self.0.admission);
         if admission.active >= admission.max_active {
-            // All waiting streams share one timeout. It restarts whenever an active stream gives up its
-            // permit.
+            // All waiting streams share `full_since`. Dropping any `Permit` clears it.
             let full_since = *admission.full_since.get_or_insert_with(Instant::now);
             if full_since.elapsed() < ADMISSION_TIMEOUT {
                 return Err(PublishError::Full);
@@ -165,7 +164,7 @@ impl Permit {
         let admission = lock(&self.policy.0.admission);
         let is_over_half_of_limit = admission.active > admission.max_active / 2;
         if self.gets_events_regularly {
-            // This stream would soon wake again, so it ignores the fixed threshold `CROWD`.
+            // This stream would soon wake again. So it goes idle early only when the limit comes near.
             return is_over_half_of_limit;
         }
         is_over_half_of_limit || admission.active > CROWD

@@ -166,8 +166,8 @@ impl Index {
     /// read is skipped, and stays.
     pub(crate) fn load(directory: PathBuf, tail: &Tail, memory: &Account) -> Result<Self, Error> {
         let first = tail.first_sequence()?;
-        // The runs may have gaps between them. At first they all go into `runs_after_gap`, the newest first.
-        // `adopt_adjacent_runs` then moves them to `runs`, from the oldest on, until it meets a gap.
+        // Put all runs into `runs_after_gap` at first, the newest first. `adopt_adjacent_runs` below moves
+        // the oldest ones to `runs`, up to the first gap in their sequences.
         let mut runs_after_gap = remove_overlaps(&directory, read_runs(&directory, tail, first)?);
         runs_after_gap.reverse();
         let buffer = Run { first, end: first, ..Run::default() };
@@ -198,11 +198,11 @@ impl Index {
 
     /// Whether retention has removed events since the index was loaded.
     pub(crate) fn is_outdated(&self, tail: &Tail) -> Result<bool, Error> {
-        // An empty index has no segment whose removal would show this, so compare the oldest sequences.
+        // An empty index refers to no segment, so compare the oldest sequences.
         if self.end() == self.first {
             return Ok(tail.first_sequence()? != self.first);
         }
-        // Retention removes the oldest segment first.
+        // Retention removes the oldest segment first, so it is enough to check that one.
         let oldest_run = self.runs.first().unwrap_or(&self.buffer);
         let is_segment_removed = tail.open_segment(oldest_run.segment)?.is_none();
         Ok(is_segment_removed)
@@ -232,8 +232,8 @@ impl Index {
         Ok(Ok(()))
     }
 
-    /// Adds the `events` below `limit` to the buffer. Stops early once the buffer is full, `STEP_BYTES` are
-    /// read, or the first event of a new segment is added.
+    /// Adds the `events` below the sequence `limit` to the buffer. It may stop earlier, and always does after
+    /// the first event of a new journal segment.
     ///
     /// Returns `Err` if the journal can't be read, and `Ok(Err)` if the index can't be written.
     fn fill_buffer(
@@ -245,7 +245,7 @@ impl Index {
         let mut bytes = 0;
         while self.end() < limit && bytes < STEP_BYTES && !self.is_full() {
             let Some((event, location)) = events.next_located()? else { break };
-            // An empty index has no segment to finish.
+            // `buffer.segment` is the segment of the last indexed event, so an empty index has none.
             let has_events = self.end() > self.first;
             if has_events && location.segment != self.buffer.segment {
                 let write_result = self.end_segment_and_add(tail, event.bytes, location);
@@ -302,12 +302,14 @@ impl Index {
         self.buffered_entries.push(Entry { hash, relative_sequence, offset, length, checksum });
     }
 
-    /// Indexes the event for lookups by time. Those use *blocks*: stretches of consecutive events that span
-    /// about `BLOCK_BYTES` of the journal. The event joins the last block, or begins a new one.
+    /// Indexes the event for lookups by time: it joins the last `Block`, or begins a new one. A block stands
+    /// for consecutive events that take up about `BLOCK_BYTES` of the journal.
+    ///
+    /// `frame_offset` is the byte offset, in the journal segment, of the frame that holds the event.
     #[inline]
     fn index_time(&mut self, event: &[u8], relative_sequence: u32, frame_offset: u32) {
-        // A block's `max_time` also covers the buffer's earlier blocks. So the blocks are sorted by time even
-        // if the events aren't.
+        // `max_time` is a running maximum over the whole buffer. So the blocks are sorted by `max_time`, even
+        // if the events' times are out of order.
         let max_time = self.buffer.max_time.max(Event::time_of(event).unwrap_or(0));
         self.buffer.max_time = max_time;
         match self.buffered_blocks.last_mut() {
@@ -364,10 +366,10 @@ impl Index {
         Ok(run)
     }
 
-    /// Appends a run, and begins an empty buffer after it.
+    /// Appends a run (an index file) to `runs`, and begins an empty buffer after it.
     fn push_run(&mut self, run: Run) {
-        // `..run` copies the run's `segment` and `last_frame` into the buffer. `extend` reads on from that
-        // place, and `fill_buffer` compares `segment` to notice a new segment.
+        // Even an empty buffer must say where the last indexed event is in the journal, because indexing
+        // continues from there. So `..run` keeps `segment` and `last_frame`.
         self.buffer = Run { first: run.end, max_time: 0, ..run };
         self.runs.push(run);
     }
@@ -379,9 +381,9 @@ impl Index {
         }
     }
 
-    /// Merges the newest runs (index files) while at least `MERGE_FACTOR` of them in a row are mergeable. A
-    /// merge yields a larger run, which may allow another merge.
+    /// Merges the newest runs (index files) into one, if at least `MERGE_FACTOR` of them are mergeable.
     fn merge_similar_runs(&mut self) -> io::Result<()> {
+        // A merge makes the last run larger, so older, larger runs may then be mergeable with it.
         while let Some(last) = self.runs.last() {
             let is_mergeable =
                 |run: &&Run| run.segment == last.segment && size_class(run) <= size_class(last);

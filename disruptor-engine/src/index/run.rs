@@ -103,7 +103,7 @@ struct Cursor {
 
 impl Cursor {
     /// Returns a cursor at the entry `index` of `readers[source]`, or `None` if that run has no more entries.
-    /// The entry's sequence becomes relative to `first`, where the merged run begins.
+    /// `first` is the first sequence of the merged run.
     fn read(
         readers: &mut [RunReader],
         source: usize,
@@ -116,6 +116,7 @@ impl Cursor {
         }
         let mut entry = reader.entry(index)?;
         let earlier_events = (reader.run.first - first) as u32;
+        // The sequence was relative to the start of its own run. Make it relative to `first`.
         entry.relative_sequence += earlier_events;
         Ok(Some(Self { entry, source, index }))
     }
@@ -267,14 +268,15 @@ fn index_of_least(cursors: &[Cursor]) -> Option<usize> {
     (0..cursors.len()).min_by_key(|index| cursors[*index].entry.order())
 }
 
-/// Copies the blocks (the records for lookups by time) of all `readers` to `writer`, in order. Each block's
-/// sequence becomes relative to `first`, and its `max_time` grows to cover the earlier runs.
+/// Copies the blocks (the records for lookups by time) of all `readers` to `writer`, in order. `first` is the
+/// first sequence of the merged run.
 fn join_blocks(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
     let mut max_time = 0;
     for reader in readers {
         let earlier_events = (reader.run.first - first) as u32;
         for index in 0..reader.run.block_count {
             let block = reader.block(index)?;
+            // Both fields count from the start of a run, so they must include the earlier runs too.
             max_time = block.max_time.max(max_time);
             let relative_sequence = block.relative_sequence + earlier_events;
             writer.add_block(Block { relative_sequence, max_time, ..block })?;

@@ -146,8 +146,8 @@ impl Index {
     /// Finds the first block (a stretch of consecutive events) with an event at or after this time, and
     /// returns where that block starts in the journal.
     pub(crate) fn find_time(&self, time: u64) -> io::Result<Option<BlockStart>> {
-        // Search the `runs` (index files) first, and then the buffer, which has the newest events. `max_time`
-        // is the latest event time up to the end of a run or a block.
+        // The `runs` are the index's files, the oldest first. The newest events are only in the buffer. The
+        // `max_time` of a run or block is the latest event time so far in that run.
         let (run, block) = match self.runs.iter().find(|run| run.max_time >= time) {
             Some(run) => (run, Some(run.open(&self.directory)?.block_at(time)?)),
             None => (&self.buffer, self.buffered_blocks.iter().copied().find(|block| block.max_time >= time)),

@@ -174,7 +174,8 @@ impl Accounting {
     /// Whether a reservation may grow now.
     pub(super) fn has_room(&self, resize: Resize) -> bool {
         let Resize { purpose, from, to, .. } = resize;
-        // Both sums cover only other reservations with this purpose. The owners are a pipeline and a client.
+        // Both sums cover only the other reservations with this purpose. `held_by_owners` adds what this
+        // reservation's pipeline holds to what its client holds.
         let used_by_others = self.used(purpose) - from;
         let held_by_owners = self.held_by_owners(resize);
         let is_always_granted = match purpose {
@@ -189,15 +190,15 @@ impl Accounting {
         if is_always_granted {
             return true;
         }
-        // For fairness, the two owners must leave as much free as they hold on average. So one client on one
-        // pipeline gets at most about half of the memory for this purpose.
+        // For fairness, as much must stay free as the pipeline and the client hold on average. So one client
+        // on one pipeline gets at most about half of the memory for this purpose.
         let must_stay_free = held_by_owners / 2;
         let needed = self.needed_room(purpose, to).saturating_add(used_by_others + must_stay_free);
         needed <= self.allowance(purpose)
     }
 
-    /// A reservation has up to two owners: its pipeline and its client. Returns the sum of the bytes that
-    /// each owner holds for the same purpose, apart from this reservation.
+    /// Returns the bytes that the reservation's pipeline holds, plus the bytes that its client holds. Only
+    /// their other reservations with the same purpose count.
     fn held_by_owners(&self, Resize { owners, purpose, from, .. }: Resize) -> usize {
         // `held` includes this reservation at its current size, `from`.
         let held_by = |owner: &u64| self.held.get(&(*owner, purpose)).map_or(0, |bytes| bytes - from);
@@ -207,14 +208,14 @@ impl Accounting {
     /// Returns how many bytes must be free to grant a reservation of this size.
     fn needed_room(&self, purpose: Use, bytes: usize) -> usize {
         match purpose {
-            // `share` is the part of the budget that a purpose may use. Some work can't be split, so one
-            // large reservation may exceed the share. It only needs just over half of the share to be free,
-            // which leaves no room for a second large one.
+            // Some work can't be split, so one reservation may exceed its purpose's `share` of the budget. It
+            // needs just over half of the share to be free, so two large ones never fit together.
             Use::Requests | Use::Inputs | Use::Readers | Use::Stages | Use::Filters => {
                 let over_half_of_share = self.share(purpose) / 2 + 1;
                 bytes.min(over_half_of_share)
             }
-            // Outcomes are held for a long time, so an extra 50% must stay free for other pipelines.
+            // The reasons for rejections and dead letters are held for a long time. So an extra 50% must stay
+            // free for other pipelines.
             Use::Outcomes => bytes.saturating_add(bytes / 2),
             _ => bytes,
         }
@@ -293,8 +294,8 @@ impl Accounting {
         }
     }
 
-    /// Grants a resize and returns `None` if there is room, even if older ones are waiting. Otherwise, queues
-    /// the resize and returns its ticket.
+    /// If there is room, grants the resize, even ahead of older waiters, and returns `None`. Otherwise queues
+    /// the resize, and returns its ticket.
     pub(super) fn grant_or_queue(&mut self, resize: Resize, waker: &Waker) -> Option<u64> {
         if self.has_room(resize) {
             self.update_counts(resize);

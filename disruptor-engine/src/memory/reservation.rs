@@ -93,8 +93,10 @@ impl Reservation {
         self.bytes == bytes
     }
 
-    /// Waits asynchronously until the budget has room, and then changes the size. Apply your own timeout,
-    /// because reservations that are waiting to grow can deadlock.
+    /// Waits asynchronously until the budget has room, and then changes the size.
+    ///
+    /// Apply your own timeout. A reservation keeps its memory while it waits for more, so two reservations
+    /// can wait for each other forever.
     pub fn resize_async(&mut self, bytes: usize) -> impl Future<Output = ()> + Send + '_ {
         Growth { reservation: self, new_bytes: bytes, ticket: None }
     }
@@ -141,6 +143,7 @@ impl Future for Growth<'_> {
             self.reservation.resize(new_bytes);
             return Poll::Ready(());
         }
+        // A ticket is the request's place in the budget's queue, while the request has to wait.
         self.ticket = self.ask_budget(context.waker());
         if self.ticket.is_some() {
             return Poll::Pending;
@@ -158,7 +161,7 @@ impl Drop for Growth<'_> {
         let Some(ticket) = self.ticket else { return };
         let Reservation { account, purpose, .. } = &*self.reservation;
         let was_queued = account.budget.change_if_limited(|accounting| accounting.cancel(*purpose, ticket));
-        // Only a grant takes a request out of the queue before this point.
+        // If `cancel` hasn't found the request in the queue, the budget must have granted it.
         let was_granted = was_queued == Some(false);
         if was_granted {
             // The budget granted the request after the last poll, and counts the new size. Record that size

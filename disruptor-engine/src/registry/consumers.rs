@@ -66,12 +66,12 @@ impl Consumers {
         findings: Arc<Findings>,
     ) -> Result<Self, Error> {
         let directory = stream.join("consumers");
-        // If the directory exists but is empty, `create_directories` would sync its name to the disk again.
-        // Avoid that sync, which can wait until the first consumer is created.
+        // This check saves a disk sync: `create_directories` also syncs an existing directory that is empty.
+        // That sync isn't needed until the first consumer is created.
         if !directory.is_dir() {
             files::create_directories(&directory).map_err(Error::io("create", &directory))?;
         }
-        // Consumers from an earlier opening of this stream may still exist. From here on, their writes fail.
+        // Consumers from an earlier opening of this stream may still exist. Make their writes fail.
         let fence = Arc::new(Fence::take_over(stream));
         // Opening a consumer needs the other fields, so build `Self` with an empty table first.
         let empty = Self {
@@ -157,8 +157,8 @@ impl Consumers {
         if let Some(consumer) = self.get(name) {
             return Ok(consumer);
         }
-        // `open_named` creates the consumer's files. `fence.guard` refuses that if this stream has been
-        // closed, and someone else may have opened its directory since.
+        // `open_named` creates files. `fence.guard` refuses to run it if the stream's directory may have a
+        // new owner.
         let consumer = Arc::new(self.fence.guard(|| self.open_named(name, Vec::new()))?);
         // Lock `by_name` only now, because it must not be held while waiting for the disk.
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
@@ -175,7 +175,7 @@ impl Consumers {
     pub(crate) fn note_version(&self, name: &str) -> u64 {
         let by_name = self.read();
         let saves = by_name.get(name).map_or(0, |note| note.saves());
-        // A removal adds the removed consumer's saves, plus one, to `removed_saves`, so the sum still grows.
+        // Removing the note resets `saves` to 0. But `forget` then adds `saves + 1` to `removed_saves`.
         // Relaxed: `removed_saves` changes only under the write lock of `by_name`.
         saves + self.removed_saves.load(Ordering::Relaxed)
     }
@@ -255,13 +255,13 @@ impl Consumers {
         self.read().values().cloned().collect()
     }
 
-    /// Returns a number that grows whenever a consumer's state or a note is saved or removed. A `Mirror`,
-    /// which copies these to other machines, polls the number. What consumer groups save doesn't count.
+    /// Returns a number that grows whenever a note or a consumer's state is saved or removed. Consumer groups
+    /// don't count. A `Mirror` polls the number, to learn when it has something to copy to other machines.
     pub(crate) fn mirrored_saves(&self) -> u64 {
         let by_name = self.read();
         let mirrored = by_name.values().filter(|named| !named.is_part_of_group());
         let saves: u64 = mirrored.map(|named| named.saves()).sum();
-        // A removal adds the removed consumer's saves, plus one, to `removed_saves`, so the sum still grows.
+        // Removing a consumer with `n` saves lowers `saves` by `n`, but adds `n + 1` to `removed_saves`.
         // Relaxed: `removed_saves` changes only under the write lock of `by_name`.
         saves + self.removed_saves.load(Ordering::Relaxed)
     }
@@ -282,8 +282,7 @@ impl Consumers {
         Ok(())
     }
 
-    /// Like [`remove`](Self::remove), but a consumer that the option `order` names only loses its position,
-    /// outcomes and state. A new consumer with its name wouldn't be linked to its upstream and downstream ones.
+    /// Like [`remove`](Self::remove), but only resets a consumer that the option `order` names.
     pub(crate) fn remove_or_reset(&self, name: &str) -> Result<(), Error> {
         if !self.ordered.contains(name) {
             return self.remove(name);
@@ -293,6 +292,8 @@ impl Consumers {
         if consumer.is_running() {
             return Err(Error::Taken { name: name.to_owned() });
         }
+        // Clear the position, the outcomes and the state, but keep `consumer` itself. A new consumer with the
+        // same name would lack the links to the consumers before and after it in `order`.
         consumer.start_over(|| {
             remove_directory(&consumer.directory)?;
             self.open_named(name, Vec::new())
@@ -302,15 +303,15 @@ impl Consumers {
     /// Removes a consumer's directory, and forgets the consumer if the directory is then gone.
     fn remove_files(&self, name: &str) -> Result<(), Error> {
         let Some(removed) = self.get(name) else { return Ok(()) };
-        // Whoever reads the consumer's files waits for this lock, and so doesn't take the removal for damage.
+        // This lock keeps readers away from the files, so that they don't mistake the removal for damage.
         let mut slots = lock(&removed.slots);
         let removal = self.fence.guard(|| remove_directory(&removed.directory));
-        // `remove_directory` renames the directory first, so it may be gone despite an error. Keeping the
-        // consumer without its files would make it count as damaged.
+        // `remove_directory` can fail after it has renamed the directory. Forget the consumer in that case
+        // too, because a consumer without files would count as damaged.
         let is_gone = removal.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists);
         if is_gone {
-            // `slots` refers to the files with a consumer group's saved state. Clear it, so that a thread
-            // that still has this consumer finds no saved state from now on.
+            // Another thread may still hold this consumer, and must find no saved state. For a consumer
+            // group, `slots` refers to the files of that state.
             *slots = None;
             self.forget(&removed);
         }

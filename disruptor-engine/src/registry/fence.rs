@@ -61,30 +61,32 @@ impl Drop for Locked {
     }
 }
 
-/// Waits for the writes that the consumers of a closed stream have in progress, and makes their later writes
-/// fail with [`Error::Fenced`]. Call this before you rename or remove the stream's directory. The consumers
-/// write by path, so they could otherwise recreate the directory, or write into its successor.
+/// Makes all further writes by a closed stream's consumers fail with [`Error::Fenced`].
 ///
-/// Waits for at most 10 s. Does nothing if the directory has no stream.
+/// Call this before you rename or remove the stream's directory. The consumers write by path, so they could
+/// otherwise recreate the directory, or write into a new stream at that path.
+///
+/// Waits up to 10 s for the writes in progress. Does nothing if the directory has no stream.
 pub fn fence_off(stream_directory: &Path) {
     // Errors are ignored, because a failing disk or a lack of file descriptors must not prevent a deletion.
     let Ok(file) = File::options().write(true).open(stream_directory.join(OWNER_FILE)) else { return };
     let deadline = Instant::now() + WRITE_TIMEOUT;
+    // A consumer of a closed stream holds this file's lock while it writes.
     while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && Instant::now() < deadline {
         thread::sleep(LOCK_INTERVAL);
     }
-    // An empty file matches no token, and emptying it works on a full disk.
+    // Before each write, `Fence::guard` looks for its token in this file, so erase the token. Truncating
+    // works even on a full disk.
     let _ = Locked(file).0.set_len(0);
 }
 
 impl Fence {
-    /// Makes this opening of the stream the owner of its directory, by writing a new random token into the
-    /// file `owner`. Locking that file waits for any write that the previous owner's consumers have in
-    /// progress.
+    /// Takes ownership of a stream's directory, by writing a new random token into the file `owner`.
     pub(super) fn take_over(stream: &Path) -> Self {
         let path = stream.join(OWNER_FILE);
         let token = fastrand::u64(..).to_le_bytes();
         let create = true;
+        // Locking the file waits for any write that the previous owner's consumers have in progress.
         let written = Locked::open(&path, create).and_then(|file| file.0.write_all_at(&token, 0));
         // Go on even if the token wasn't written, because a full disk must not prevent the stream from
         // opening. Without a token, the consumers can write only while the stream is open.

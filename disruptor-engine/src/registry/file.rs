@@ -34,8 +34,10 @@ impl LazyFile {
         files::write_at(file, &self.path, bytes, offset)
     }
 
-    /// Syncs the file if something was written since the last sync. After a failure, the caller must write
-    /// its data again, because the OS may have dropped it, and a second sync wouldn't report that.
+    /// Syncs the file if something was written since the last sync.
+    ///
+    /// If the sync fails, the OS may drop the written data, and a second sync wouldn't report the loss. So
+    /// after an error, the caller must write its data again.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
         // A closed file has nothing to sync, because `close` keeps a file with unsynced writes open.
         let Some(file) = &self.file else { return Ok(()) };
@@ -46,13 +48,14 @@ impl LazyFile {
         files::sync(file, &self.path)
     }
 
-    /// Replaces the file atomically and durably, by renaming a new file over it. A failure before the rename
-    /// leaves the file as it was. After any other failure, the file is [in doubt](Self::is_in_doubt): a power
-    /// failure may leave the old or the new contents.
+    /// Replaces the file atomically and durably, by renaming a new file over it.
+    ///
+    /// An error either leaves the file as it was, or sets [`is_in_doubt`](Self::is_in_doubt).
     pub(super) fn replace(&mut self, contents: &[u8]) -> Result<(), Error> {
         let old_inode = self.inode();
         if let Err(error) = files::replace(&self.path, contents) {
-            // The same inode proves that the new file wasn't renamed into place.
+            // If the path still has the old inode, the error came before the rename. Otherwise the rename may
+            // have happened without being durable, so a power failure may leave the old or the new contents.
             let is_untouched = old_inode.is_some() && self.inode() == old_inode;
             if !is_untouched {
                 self.forget_old_file();

@@ -104,19 +104,17 @@ impl ConsumerFiles {
         }
     }
 
-    /// Replaces a consumer's files in the closed stream in this directory. If this is interrupted, the
-    /// consumer counts as damaged.
+    /// Replaces a consumer's files with those in `self`. The stream in `directory` must be closed. If this is
+    /// interrupted, the consumer counts as damaged.
     ///
     /// # Errors
     /// Returns an [`Error`] if they can't be written.
     pub fn write(&self, directory: &Path, consumer: &str) -> Result<(), Error> {
         let directory = consumer_directory(directory, consumer)?;
-        // `self` has the files that were read on another replica. If they include no position, that replica
-        // has no such consumer, so remove it here too.
+        // Without a position, `self` was read on a replica that has no such consumer. So remove it here too.
         let Some(position) = self.get(POSITION) else { return remove_directory(&directory) };
-        // A consumer that has the file of outcomes but no position counts as damaged. Keep the consumer in
-        // that condition while its state is replaced, so that an interruption is noticed. This is why the
-        // file of outcomes is written even if it is empty.
+        // An interruption must be noticed. A consumer with `OUTCOMES` but no `POSITION` counts as damaged. So
+        // write `OUTCOMES` even if it is empty, and keep `POSITION` away until the state is replaced.
         write_file(&directory.join(OUTCOMES), self.get(OUTCOMES).unwrap_or_default())?;
         remove_file(&directory.join(POSITION))?;
         self.write_state(&directory)?;
@@ -155,8 +153,8 @@ impl ConsumerFiles {
         self.0.iter().find(|(known, _)| known == name).map(|(_, bytes)| &bytes[..])
     }
 
-    /// Returns the first flaw of these files, which were read from `directory`. A missing file `snapshot` is
-    /// noticed, but its contents aren't checked.
+    /// Returns the first flaw of these files, which were read from `directory`. For `SNAPSHOT`, this checks
+    /// only that the file hasn't gone missing.
     fn find_flaw(&self, directory: &Path) -> Option<Flaw> {
         let Some(position) = self.get(POSITION) else {
             // `POSITION` is created before `OUTCOMES`. So if `OUTCOMES` exists, `POSITION` has been lost.
@@ -172,14 +170,14 @@ impl ConsumerFiles {
         if let Some(flaw) = self.find_flaw_in_slots(directory) {
             return Some(flaw);
         }
-        // The position is stored in two records. Losing one of them makes the file torn.
+        // `POSITION` holds two records, which are written in turn. `Torn` means that one is unreadable.
         if record::has_lost_a_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
     }
 
-    /// Checks that the file `outcomes` exists, and is readable as far as the position relies on it. Later
-    /// records aren't checked, because a crash may have torn them.
+    /// Returns a flaw if `OUTCOMES`, the file that lists rejected and dead-lettered events, has lost records.
     fn find_flaw_in_outcomes(&self, directory: &Path, position_file: &[u8]) -> Option<Flaw> {
-        // The position relies on the records up to the last exception (rejection or dead letter) below it.
+        // `last_exception` is the last such event below the consumer's position. Its record has reached the
+        // disk, so the file must be readable up to there. A crash may have torn later records.
         let last_exception = record::last_exception(position_file)?;
         let reason = match self.get(OUTCOMES) {
             None => "is missing",
@@ -206,7 +204,8 @@ impl ConsumerFiles {
 
 /// Returns the flaw for a consumer's file `name` that is missing or has lost data.
 fn lost(directory: &Path, name: &str, reason: &'static str) -> Flaw {
-    // The error's message tells the operator to restore `path` from a backup, or else to delete `witness`.
+    // The error's message advises restoring `path` from a backup, or else deleting `witness`, which here is
+    // the consumer's whole directory.
     Flaw::Lost(Error::Lost { path: directory.join(name), reason, witness: directory.to_owned() })
 }
 
@@ -226,8 +225,8 @@ fn consumer_directory(stream: &Path, consumer: &str) -> Result<PathBuf, Error> {
     check_name(consumer).map(|()| stream.join("consumers").join(consumer))
 }
 
-/// Returns the first flaw of the files in a consumer's directory. This doesn't read the file `snapshot`, the
-/// first in `FILES`, because it may be large.
+/// Returns the first flaw of the files in a consumer's directory.
 pub(super) fn inspect(directory: &Path) -> Result<Option<Flaw>, Error> {
+    // Leave out `FILES[0]`, the snapshot, because it may be large.
     Ok(ConsumerFiles::read_existing(directory, &FILES[1..])?.find_flaw(directory))
 }

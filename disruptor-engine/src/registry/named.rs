@@ -121,8 +121,8 @@ impl Named {
         })
     }
 
-    /// Becomes a consumer that has never started. `recreate` replaces the consumer's files with new ones, and
-    /// opens those.
+    /// Resets this consumer, as if it had never started. `recreate` must replace the consumer's files with
+    /// new ones, and return a consumer that has them open.
     pub(super) fn start_over(&self, recreate: impl FnOnce() -> Result<Self, Error>) -> Result<(), Error> {
         // Whoever reads or writes the consumer's files waits for one of these locks.
         let mut position_file = lock(&self.position_file);
@@ -177,8 +177,6 @@ impl Named {
     /// Encodes the consumer's exceptions (its rejected and dead-lettered events) in `from..limit` as records
     /// for a replica, up to about `max_bytes`. Returns the records, and the sequence up to which they are
     /// complete. Returns `None` if the consumer has never started.
-    ///
-    /// A last record may hold the consumer's `Counts`: how many events have had each outcome.
     pub(crate) fn export_progress(
         &self,
         from: Sequence,
@@ -188,10 +186,11 @@ impl Named {
         let (position, counts) = self.position_and_counts()?;
         let handled_end = position.min(limit);
         let (mut records, end) = lock(&self.exceptions).encode_range(from, handled_end, max_bytes);
-        // The counts cover all events below the position. So send them only if the records get that far.
+        // A last record can carry `counts`: how many events below `position` have had each outcome. Add it
+        // only if the other records reach `position` too.
         let reaches_position = end == position;
-        // `uncounted` is the number of events for which no outcome was counted. If all events are uncounted,
-        // the replica can derive the counts from the position, and needs no record.
+        // If all events are in `uncounted`, the counts only repeat the position, so the replica needs no
+        // record.
         let has_counted_events = counts.uncounted < counts.total();
         if reaches_position && has_counted_events {
             records.extend(outcome::encode_counts(position, &counts));
@@ -229,7 +228,8 @@ impl Named {
         self.fence.guard(|| {
             let mut exceptions = lock(&self.exceptions);
             exceptions.sync(position)?;
-            // `last_exception` tells a later check for damage how far the file of exceptions was synced.
+            // Store the last exception's sequence with the position. A later check can then notice if the
+            // file of exceptions has lost its end.
             let last_exception = exceptions.pin_last_below(position);
             drop(exceptions);
             files::crash_point("position.store");
@@ -326,8 +326,8 @@ impl Named {
         let mut slots = lock(&self.slots);
         let contents = [&next.to_le_bytes(), state].concat();
         self.fence.guard(|| match &mut *slots {
-            // A group and the note with its changes each have `slots`: two files that are overwritten in
-            // turn, which is faster than replacing a file.
+            // A consumer group saves to `slots`: two files that are overwritten in turn, which is faster than
+            // replacing a file. The group's changes have their own `slots`.
             Some(slots) => slots.write(&contents),
             None => {
                 let path = self.snapshot_path();
@@ -348,15 +348,15 @@ impl Named {
         self.saves.load(Ordering::Relaxed)
     }
 
-    /// Returns the first event that the saved state doesn't include, and that state. Returns `None` if there
-    /// is no saved state. Damage is also recorded in the stream's findings.
+    /// Returns the saved state, if there is one, together with the first sequence that it doesn't include.
+    /// Reports any damage to `findings` too.
     pub(crate) fn load_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         let loaded = self.read_snapshot();
         match &loaded {
             Ok(Some(_)) => {}
             Ok(None) => {
-                // Report it if there was a state whose file has vanished. The load still succeeds, because
-                // deleting that file is a way to make the consumer start over.
+                // The state's file may have vanished. Report that, but let the load succeed, because deleting
+                // the file is a way to make the consumer start over.
                 if let Err(error) = files::check_not_lost(&self.snapshot_path()) {
                     self.findings.report_if_damage(&error);
                 }
@@ -416,12 +416,10 @@ impl Named {
         self.name.starts_with(HOLD_PREFIX)
     }
 
-    /// Returns the first event that the consumer may need after a restart, or `None` if it has never started.
-    /// Retention keeps the events from there on.
+    /// Returns the first event that retention must keep for this consumer, or `None` if it has never started.
     ///
-    /// On a standby, the leader has removed the events below `released`: see
-    /// [`Options::release_before`](crate::Options::release_before). If this consumer can skip events, it
-    /// doesn't need the events below `released`.
+    /// On a standby, `released` says that the leader has removed the events below that sequence: see
+    /// [`Options::release_before`](crate::Options::release_before).
     pub(super) fn first_needed(&self, released: Sequence) -> Option<Sequence> {
         let position = self.lowest_position()?;
         let state_end = self.state_end();
@@ -430,6 +428,7 @@ impl Named {
             Some(state_end) => state_end.min(position),
             None => position,
         };
+        // A consumer that can skip events gives up those that the leader has removed.
         let has_saved_state = state_end.is_some();
         let may_skip_below = if self.can_skip_events(has_saved_state) { released } else { 0 };
         Some(resumes_at.max(may_skip_below))
@@ -451,14 +450,14 @@ impl Named {
         }
     }
 
-    /// Whether the consumer can go on without events that were removed before it has handled them.
+    /// Whether the consumer can carry on if retention removes events that it hasn't handled yet.
     fn can_skip_events(&self, has_saved_state: bool) -> bool {
         // A consumer group can skip events even if it has a saved state.
         if self.is_group() {
             return true;
         }
-        // Any other saved state needs every event to get up to date. So does a state that is stored
-        // elsewhere. Its owner keeps the events with a *hold*, a position that only holds back retention.
+        // Any other saved state needs every event to get up to date. A *hold* is a consumer that only keeps
+        // events for a state that is stored elsewhere, so it needs every event too.
         let needs_every_event = has_saved_state || self.is_hold();
         !needs_every_event
     }
@@ -508,7 +507,7 @@ impl Named {
         // `expired` counts the events that retention removed before the consumer got them. A replay skips
         // those events. Their sequences aren't known, so assume that they were `0..expired`.
         let first_unexpired = remaining.start.max(expired.cast_signed());
-        // The truncated stream may end before `first_unexpired`.
+        // A position can't lie beyond the end of the truncated stream.
         let replay_start = first_unexpired.min(remaining.end);
         let is_ahead = position > replay_start;
         if is_ahead {
@@ -527,10 +526,10 @@ impl Named {
         is_ahead
     }
 
-    /// Moves back to `position`. The counts of outcomes can't be rolled back, so they are reset, except for
-    /// `expired`. That is the number of events that retention removed before the consumer got them, and a
-    /// later replay needs it to skip those events.
+    /// Moves back to `position`, and resets the counts of outcomes, which can't be rolled back.
     fn move_back_and_reset_counts(&self, position: Sequence, expired: u64) {
+        // Keep `expired`, the number of events that retention removed before the consumer got them.
+        // `move_back_for_replay` needs it to skip those events.
         let events_below_position = position.unsigned_abs();
         self.advance(position, Counts { expired: expired.min(events_below_position), ..Counts::default() });
     }
@@ -590,12 +589,13 @@ fn read_state_end(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequ
     {
         return Ok(Some(Sequence::from_le_bytes(*next)));
     }
-    // Other consumers have their state in the file `snapshot`. So may a group that an earlier release saved.
+    // Other consumers have their state in the file `snapshot`. An earlier release may have put a group's
+    // state there too.
     let path = directory.join(SNAPSHOT);
     let next = files::read_sequence(&path)?;
     if next.is_some() {
-        // The process that saved the snapshot may have crashed before the last two steps of the save, so
-        // repeat them. Without the sync, a power failure could undo a save that this process has relied on.
+        // The process that saved the snapshot may have crashed before the two steps below, so repeat them.
+        // Without the sync, a power failure could undo a save that this process has relied on.
         files::sync_parent(&path).map_err(Error::io("sync", directory))?;
         // The witness is an empty file beside the snapshot, by which a lost snapshot is noticed.
         files::add_witness(&path);

@@ -93,12 +93,14 @@ fn held_bytes(outcome: &Outcome) -> usize {
 const MIN_PRUNING_THRESHOLD: usize = 10_000;
 
 impl Exceptions {
-    /// Opens or creates the file of a consumer's exceptions (its rejected and dead-lettered events), and
-    /// reads it up to the first unreadable record. `pinned` is the last exception below the consumer's stored
-    /// position. The file is known to be synced up to that exception.
+    /// Opens or creates the file of a consumer's exceptions (its rejected and dead-lettered events).
+    ///
+    /// `pinned` is the last exception below the consumer's stored position. The file is known to be synced up
+    /// to the record of `pinned`.
     pub(super) fn open(path: &Path, pinned: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let mut unread = &bytes[..];
+        // This stops at the first unreadable record.
         let Decoded { exceptions: by_sequence, last } = decode_all(&mut unread);
         let mut exceptions = Self {
             by_sequence,
@@ -122,9 +124,8 @@ impl Exceptions {
 
     /// Makes the next `sync` rewrite the file, because some of its records may be unsynced.
     fn request_rewrite(&mut self) {
-        // Any `Some` triggers the rewrite. The value matters only if the rewrite fails, as on a full disk: it
-        // is then the highest position that the consumer may store. `MAX` sets no limit, which is acceptable
-        // because unsynced records are rarely lost.
+        // Any `Some` triggers the rewrite. If the rewrite fails, as on a full disk, the consumer may store
+        // positions only up to `trusted_below`. Unsynced records are rarely lost, so `MAX` sets no limit.
         self.trusted_below = Some(Sequence::MAX);
     }
 
@@ -179,17 +180,18 @@ impl Exceptions {
         if count < count_before { self.rewrite() } else { Ok(()) }
     }
 
-    /// Forgets the exceptions of this event and later ones.
+    /// Forgets the exceptions of the event `first` and of all later events.
     pub(super) fn forget_from(&mut self, first: Sequence) -> Result<(), Error> {
         let forgotten = self.by_sequence.split_off(&first);
         let Some(&first_stale) = forgotten.keys().next() else { return Ok(()) };
-        // The file still has the forgotten exceptions. Record that first, in case the rewrite fails.
+        // If the rewrite fails, the file keeps the forgotten exceptions. So mark the file as stale
+        // beforehand.
         self.distrust_from(first_stale);
         self.rewrite()
     }
 
-    /// Records that the file may have wrong outcomes for this event and later ones. The next `sync` then
-    /// rewrites the file, and no position beyond `first` is stored until a rewrite succeeds.
+    /// Records that the file may have wrong outcomes from the event `first` on. The next `sync` then rewrites
+    /// the file. Until a rewrite succeeds, `sync` fails for any position beyond `first`.
     fn distrust_from(&mut self, first: Sequence) {
         self.trusted_below = Some(self.trusted_below.unwrap_or(first).min(first));
     }
@@ -227,12 +229,12 @@ impl Exceptions {
         (records, to)
     }
 
-    /// Replaces the exceptions starting at `from` with the records from another replica. Returns the
-    /// consumer's counts if a record with counts follows the exceptions, and otherwise `None`.
+    /// Replaces the exceptions from the event `from` on with those in `records`, which another replica has
+    /// sent. `records` may end with the consumer's `Counts`. If so, this returns them.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
         // `decode_all` advances `records` past the exceptions, so that only the counts can be left.
         let theirs = decode_all(&mut records).exceptions;
-        // `forget_from` rewrites the whole file. Avoid that if `theirs` only adds exceptions.
+        // `forget_from` rewrites the whole file, so call it only if `theirs` lacks or changes an exception.
         if self.has_outdated(from, &theirs) {
             self.forget_from(from)?;
         }
@@ -272,8 +274,10 @@ impl Exceptions {
         self.trusted_below.is_none_or(|trusted_end| position <= trusted_end)
     }
 
-    /// Pins the last exception below `position`, so that pruning keeps it, and returns its sequence. The
-    /// caller stores that with the position, so that a later check knows how far this file must be readable.
+    /// Sets `pinned` to the sequence of the last exception below `position`, and returns it.
+    ///
+    /// Pruning keeps the pinned exception. The caller stores its sequence with the position, so that
+    /// `is_damaged_up_to` can tell how far this file must be readable.
     pub(super) fn pin_last_below(&mut self, position: Sequence) -> Option<Sequence> {
         self.pinned = self.by_sequence.range(..position).next_back().map(|(sequence, _)| *sequence);
         self.pinned

@@ -96,18 +96,18 @@ impl PositionFile {
         Ok(())
     }
 
-    /// Repeats a `rewrite` that has failed after it renamed the new file into place. Until then, a power
-    /// failure could bring back the old file, and so lose whatever is written to the new one.
+    /// Repeats the last `rewrite` if it failed after renaming the new file into place. Without the repeat, a
+    /// power failure could bring back the old file, and so lose whatever is written to the new one.
     fn rewrite_if_in_doubt(&mut self) -> Result<(), Error> {
         if self.file.is_in_doubt() { self.rewrite() } else { Ok(()) }
     }
 
-    /// Writes a position without waiting for the disk. The position goes to a separate place in the file, so
-    /// what `store` has written stays as it is, and so does `self.last_stored`.
-    ///
-    /// The position is tagged with `self.counter`, and is valid until the next `store` raises that.
+    /// Writes a position without waiting for the disk. It stays valid until the next `store`.
     pub(super) fn write_unsynced(&mut self, position: Sequence) -> Result<(), Error> {
         self.rewrite_if_in_doubt()?;
+        // This position has its own place in the file, so what `store` has written stays intact, and
+        // `last_stored` doesn't change. The next `store` raises the counter, which makes this record
+        // obsolete.
         self.file.write_at(&encode(self.counter, position), unsynced_offset(self.counter))
     }
 
@@ -153,8 +153,8 @@ fn newest_counts(bytes: &[u8], counter: u64, position: Sequence) -> Counts {
     if let Some(counts) = read_counts(bytes, counts_offset(counter)).filter(fits) {
         return counts;
     }
-    // The newer block has no valid counts if an earlier release wrote it. The other block may then still have
-    // the last counts that were stored.
+    // Earlier releases don't store counts. If one of them wrote the newer block, the older block may still
+    // have the last counts that were stored.
     let in_other_block = counts_offset(counter + 1);
     read_counts(bytes, in_other_block).filter(fits).unwrap_or_default()
 }

@@ -41,15 +41,16 @@ impl Named {
         inspect(&self.directory)
     }
 
-    /// Returns a flaw of the consumer's files that a scrub must deal with, if there is one. The contents of
-    /// the file `snapshot` aren't checked here.
+    /// Returns a flaw of the consumer's files that a scrub must deal with, if there is one. This doesn't read
+    /// the file `snapshot`.
     fn flaw_to_repair(&self) -> Result<Option<Flaw>, Error> {
         let looks_intact = matches!(inspect(&self.directory), Ok(None));
         if looks_intact {
             return Ok(None);
         }
-        // If a file was torn before the stream was opened, its last save may be missing from memory too. A
-        // standby can still get that save from another replica, so rewrite nothing until it takes over.
+        // If one copy of a file was unreadable when the stream was opened, memory may lack the last save too.
+        // A standby can still get that save from another replica. So leave the repair to `accept_torn_files`,
+        // which runs when this replica is about to lead.
         if lock(&self.torn_at_open).is_some() {
             return Ok(None);
         }
@@ -60,8 +61,10 @@ impl Named {
 
 impl Consumers {
     /// Repairs the files that were *torn* when the stream was opened: only one of their two copies was
-    /// readable. The unreadable copy may have held the last save, which the repair gives up. So call this
-    /// when the stream is about to lead, and no other replica can supply that save any more.
+    /// readable.
+    ///
+    /// The unreadable copy may have held the last save, and the repair loses that save for good. So call this
+    /// only when the stream is about to lead, because no other replica can supply the save from then on.
     pub(crate) fn accept_torn_files(&self) {
         for named in self.all() {
             let Some(path) = lock(&named.torn_at_open).take() else { continue };
@@ -84,8 +87,8 @@ impl Consumers {
     pub(crate) fn scrub(&self, name: &str) -> Result<u64, Error> {
         let Some(named) = self.get(name) else { return Ok(0) };
         let result = self.scrub_named(&named);
-        // If the consumer was removed during the check, its files may have looked damaged, so `result` is
-        // discarded. Taking the lock waits for a removal that is in progress.
+        // The consumer may have been removed during the check, which can make its files look damaged. So wait
+        // for any removal in progress by taking the lock, and discard `result` if the consumer is gone.
         let _changing = self.lock_changes();
         if self.has(&named) { result } else { Ok(0) }
     }
@@ -104,6 +107,7 @@ impl Consumers {
             // The saved state is lost: either the snapshot is missing, or a group has no intact copy left.
             return Err(error);
         }
+        // `path` is the damaged file. A group saves its state to the two files in `SLOTS` in turn.
         let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };
         let is_copy_of_group_state = SLOTS.iter().any(|slot| path.ends_with(slot));
         if is_copy_of_group_state {

@@ -53,8 +53,9 @@ impl Slots {
         };
         match decode(&bytes) {
             Some(save) => Ok(Some(save.contents.to_vec())),
-            // A counter of 0 means that neither of the two files is intact, and `current` is file 0. That
-            // file is written only after a complete save to file 1. So if it is empty, no save has completed.
+            // With a counter of 0, neither of the two files is intact, and `bytes` is from file 0. Saves
+            // alternate between the files, starting with file 1. So an empty file 0 means that at most the
+            // first save was begun, and it didn't complete.
             None if self.counter == 0 && bytes.is_empty() => Ok(None),
             None => Err(Error::Damaged { path: current, reason: "its checksum is wrong" }),
         }
@@ -63,8 +64,8 @@ impl Slots {
     /// Saves the contents durably.
     pub(super) fn write(&mut self, contents: &[u8]) -> Result<(), Error> {
         self.write_next_file(contents)?;
-        // The first save also goes to the other file, to allocate its space. A consumer group can then save
-        // its acknowledgements even on a full disk, which lets retention remove events.
+        // Write the first save to the other file too, so that both files have their disk space. A consumer
+        // group can then save its acknowledgements even on a full disk, and retention can free space.
         if self.counter == 1 {
             self.write_next_file(contents)?;
         }
@@ -87,15 +88,16 @@ impl Slots {
     }
 }
 
-/// Checks the bytes of both files, and returns the index of a file that should hold a save but is empty or
-/// damaged. That file may have held the newest save. Returns `None` if no save is missing.
+/// Returns the index of a file that has lost a save, possibly the newest, or `None` if no save is lost.
+/// `files` has the bytes of both files.
 pub(super) fn find_damaged(files: [&[u8]; 2]) -> Option<usize> {
-    // An empty or damaged file has no counter.
+    // `counter` is the number of the file's save, from 1. An empty or damaged file gives `None`.
     match files.map(decode_counter) {
         // The first save goes to file 1, and the second to file 0. From then on, both files must be intact.
         [Some(counter), None] if counter > 1 => Some(1),
         [None, Some(counter)] if counter > 1 => Some(0),
-        // File 0 is written only after a complete save to file 1. So if it has bytes, a save has been lost.
+        // Neither file is intact. If file 0 has bytes, the second save was begun. So the first save had
+        // completed, and is lost.
         [None, None] if !files[0].is_empty() => Some(0),
         _ => None,
     }

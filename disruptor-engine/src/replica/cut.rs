@@ -40,17 +40,16 @@ pub fn cut(directory: &Path, options: &Options, to: Sequence) -> Result<(), Cons
 /// Rolls a consumer, a note or a consumer group back to the `remaining` events.
 fn cut_consumer(consumers: &Consumers, named: &Named, remaining: Range<Sequence>) -> Result<(), Error> {
     if !named.is_part_of_group() {
-        // If `named` is a note that was saved after a removed event, `cut` sets its value aside.
-        // `history::roll_back` would keep the value, but that is needless here: the leader has its own.
+        // For a note that was saved after a removed event, this sets the note's value aside. That is fine,
+        // because the leader has its own value.
         return named.cut(remaining);
     }
     // A group is ahead if its position or its saved state includes removed events.
     if history::is_ahead(consumers, named, remaining.end) {
         return history::roll_back(consumers, named, remaining);
     }
-    // Any other group stays unchanged. The leader sends changes that build on its own state of the group, so
-    // this copy must remain identical. The group may still have leases on removed events, but the leader
-    // limits those leases.
+    // Leave any other group unchanged. The leader sends only the changes to a group's state, so this copy
+    // must stay identical to the leader's. Leases on removed events may remain, but the leader limits them.
     Ok(())
 }
 

@@ -52,11 +52,12 @@ impl Mirror {
         read_events(&mut reader_at(&self.0, events.start)?, events.end, into, max_bytes)
     }
 
-    /// Returns the progress of every consumer that has started. Groups are left out, and so are positions
-    /// that only hold back retention, because each machine manages its own retention.
+    /// Returns the progress of every consumer that has started, except groups.
     ///
-    /// A consumer's progress lists the events that it has rejected or dead-lettered. If that list is long, it
-    /// starts only at the position of the slowest consumer.
+    /// A consumer's progress is its position, and a list of the events that it has rejected or dead-lettered.
+    /// If the list is long, it omits the events before the slowest consumer's position.
+    ///
+    /// Positions that only hold back retention are left out, because each machine manages its own retention.
     #[must_use]
     pub fn progress(&self) -> Vec<Progress> {
         let mut consumers = self.0.consumers.all();
@@ -91,8 +92,8 @@ impl Mirror {
         Ok(states)
     }
 
-    /// Returns a consumer's saved state, or `None` if it has none. For a group, this includes the changes
-    /// that were saved separately.
+    /// Returns a consumer's saved state, or `None` if it has none. A group may save only the changes since
+    /// its last whole state, and then this returns the two merged.
     fn saved_state(&self, named: &Named) -> Result<Option<SavedState>, Error> {
         let saved = saved::load(&self.0.consumers, named)?;
         Ok(saved.map(|(next, bytes)| SavedState { consumer: named.name.clone(), next, bytes }))
@@ -141,15 +142,16 @@ impl Mirror {
         Ok(())
     }
 
-    /// Stores `group`, the state of a group on another machine, in the group's local consumer `named`, and
-    /// sets the position to match. Does nothing if the same state is stored already.
+    /// Stores `group`, a group's state from another machine, unless the same state is stored already. `named`
+    /// is the consumer under which this machine stores the group.
     fn store_group(&self, named: &Named, group: &SavedState) -> Result<(), Error> {
         let is_unchanged = self.saved_state(named).is_ok_and(|own| own.as_ref() == Some(group));
         if is_unchanged {
             return Ok(());
         }
         named.save_snapshot(group.next, &group.bytes)?;
-        // If the state can't be decoded, assume that the group needs every event.
+        // Move the position to the first event that the group still needs. If the state can't be decoded,
+        // assume that the group needs every event.
         let first_needed = stored_position(group.next, &group.bytes).unwrap_or(0);
         named.move_to(first_needed);
         named.store()
@@ -173,9 +175,12 @@ impl Mirror {
         Ok(())
     }
 
-    /// Stores a note, or the state of a consumer on another machine. Does nothing if a consumer with the same
-    /// name is running on this machine. Apply the progress first, because a state that is ahead of its
-    /// consumer's position is ignored.
+    /// Stores a note or a consumer's state that comes from another machine.
+    ///
+    /// A consumer's state is ignored in two cases:
+    ///
+    /// - A consumer with the same name is running on this machine.
+    /// - The state is ahead of the consumer's position, so call `apply` with the progress first.
     ///
     /// # Errors
     /// Returns an [`Error`] if the state can't be stored.
@@ -188,8 +193,8 @@ impl Mirror {
         }
         named.save_snapshot(state.next, &state.bytes)?;
         if named.name == RETENTION_NOTE {
-            // In this note, the leader proposes which events all machines keep. Retention acts on a proposal
-            // only once it is replicated. This one is, because it has just come from the leader.
+            // In this note, the leader proposes which events all machines keep. Retention acts only on a
+            // replicated proposal. The note has just come from the leader, so it counts as replicated.
             let is_replicated = true;
             self.0.load_retention_proposal(is_replicated);
         }
@@ -204,10 +209,10 @@ impl Mirror {
         self.0.set_retention_leader(leads);
     }
 
-    /// Returns how often a note or a consumer group has been saved since the stream was opened.
+    /// Returns the number of saves of notes and consumer groups since the stream was opened.
     ///
-    /// Call this before [`states`](Self::states), and pass the number to
-    /// [`confirm_notes`](Self::confirm_notes) once the other machines have those states.
+    /// To report these saves as replicated, get this number first. Then send the [`states`](Self::states) to
+    /// the other machines. Once they have arrived, pass the number to [`confirm_notes`](Self::confirm_notes).
     #[must_use]
     pub fn saved_notes(&self) -> u64 {
         self.0.notes.saved()
@@ -224,13 +229,13 @@ impl Mirror {
 }
 
 /// Returns a consumer's position and its `outcomes`, the records of the events that it has rejected or
-/// dead-lettered. Returns `None` if the consumer has never started. If the records exceed
-/// `MAX_OUTCOME_BYTES`, those below `slowest_position` are left out, because no consumer still needs them.
+/// dead-lettered. Returns `None` if the consumer has never started.
 fn progress_of(named: &Named, slowest_position: Sequence) -> Option<Progress> {
     let (first_event, no_event_limit, no_byte_limit) = (0, Sequence::MAX, usize::MAX);
-    // Export once only to measure the outcomes. This export stops just beyond `MAX_OUTCOME_BYTES`.
+    // This first export only measures the outcomes. It stops just beyond `MAX_OUTCOME_BYTES`.
     let (sample, _) = named.export_progress(first_event, no_event_limit, MAX_OUTCOME_BYTES)?;
     let are_too_large = sample.len() > MAX_OUTCOME_BYTES;
+    // Every consumer has passed the events below `slowest_position`, so their outcomes can be left out.
     let from = if are_too_large { slowest_position } else { first_event };
     let (outcomes, position) = named.export_progress(from, no_event_limit, no_byte_limit)?;
     Some(Progress { consumer: named.name.clone(), from, position, outcomes })

@@ -104,9 +104,10 @@ impl Source {
         self.consumer.limit()
     }
 
-    /// Returns the oldest event in the journal's files. With [shared
-    /// retention](crate::Options::share_retention), the leader may have let this event expire already, so
-    /// that readers no longer get it.
+    /// Returns the sequence of the oldest event in the journal's files.
+    ///
+    /// With [shared retention](crate::Options::share_retention), the event may have expired already, by the
+    /// leader's decision. Readers then no longer get it.
     ///
     /// # Errors
     /// Fails like [`Stream::first_sequence`].
@@ -142,10 +143,11 @@ impl Source {
         read_events(&mut self.consumer, NO_END, into, max_bytes)
     }
 
-    /// Like [`read`](Self::read), but never ends within a [conditional append](crate::Publisher::publish_if).
-    /// The batch may therefore exceed `max_bytes` with several events. Store it with
-    /// [`Replica::append_whole`](super::Replica::append_whole), so that a failover keeps all events of an
-    /// append or none.
+    /// Like [`read`](Self::read), but never splits the events of a
+    /// [conditional append](crate::Publisher::publish_if), even if they exceed `max_bytes`.
+    ///
+    /// Store the batch with [`Replica::append_whole`](super::Replica::append_whole), so that a failover keeps
+    /// all events of an append or none.
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -167,9 +169,8 @@ impl Source {
         read_events(&mut reader_at(&self.consumer.core, events.start)?, events.end, into, max_bytes)
     }
 
-    /// Reads the committed events starting at `from`, regardless of this source's position, like
-    /// [`read_from`](Self::read_from). The batch never ends within a conditional append, and so may exceed
-    /// `max_bytes`: see [`read_whole`](Self::read_whole).
+    /// Like [`read_from`](Self::read_from), but reads from `from` onwards, and never splits a conditional
+    /// append. The batch may therefore exceed `max_bytes`: see [`read_whole`](Self::read_whole).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -195,9 +196,9 @@ impl Source {
         read_events(&mut self.uncommitted_reader_at(events.start)?, events.end, into, max_bytes)
     }
 
-    /// Reads the events in this range that are on disk, committed or not, like
-    /// [`read_stored`](Self::read_stored). The batch exceeds `max_bytes` if that is needed to keep a
-    /// conditional append together: see [`read_whole`](Self::read_whole).
+    /// Reads the events in this range that are on disk, committed or not. Unlike
+    /// [`read_stored`](Self::read_stored), this exceeds `max_bytes` rather than split a conditional append:
+    /// see [`read_whole`](Self::read_whole).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -230,9 +231,10 @@ impl Source {
         self.consumer.core.refuse_events(reason);
     }
 
-    /// Returns a handle that signals when [notes](Stream::save_note) are saved. Saved notes appear among the
-    /// [new states](Self::new_states). From now on, [`Stream::wait_for_notes`] waits for a confirmation
-    /// through this handle.
+    /// Returns a handle that signals when [notes](Stream::save_note) are saved.
+    ///
+    /// After a signal, get the saved notes from [`new_states`](Self::new_states), replicate them, and call
+    /// `confirm` on the handle. From this call on, [`Stream::wait_for_notes`] waits for that confirmation.
     #[must_use]
     pub fn watch_notes(&self) -> NoteWatch {
         NoteWatch::new(Arc::clone(&self.consumer.core))
@@ -272,13 +274,13 @@ impl Source {
     /// consumer, and the stream commits an event once that consumer has passed it.
     fn commit_below(&self, confirmer: &Arc<Named>, next: Sequence) -> Result<(), Error> {
         let core = &self.consumer.core;
-        // Check `committed` as well as the position. A new source's position begins at the oldest retained
-        // event, so it may equal `next` although the source has committed nothing yet.
+        // A new source starts at the oldest retained event. Its position may then equal `next` before it has
+        // committed anything. So check `committed` too.
         let is_done_already = core.signal.committed() >= next && confirmer.position() == Some(next);
         if is_done_already {
             return Ok(());
         }
-        // `announce_position` commits and acknowledges the events, so write the position to its file first.
+        // Write the position to its file before `announce_position` commits and acknowledges the events.
         // After a crash, the file shows which events were acknowledged, and which may be truncated.
         confirmer.write_unsynced(next)?;
         confirmer.move_to(next);
@@ -321,20 +323,22 @@ impl Source {
         changes
     }
 
-    /// Returns the sequence at which the next report of a consumer's progress begins, or `None` if there is
-    /// nothing new to report up to `limit`.
+    /// Returns the start of the range of events that `progress` reports next for the consumer `named`.
+    /// Returns `None` if there is nothing new to report up to `limit`.
     fn start_of_new_progress(&self, named: &Named, limit: Sequence) -> Option<Sequence> {
         let position = named.position()?;
         let end = position.min(limit);
         let Some(&reported) = self.reported_positions.get(&named.name) else {
-            // The first report begins at 0, unless a negative `limit` makes it end before that.
+            // The first range starts at 0. But a negative `limit` makes `end` negative, and a range must not
+            // start after its end.
             return Some(end.min(0));
         };
         let has_advanced = end > reported;
         if has_advanced {
             return Some(reported);
         }
-        // After a rewind, report an empty range at `end`, which moves the replicas back.
+        // If the consumer was rewound, report the empty range `end..end`. The replicas then move the consumer
+        // back to `end` too.
         let was_rewound = position < reported;
         if was_rewound { Some(end) } else { None }
     }
@@ -356,7 +360,8 @@ impl Source {
         let consumers = &self.consumer.core.consumers;
         let find = |name: &str| match consumers.get(name) {
             Some(named) => Arc::downgrade(&named),
-            // Only the replicas have this consumer. An empty `Weak` makes `removed_consumers` report it.
+            // The consumer no longer exists here, but the replicas still have it. Add an entry anyway, so
+            // that `removed_consumers` reports the consumer as removed.
             None => Weak::new(),
         };
         self.reported_consumers =
@@ -377,7 +382,7 @@ impl Source {
         for name in &removed {
             self.forget_reported(name);
         }
-        // The loop misses removed notes, because `reported_consumers` doesn't track notes. Forget them too.
+        // A note is a consumer too, but is never in `reported_consumers`. So forget removed notes separately.
         self.reported_saves.retain(|_, save| save.consumer_exists());
         removed
     }
@@ -386,8 +391,8 @@ impl Source {
     fn forget_reported(&mut self, name: &str) {
         self.reported_positions.remove(name);
         self.reported_saves.remove(name);
-        // A consumer group saves its latest `changes` under a second name, which a replica removes together
-        // with the group. So if the group has been recreated, its `changes` must be reported again.
+        // A consumer group saves its latest changes in a note, `changes`. A replica that removes the group
+        // also removes that note. So if the group has been recreated here, the note must be reported again.
         let consumers = &self.consumer.core.consumers;
         if let Some(recreated) = consumers.get(name)
             && let Some(changes) = consumers.changes_of(&recreated)
@@ -410,8 +415,8 @@ impl Source {
         self.consumer.core.consumers.all().iter().filter_map(|named| saved_state(named).transpose()).collect()
     }
 
-    /// Tells the source that the replicas already have a saved state of `consumer`, which includes the events
-    /// below `next`. If the current saved state ends there too, [`new_states`](Self::new_states) omits it.
+    /// Makes [`new_states`](Self::new_states) omit the current saved state of `consumer`, if the replicas
+    /// already have it. The replicas' copy covers the events below `next`.
     pub fn skip_state(&mut self, consumer: &str, next: Sequence) {
         if let Some(named) = self.consumer.core.consumers.get(consumer)
             && named.state_end() == Some(next)
@@ -425,13 +430,13 @@ impl Source {
     /// # Errors
     /// Fails like [`Consumer::load_snapshot`].
     pub fn new_states(&mut self) -> Result<Vec<SavedState>, Error> {
-        // A consumer group is saved as a full state, and a note with the changes since that state. Read the
-        // note first. In the other order, the group might save both between the two reads, and a replica
-        // would get the new changes with the old full state. `all` is sorted by name, which puts a group
+        // A consumer group is saved in two parts: a full state, and a note with the changes since that state.
+        // The group may save both while this function reads. If the full state were read first, a replica
+        // could then get the old full state with the new changes. So read the note first. `all` sorts a group
         // before its note, so go backwards.
         let backwards = self.consumer.core.consumers.all().into_iter().rev();
         let mut states = self.read_new_states(backwards)?;
-        // A replica must get the full state before the changes that build on it.
+        // Restore the order, because a replica must get the full state before the changes that build on it.
         states.reverse();
         Ok(states)
     }
@@ -467,8 +472,9 @@ impl Source {
         if has_state && !is_reported { Some(save) } else { None }
     }
 
-    /// Returns the pending timers whose events were removed by retention, with their sequences. A new replica
-    /// finds all other timers in the replicated events.
+    /// Returns the pending timers whose events retention has removed, each with its event's sequence.
+    ///
+    /// A new replica needs only these, because it finds all other timers in the replicated events.
     ///
     /// # Errors
     /// Fails like [`Stream::first_sequence`].
@@ -486,7 +492,8 @@ fn saved_state(named: &Named) -> Result<Option<SavedState>, Error> {
 pub(super) fn reader_at(core: &Arc<StreamCore>, from: Sequence) -> Result<Consumer, Error> {
     let first = from.max(core.first_sequence()?);
     let mut consumer = Consumer::new(Arc::clone(core), Start::At(first));
-    // A consumer applies its `Start` when it is asked for an event. `read_units` bypasses that step.
+    // A consumer normally sets `next` from its `Start` at its first read. But `read_units` uses `next`
+    // directly, so set it here.
     consumer.next = first;
     Ok(consumer)
 }

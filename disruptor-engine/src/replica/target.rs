@@ -48,7 +48,8 @@ impl Replica {
     /// Returns a [`PublishError`] if the stream is closed, or its journal can't be written now.
     pub fn new(stream: &Stream) -> Result<Self, PublishError> {
         let core = Arc::clone(stream.core());
-        // With a write-ahead log, events bypass the queue, so the stream may stay idle.
+        // With a write-ahead log, events bypass the queue, so there is no need to wake an idle stream for
+        // one.
         let queue = if core.has_write_ahead_log() { None } else { Some(core.get_queue_or_wake()?) };
         Ok(Self { next: stream.next_sequence(), core, queue })
     }
@@ -115,9 +116,9 @@ impl Replica {
             self.enqueue(queue, part, is_atomic)?;
             return Ok(());
         }
-        // Hold the lock from before the events are enqueued until their ids are added. If the journal fails
-        // and loses the events, its recovery takes this lock to forget their ids. Ids that were added after
-        // that would stay known without their events.
+        // Lock `ids` before enqueuing. The journal can fail and lose the events, and its recovery then takes
+        // this lock to forget their ids. The ids must have been added by then, or they would stay known
+        // without their events.
         let mut ids = lock(&self.core.ids);
         let first = self.enqueue(queue, part, is_atomic)?;
         for (sequence, stored) in (first..).zip(part.iter()) {
@@ -169,12 +170,13 @@ impl Replica {
         let Some(queue) = &self.queue else { return false };
         // A failure loses all events from some sequence on, so it is enough to check `last_event`.
         let last_event = next - 1;
-        // Lost sequences are reused once the journal is reopened. `queue.epoch` tells such events apart.
+        // A reopened journal reuses the lost sequences, so an event is identified by its queue's `epoch` too.
         if self.core.signal.is_lost(queue.epoch, last_event) {
             return true;
         }
-        // Events are "in doubt" while the failed journal can't be read to find out which ones it has stored.
-        // Count them as lost, or `wait` would never end if the journal is too damaged to open.
+        // `is_in_doubt` means that the journal has failed, and can't be read to see which events it has
+        // stored. Count the events as lost. Otherwise `wait` would never end if the journal is too damaged to
+        // open.
         self.core.signal.is_in_doubt()
     }
 
@@ -205,17 +207,17 @@ impl Replica {
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.core.consumers.get_or_add(&state.consumer)?;
         if id_notes::is_id_note(&named.name) && !self.core.has_room_for_ids(state.bytes.len()) {
-            // Don't fail here. An error would keep the leader from deciding to remove old events, which is
-            // what frees disk space. This replica has the ids in memory, and the next leader sends this state
-            // again.
+            // Skip the state, but report success. Removing old events is what frees disk space, and an error
+            // here would keep the leader from deciding to remove them. This replica still has the ids in
+            // memory, and the next leader sends this state again.
             return Ok(());
         }
         let save = || named.save_snapshot(state.next, &state.bytes);
         group::with_group_unloaded(&self.core, &named.name, save)?;
         if named.name == RETENTION_NOTE {
-            // This state is the leader's proposal of which events to keep. Retention also keeps the events
-            // that the consumers' stored positions need, so bring those positions up to date first. If that
-            // fails, more events stay until the next proposal.
+            // This state says which old events the leader wants removed. A consumer's stored position can
+            // keep those events, so first store the current positions. If that fails, more events stay until
+            // the leader's next proposal.
             let _ = self.core.consumers.store_moved();
             let is_replicated = true;
             self.core.load_retention_proposal(is_replicated);
@@ -236,8 +238,8 @@ impl Replica {
             Err(error) => return Err(error),
         }
         if name == RETENTION_NOTE {
-            // The leader's proposal of which events to keep was stored under this name. Loading it again
-            // finds no proposal, and so clears the one in memory.
+            // This name held the leader's proposal of which events to keep. Clear the copy in memory too, by
+            // loading the proposal again now that it is gone.
             let is_replicated = true;
             self.core.load_retention_proposal(is_replicated);
         }

@@ -84,11 +84,11 @@ impl Batch {
         Self { first, bytes, ends, joined: Vec::new() }
     }
 
-    /// Creates a batch from the bytes of stored events and the length of each event.
+    /// Creates a batch from the bytes of stored events and the length of each event. When the journal stores
+    /// this batch, a crash keeps all of its events or none.
     ///
     /// Returns `None` if the lengths don't add up to the size of `bytes`, or if a sequence would be negative
-    /// or overflow. The lengths don't show which events belong to a conditional append, so the whole batch is
-    /// marked as one unit, of which a crash keeps all events or none.
+    /// or overflow.
     #[must_use]
     pub fn from_lengths(first: Sequence, lengths: &[usize], bytes: &[u8]) -> Option<Self> {
         let mut ends = Vec::with_capacity(lengths.len() + 1);
@@ -102,16 +102,18 @@ impl Batch {
             return None;
         }
         let mut batch = Self { first, bytes: bytes.to_vec(), ends, joined: Vec::new() };
+        // A conditional append must be stored whole or not at all. `lengths` doesn't show which events belong
+        // to one, so treat the whole batch that way.
         batch.join(first..batch.end());
         Some(batch)
     }
 
-    /// Returns an empty batch with room for this many bytes and events. It reuses the buffers of `old`,
-    /// unless they are over four times the needed size. The batch may stay in memory for live consumers, so
-    /// larger buffers would waste memory. Call `begin` on the result before adding events.
+    /// Returns an empty batch with room for this many bytes and events, in the buffers of `old` if possible.
+    /// Call `begin` on the result before adding events.
     pub(super) fn recycle(old: Option<Self>, bytes: usize, events: usize) -> Self {
         // `ends` has a leading 0 besides the events' ends.
         let offsets = events + 1;
+        // The batch may stay in memory for consumers to read, so oversized buffers would waste memory.
         let is_small_enough =
             |old: &Self| old.bytes.capacity() <= 4 * bytes && old.ends.capacity() <= 4 * offsets;
         let mut batch = old.filter(is_small_enough).unwrap_or_default();
@@ -154,15 +156,15 @@ impl Batch {
         self.ends.truncate(count + 1);
     }
 
-    /// Returns a copy of the events from the sequence `first` on. Some of them may belong to one conditional
-    /// append, which a crash must not split. So the copy [joins](Self::join) all its events: the journal then
-    /// stores all of them or none.
+    /// Returns a copy of the events from the sequence `first` on.
     pub(super) fn rest(&self, first: Sequence) -> Self {
         let mut rest = Self::default();
         rest.begin(first);
         for event in self.iter().skip((first - self.first) as usize) {
             rest.push(event);
         }
+        // Some events may belong to one conditional append, which a crash must not split. So make the journal
+        // store all of the copy's events or none.
         rest.join(first..rest.end());
         rest
     }
@@ -215,7 +217,7 @@ impl Batch {
     #[must_use]
     #[inline]
     pub fn end(&self) -> Sequence {
-        // `ends` has a leading 0 besides the events' ends, but is empty until the batch has begun.
+        // `ends` holds a 0 and then each event's end offset. Before `begin` is called, it is empty.
         self.first + self.ends.len().saturating_sub(1) as Sequence
     }
 

@@ -47,18 +47,18 @@ impl StreamCore {
         self.has_stopped_writing.load(Ordering::Acquire)
     }
 
-    /// Announces that nothing more will be written, and then that nothing more will be committed. In between,
-    /// a stream without a write-ahead log waits for its last commits. The journal's thread must have exited.
+    /// Announces that nothing more will be written, and then that nothing more will be committed. The
+    /// journal's thread must have exited.
     pub(super) fn announce_end(&self) {
-        // Only a stream with a write-ahead log, such as Raft's, has this lock. Each commit by that log holds
-        // the lock, and checks `has_stopped_writing`. So a commit either finishes before the flag is set, or
-        // fails.
+        // A write-ahead log, such as Raft's, checks `has_stopped_writing` and commits under this lock. So
+        // each of its commits either finishes before the flag is set, or fails. Other streams have no such
+        // lock.
         let commit_lock = self.unwritten.as_ref().map(|unwritten| unwritten.lock_commits());
         // Release: pairs with the Acquire in `has_stopped_writing`.
         self.has_stopped_writing.store(true, Ordering::Release);
         drop(commit_lock);
         self.signal.wake_readers();
-        // A write-ahead log commits the events itself, so there is no consumer to wait for.
+        // Without a write-ahead log, a consumer that replicates the stream may still commit some events.
         if !self.has_write_ahead_log() {
             self.wait_for_last_commits();
         }
@@ -104,15 +104,15 @@ impl StreamCore {
         self.confirmer.as_ref().is_some_and(|confirmer| Arc::ptr_eq(confirmer, consumer))
     }
 
-    /// Announces that `consumer` has moved to `position`. This wakes everyone who may be waiting for the
-    /// consumer: downstream consumers, receipts that await an outcome, and the journal's writer, which
-    /// `Consumer::hold` can block until the consumer catches up.
+    /// Announces that `consumer` has moved to `position`.
     pub(crate) fn announce_position(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
             // This consumer replicates the stream, so the events below its position are now committed.
             self.latencies.record_commit(position);
             self.commit(position);
         }
+        // Downstream consumers and receipts may be waiting for `consumer`. After `Consumer::hold`, so may the
+        // journal's writer.
         self.signal.wake();
     }
 }

@@ -71,22 +71,22 @@ pub(super) struct Check<'a> {
 }
 
 impl<'a> Check<'a> {
-    /// Begins the check of a condition, by finding the last committed event of its key, or else of the
-    /// stream. `send` completes the check.
+    /// Begins to check a condition, by finding the last committed event of the condition's key. Without a
+    /// key, it finds the stream's last committed event. `send` completes the check.
     pub(super) fn begin(
         core: &'a StreamCore,
         inlet: &mut Inlet,
         condition: Condition<'a>,
     ) -> Result<Self, PublishError> {
         let queue = Arc::clone(inlet.try_get_open_queue(core)?);
-        // The check needs the keys of uncommitted events, which publishers record only on demand.
+        // The check needs the keys of uncommitted events. Make publishers record them in `in_flight`.
         let tracked_from = core.in_flight.start_tracking(|| queue.next_sequence());
         // Start any sync that a publisher has delayed, because the check may have to wait for that commit.
         core.hurry();
         // Read the committed sequence, and keep the keys of all later events until the `Check` is dropped.
         let committed = register_check(core);
-        // An event is *untracked* if `in_flight` doesn't know its key. It may have any key, so a condition
-        // with a key must wait until all untracked events are committed.
+        // `in_flight` lacks the keys of events from before the tracking. Such an event may have any key, so a
+        // condition with a key must wait until the event is committed.
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
         // This is the stream's last committed event. If there is a key, `narrow_to_key` replaces the value.
         let actual_last = if committed > 0 { Some(committed - 1) } else { None };
@@ -110,10 +110,10 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Adapts the condition for the retry of a request. An earlier attempt may have stored some of the
-    /// request's events, which would make the original condition fail. So the condition now expects
-    /// `last_stored`, the last of those events. If `last_stored` is `None`, the condition stays as it is.
+    /// Adapts the condition for the retry of a request. `last_stored` is the last of the request's events
+    /// that an earlier attempt has stored, if any.
     pub(super) fn resuming_after(mut self, last_stored: Option<Sequence>) -> Self {
+        // The request's own stored events would make the original condition fail, so expect the last one.
         self.condition.last = last_stored.or(self.condition.last);
         self
     }
@@ -198,9 +198,8 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Registers the check of a condition, and returns the stream's committed sequence. Until the `Check` is
-/// dropped, `in_flight` keeps the keys of all events from that sequence on, even of those that are committed
-/// meanwhile.
+/// Returns the stream's committed sequence, and makes `in_flight` keep the keys of all events from there on.
+/// The keys stay until the `Check` is dropped, even if their events are committed meanwhile.
 fn register_check(core: &StreamCore) -> Sequence {
     // Lock `records` before reading `committed`. Otherwise a publisher could drop the needed keys before
     // `begin_check` protects them.
@@ -213,8 +212,8 @@ fn register_check(core: &StreamCore) -> Sequence {
 /// Returns the sequence below which events are *untracked*: a conditional append can't find their keys in
 /// `in_flight`, so it must wait until they are committed.
 fn end_of_untracked(queue: &Queue, tracked_from: Sequence) -> Sequence {
-    // Publishers began to record keys at the sequence `tracked_from`. If a journal failure has lost events
-    // since then, the queue's next sequence can be lower.
+    // Publishers began to record keys at `tracked_from`. A journal failure may since have lost events, so
+    // that the queue continues below `tracked_from`. The new events there are tracked too.
     let tracking_start = tracked_from.min(queue.next_sequence());
     // After a journal failure, the stream gets a new queue, which begins at `queue.base`. A conditional
     // append ignores the keys from before the failure, so the events below `queue.base` are untracked too.

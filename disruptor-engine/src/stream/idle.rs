@@ -123,8 +123,8 @@ impl Activity {
     pub(super) fn next_check(&self) -> Instant {
         let check = Instant::now() + self.check_interval();
         match self.waking_ends {
-            // Only a limited number of streams may count as waking, and it takes a check to stop counting
-            // this one. So check at `waking_ends` at the latest.
+            // This stream counts against the limit on waking streams until a check finds that `waking_ends`
+            // has passed. So don't check later than that.
             Some(waking_ends) => check.min(waking_ends),
             None => check,
         }
@@ -139,11 +139,11 @@ impl Activity {
         (current_timeout.min(timeout_after_event) / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
     }
 
-    /// Returns how long the stream has been without a new event, given its current `next` sequence. Also
-    /// stops counting the stream as waking, once the time `waking_ends` has come.
+    /// Returns how long the stream has been without a new event. `next` is the stream's next sequence.
     fn update_quiet_time(&mut self, next: Sequence) -> Duration {
         let now = Instant::now();
-        // The idle policy limits how many streams may be waking at once, so this lets another stream wake.
+        // Only a limited number of streams may be waking at once. This stream counts among them until
+        // `waking_ends`, and then makes room for another.
         if self.waking_ends.is_some_and(|waking_ends| waking_ends <= now) {
             self.finish_waking();
         }
@@ -231,9 +231,8 @@ impl StreamCore {
         if has_unwritten_events || self.consumers.any_exceeds_max_lag(next) {
             return true;
         }
-        // A publisher can *hold* recent events: retention then keeps them for some time, so that their ids
-        // are still known after a restart. Nothing would wake an idle stream when the hold ends, so stay
-        // active until then.
+        // A publisher can ask retention to hold recent events for some time. Nothing would wake an idle
+        // stream when that time is up, so stay active until then.
         if self.first_held().is_some() {
             return true;
         }
@@ -312,8 +311,7 @@ impl StreamCore {
         self.enter_idle(self.state(), idle);
     }
 
-    /// Sets the state to idle, schedules the alarm for timers and retention, and notifies the threads and
-    /// tasks that wait on the stream, so that they see the new state. The stream itself stays idle.
+    /// Sets the state to idle, and sets the alarm that wakes the stream when a timer or retention is due.
     fn enter_idle(&self, mut state: MutexGuard<'_, State>, mut idle: Idle) {
         if self.options.is_nested {
             // This stream, such as one for dead letters, lies in another stream's directory. That stream's
@@ -324,6 +322,7 @@ impl StreamCore {
         self.set_idle(true);
         self.set_alarm(&mut state, Duration::ZERO);
         drop(state);
+        // Let the threads and tasks that wait on `signal` see the new state. This doesn't wake the stream.
         self.signal.wake();
     }
 
@@ -377,7 +376,7 @@ impl StreamCore {
         let first = journal.next_sequence();
         let opened = journal.reopen().map(|journal| self.open_queue(journal, epoch));
         let activity = Activity::after_waking(permit, is_for_publisher, first);
-        // A failed `reopen` is recovered from like any other failure of the writer.
+        // If `reopen` has failed, `supervise_writer` recovers as after any other failure of the writer.
         let writer = opened.map_err(|error| error.to_string());
         let suspended_journal = None;
         self.supervise_writer(writer, epoch, Some(activity), suspended_journal);
@@ -400,13 +399,14 @@ impl StreamCore {
 
     /// Returns the time until an idle stream must wake for retention, or `None` if it needn't.
     fn time_until_retention_is_due(&self, idle: &Idle) -> Option<Duration> {
-        // An active stream applies retention once per `period`, and an idle one wakes no more often. Without
-        // `min_wait`, a segment that is due but can't be removed would wake the stream over and over.
+        // A segment can be due for removal, and yet be impossible to remove. It would wake the stream over
+        // and over. So stay idle for at least `period`, the interval at which an active stream applies
+        // retention.
         let period = self.retention_period().unwrap_or_default();
         let min_wait = period.saturating_sub(idle.since.elapsed());
         let until_due = idle.journal.retention_due().map(time_until);
-        // If replicas share their retention, they remove only the events that the leader proposes to remove.
-        // So when more events have expired, the leader must wake to make a new proposal.
+        // With `shares_retention`, replicas remove events only when the leader proposes it. So the leader
+        // must wake if more events have expired since its last proposal.
         let is_proposal_due =
             self.options.shares_retention && self.may_propose_removal_below(idle.journal.tail().expirable());
         // `has_unsaved_ids` means that saving the ids of removed events has failed, and must be retried.

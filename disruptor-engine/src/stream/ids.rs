@@ -93,13 +93,13 @@ struct EarlierAttempts<'a> {
 }
 
 impl EarlierAttempts<'_> {
-    /// Returns the event that an earlier attempt has stored at the position of `event_key`, which is the
-    /// idempotency key of one event of the request.
+    /// Returns the stored event that a retried event repeats, if there is one. `event_key` says which part of
+    /// the request the retried event is in, and at which index.
     #[inline]
     fn find(&self, event_key: IdempotencyKey<'_>) -> Option<&KnownEvent> {
         let index_in_part = event_key.first_index;
-        // A request can have several parts. An earlier release of this software stored each part as a
-        // separate request, `legacy_part`. All positions in that request are therefore in its first part.
+        // An earlier release stored each part of a request as a request of its own. `legacy_part` is the one
+        // for this event's part. It has no further parts, so only the index matters there.
         if let Some(part) = self.legacy_part
             && let Some(stored) = part.at(Position::in_first_part(index_in_part))
         {
@@ -119,8 +119,8 @@ impl KnownEvent {
         })
     }
 
-    /// Returns `KeyReused` unless a retried event has the same digest as this stored one, and agrees about
-    /// what follows it. `Next::Unknown` on either side agrees with anything.
+    /// Checks that a retried event is the same as this stored one, or returns `KeyReused`. `digest` is the
+    /// retried event's hash, and `next` says what follows that event in its request.
     fn check_same(&self, digest: u64, next: Next) -> Result<(), PublishError> {
         let is_next_unknown = self.next == Next::Unknown || next == Next::Unknown;
         let agrees_on_next = is_next_unknown || self.next == next;
@@ -145,8 +145,8 @@ impl Entry {
         self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
     }
 
-    /// Forgets the oldest events until `max_events` are left. More may be left, because the events within
-    /// `window` sequences of the last event always stay.
+    /// Forgets the oldest events while there are more than `max_events`. Never forgets an event that is
+    /// within `window` sequences of the last one.
     #[inline]
     fn trim(&mut self, max_events: usize, window: Sequence) {
         let last = self.last().sequence;
@@ -155,19 +155,18 @@ impl Entry {
         }
     }
 
-    /// Checks that an event that isn't stored may be added to this key at `position`. Returns `KeyExpired` if
-    /// the position is before the key's oldest remembered event, and `KeyReused` if the event can't follow
-    /// the key's last event.
+    /// Checks that a new event may be added to this key at `position`, its place in the request.
     fn check_can_add_at(&self, position: Position) -> Result<(), PublishError> {
         let last = self.last();
+        // Earlier positions aren't remembered, so the event can't be compared with a stored one.
         if position < self.first().position {
             return Err(PublishError::KeyExpired {
                 last: last.sequence,
                 is_complete: last.next == Next::End,
             });
         }
-        // The earlier attempt has said what follows its last event. A retry that adds anything else is a
-        // different request.
+        // `last.next` is what the earlier attempt announced after its last event: another event in the same
+        // part, a new part, or the end. A retry that adds anything else is a different request.
         let is_as_announced = match last.next {
             Next::Unknown => true,
             Next::Event => position.part == last.position.part,
@@ -206,8 +205,8 @@ impl Ids {
             + self.event_count * size_of::<KnownEvent>()
     }
 
-    /// Makes sure that there is memory for more ids, or returns `TooManyIds`. This may evict the ids
-    /// that have expired by the sequence that `window_end` returns.
+    /// Makes sure that there is memory for more ids, or returns `TooManyIds`. `window_end` returns the
+    /// sequence from which the age of an id is measured.
     pub(crate) fn make_room(&mut self, window_end: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
         let used_bytes = self.held_bytes();
         // Every stream may store a few ids, no matter how much memory other streams use.
@@ -286,11 +285,10 @@ impl Ids {
         Ok(prefix)
     }
 
-    /// Checks a publish call that has no events. If the call begins a request whose key already has events,
-    /// it can't be a retry, because a retry would repeat those events. So this returns `KeyReused`. A call
-    /// that continues a request always passes.
+    /// Checks a publish call that has no events. Returns `KeyReused` if the call can't be a retry.
     fn check_empty_request(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
         match self.find_request(key.key) {
+            // The call starts the request from the beginning, so a retry would repeat the stored events.
             Some(entry) if key.position() == Position::FIRST => {
                 Err(PublishError::KeyReused { sequence: entry.first().sequence })
             }
@@ -337,8 +335,8 @@ impl Ids {
         event_key: IdempotencyKey<'_>,
     ) -> Result<(), PublishError> {
         if earlier.legacy_part.is_some() {
-            // An earlier release has stored the part of the request that this event would extend. A part
-            // can't grow once the next part is stored.
+            // An earlier release has stored this event's part of the request. If it has also stored the next
+            // part, this event's part is complete, and can't grow.
             self.check_no_later_legacy_part(event_key)?;
         }
         let Some(entry) = earlier.entry else { return Ok(()) };
@@ -346,25 +344,22 @@ impl Ids {
     }
 
     /// Returns the events of the request with this key.
-    ///
-    /// An earlier release stored event `N` of the request `KEY` under the id `KEY/N`. An entry with the
-    /// origin `PlainInBatch` is such an event, and not a request. It is ignored, so that a new request may
-    /// use `KEY/N` as its key.
     #[inline]
     fn find_request(&self, key: &str) -> Option<&Entry> {
+        // An earlier release stored event `N` of the request `KEY` under the id `KEY/N`. A `PlainInBatch`
+        // entry is such an event. Ignore it, so that a new request may use `KEY/N` as its key.
         self.keys.get(key).filter(|entry| entry.origin != Origin::PlainInBatch)
     }
 
-    /// Returns a *legacy part*: a part of a request that an earlier release has stored as a separate key,
-    /// `KEY-PART`. A request without parts has none.
+    /// Returns this `part` of the request `key`, if an earlier release has stored it under the id `KEY-PART`.
+    /// `part` is `None` if the request isn't split into parts.
     fn find_legacy_part(&self, key: &str, part: Option<u32>) -> Option<&Entry> {
         let part = part?;
         self.keys.get(format!("{key}-{part}").as_str()).filter(|entry| entry.origin == Origin::Plain)
     }
 
-    /// Checks that a retry may add an event to the part `key.part` of its request. Returns `KeyReused` if an
-    /// earlier release has already stored the next part: `key.part` is then complete, so a true retry would
-    /// add nothing to it.
+    /// Returns `KeyReused` if an earlier release has stored the part of the request that follows `key.part`.
+    /// In that case `key.part` is complete, so a true retry would add no event to it.
     fn check_no_later_legacy_part(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
         let next_part = key.part.and_then(|part| part.checked_add(1));
         match self.find_legacy_part(key.key, next_part) {
@@ -429,25 +424,24 @@ impl Ids {
         }
     }
 
-    /// Adds a stored event that has a plain id, and no idempotency key.
-    ///
-    /// An id of the form `KEY/N` is ambiguous. An earlier release gave such an id to event `N` of the request
-    /// `KEY`, but a publisher can also choose it for a single event. So the event is always added under `id`,
-    /// and also to the request `KEY` if it continues that request.
+    /// Adds a stored event that has a message id, but no idempotency key.
     #[inline]
     fn add_stored_plain(&mut self, id: &str, sequence: Sequence, time: u64, digest: u64) {
         let event = KnownEvent { position: Position::FIRST, sequence, digest, next: Next::Unknown };
-        // All events of one publish call share their time, which is the only hint that they belong together.
+        // All events of one publish call have the same time. Nothing else shows that they belong together.
         let has_time_of_previous = self.last_plain == Some((sequence - 1, time));
         self.last_plain = Some((sequence, time));
+        // An earlier release gave the id `KEY/N` to event `N` of the request `KEY`. But a publisher can also
+        // choose such an id. So add the event to the request `KEY` if it fits there, and always under `id`.
         let origin = self.continue_legacy_request(id, event, has_time_of_previous);
         self.insert(id, origin, [event]);
     }
 
-    /// Adds `event` to the request `KEY` if its `id` is `KEY/N`, and that request so far ends with event
-    /// `N - 1`. Returns the origin with which the caller must also store the event under `id`.
+    /// If `id` has the form `KEY/N`, appends `event` to the request `KEY` as its event `N`. Does so only if
+    /// that request so far ends with event `N - 1`.
     ///
     /// `has_time_of_previous` says whether `event` has the same time as the event before it in the stream.
+    /// The result is the origin for the event's own entry, which the caller stores under `id`.
     #[inline]
     fn continue_legacy_request(&mut self, id: &str, event: KnownEvent, has_time_of_previous: bool) -> Origin {
         let Some((key, index @ 1..)) = split_number(id, '/') else { return Origin::Plain };
@@ -455,8 +449,8 @@ impl Ids {
         if previous.position != Position::in_first_part(index - 1) {
             return Origin::Plain;
         }
-        // Adjacent events with the same time count as one published batch. `KEY/N` then wasn't a request of
-        // its own, which the origin `PlainInBatch` records.
+        // Adjacent events with the same time count as published together. Then `KEY/N` can't have been a
+        // request of its own, and the origin `PlainInBatch` says so.
         let is_in_same_batch = has_time_of_previous && previous.sequence == event.sequence - 1;
         if is_in_same_batch {
             previous.next = Next::Event;
@@ -489,7 +483,7 @@ impl Ids {
     /// Adds events to a known key, and evicts expired keys. If all keys together then have too many events,
     /// this key's oldest events are forgotten.
     fn extend(&mut self, key: &str, events: impl IntoIterator<Item = KnownEvent>) {
-        // Take the entry out to get the map's `Arc` of the key, so that `set_expiry` can share that `Arc`.
+        // `remove_entry` also returns the key's `Arc`, which `set_expiry` can then share.
         let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
         let events_of_other_keys = self.event_count - entry.events.len();
         entry.events.extend(events);
@@ -518,7 +512,8 @@ impl Ids {
         while self.expiry_queue.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
             let (queued_sequence, key) = self.expiry_queue.pop_front().expect("there is one");
             self.key_bytes -= key.len();
-            // A key is queued again each time it gets events. Only the item for its last event evicts it.
+            // A key is queued again each time it gets events. If it has newer events than `queued_sequence`,
+            // it must stay.
             let is_expired =
                 self.keys.get(&key).is_some_and(|entry| entry.last().sequence == queued_sequence);
             if is_expired && let Some(expired) = self.keys.remove(&key) {

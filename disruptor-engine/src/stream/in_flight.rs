@@ -50,8 +50,9 @@ impl InFlight {
     }
 
     /// Records the keys of newly published events, so that conditional appends can see them before they are
-    /// committed. Does nothing until tracking has started. `first` is the sequence of the first event. The
-    /// queue must be locked.
+    /// committed. The queue must be locked.
+    ///
+    /// `first` is the sequence of the first event, and `epoch` is how often the journal has failed.
     #[inline]
     pub(super) fn record_keys(&self, events: Encoded<'_>, epoch: usize, first: Sequence, signal: &Signal) {
         // Relaxed: the queue's lock orders this load and the store in `start_tracking`.
@@ -71,9 +72,11 @@ impl InFlight {
         }
     }
 
-    /// Makes publishers record the keys of their events, unless they already do. Returns the sequence from
-    /// which all keys are recorded. The closure `next_sequence` returns the queue's next sequence. It must
-    /// take the queue's lock, so that every later publisher sees that tracking has begun.
+    /// Makes publishers record the keys of their events. Returns the sequence from which all keys are
+    /// recorded.
+    ///
+    /// `next_sequence` must lock the queue, and return its next sequence. The lock ensures that every later
+    /// publisher sees `is_tracking`.
     pub(super) fn start_tracking(&self, next_sequence: impl FnOnce() -> Sequence) -> Sequence {
         if let Some(tracked_from) = self.records().tracked_from {
             return tracked_from;
@@ -102,9 +105,8 @@ impl Records {
         }
     }
 
-    /// Registers a conditional append that begins to check its condition. It needs the key records of all
-    /// events from the sequence `committed` on. They are kept until [`end_check`](Self::end_check), even if
-    /// those events are committed meanwhile.
+    /// Keeps the keys of all events from the sequence `committed` on until [`end_check`](Self::end_check),
+    /// even if those events are committed meanwhile. A conditional append needs them to check its condition.
     pub(super) fn begin_check(&mut self, committed: Sequence) {
         self.forget_below(committed);
         self.checks.push(committed);
@@ -118,13 +120,14 @@ impl Records {
         }
     }
 
-    /// Whether an event with this key may have a sequence of at least `from`. False positives are possible: a
-    /// record has only the key's hash, and only the sequence at which the event's publish call ends.
+    /// Whether an event with this key may be at the sequence `from` or later.
     ///
-    /// `epoch` counts the journal's failures. Events of earlier epochs are ignored, because they are either
-    /// lost, or below the first sequence of the current queue.
+    /// `epoch` is how often the journal has failed. Events from before the last failure are ignored: they are
+    /// either lost, or below the first sequence of the current queue.
     pub(super) fn may_have_key(&self, key: &str, epoch: usize, from: Sequence) -> bool {
         let hash = hash(key.as_bytes());
+        // False positives are possible. Two keys can have the same hash, and `record.end` is the end of the
+        // whole publish call, so the event itself can be below `from`.
         let is_recent = |record: &Published| record.epoch >= epoch && record.end > from;
         self.published.iter().any(|record| record.hash == hash && is_recent(record))
     }

@@ -70,11 +70,10 @@ impl Inlet {
         self.queue = None;
     }
 
-    /// Returns the queue that this publisher has used last, even if it has closed. If there is none, this
-    /// gets the stream's current queue.
+    /// Returns the queue that this publisher has used last, even if that queue has closed. If no queue is
+    /// cached, this gets the stream's current queue.
     ///
-    /// An idle stream must wake first. If `waits` is true, this waits for that. Otherwise it returns
-    /// [`PublishError::Full`] until the stream is awake.
+    /// `waits` says whether to wait for an idle stream to wake, or to return [`PublishError::Full`] at once.
     #[inline]
     pub(super) fn cached_queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
         match &mut self.queue {
@@ -97,12 +96,11 @@ impl Inlet {
         }
     }
 
-    /// Calls `append` with the current queue. If that queue has closed, this retries with the stream's next
-    /// queue. Returns the queue's epoch, which counts the journal's failures, and the result of `append`.
+    /// Calls `append` with the stream's queue, and again with the next queue if the first has closed. Returns
+    /// the queue's epoch (the number of journal failures before it), and the result of `append`.
     ///
-    /// `previous` is the receipt of an earlier event. If a journal failure has lost that event, this fails
-    /// without appending, so that the new events don't follow a gap. `waits` says whether to wait for an idle
-    /// stream to wake.
+    /// `waits` says whether to wait for an idle stream to wake. `previous` is the receipt of an earlier
+    /// event. If a journal failure has lost that event, this fails without appending.
     #[inline]
     pub(super) fn with_queue<T>(
         &mut self,
@@ -113,8 +111,9 @@ impl Inlet {
     ) -> Result<(usize, T), PublishError> {
         loop {
             let queue = self.cached_queue(core, waits)?;
-            // This check must come after getting the queue. The stream records a loss before it creates its
-            // next queue, so by now every loss in an earlier queue is visible.
+            // Don't let the new events follow a gap. Check this only after getting `queue`: the stream
+            // records a loss before it creates its next queue, so every loss in an earlier queue is visible
+            // here.
             if previous.is_some_and(Receipt::is_lost) {
                 let reason = "the journal has lost earlier events".to_owned();
                 return Err(PublishError::Unavailable { reason });
@@ -177,8 +176,10 @@ fn wait_for_memory(reservation: &mut Reservation, bytes: usize, queue: &Queue) -
 }
 
 impl StreamCore {
-    /// Returns the current queue for a publisher, and fails on a standby. An idle stream has no queue until
-    /// it has woken. If `waits` is true, this waits for the queue, and otherwise returns `Full`.
+    /// Returns the current queue for a publisher. Fails on a standby.
+    ///
+    /// An idle stream has no queue until it has woken. `waits` says whether to wait for that, or return
+    /// `Full`.
     #[cold]
     fn current_queue(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
         if self.is_standby() {
@@ -230,8 +231,8 @@ impl StreamCore {
     /// Waits until the queue has room for at least one event, and locks it. Fails if the queue closes.
     #[inline]
     fn lock_once_not_full<'q>(&self, queue: &'q Queue) -> Result<Appender<'q>, Refusal> {
-        // Ask for room for only one event, although the caller may then append more than the queue's
-        // capacity. If it waited for room for all its events, publishers with fewer events could starve it.
+        // If a publisher waited for room for all its events, publishers with fewer events could starve it. So
+        // ask for room for only one event. The caller may then fill the queue beyond its capacity.
         let event_count = 1;
         let lock_unless_full = || match queue.try_append(event_count) {
             Err(Refusal::Full) => None,
@@ -297,16 +298,16 @@ impl StreamCore {
         }
     }
 
-    /// Publishes the appended events, unlocks the queue, and returns the sequence of the first event. Their
-    /// sync may be delayed by `linger`, so that more events share it. There is no delay if the stream has a
-    /// write-ahead log, or a live consumer, which is one that has caught up and waits for new events.
+    /// Publishes the events that were added to `appender`, unlocks the queue, and returns the sequence of the
+    /// first event. Their sync to disk may be delayed by `linger`, so that more events share that sync.
     #[inline]
     pub(super) fn publish_added(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
+        // A *live* consumer has caught up and waits for these events, so it rules out a delay.
         if linger.is_zero() || self.has_live_consumers() || self.has_write_ahead_log() {
             return appender.finish(events, Duration::ZERO);
         }
-        // A consumer that goes live during the delay calls `hurry` to start the sync. `hurry` does nothing
-        // unless this flag is set.
+        // If a consumer catches up during the delay, it calls `StreamCore::hurry` to start the sync. `hurry`
+        // acts only if `has_lingered` is set.
         self.has_lingered.set();
         appender.finish(events, linger)
     }

@@ -15,10 +15,10 @@ pub(super) fn open_suspended(options: &Options, directory: &Path) -> Result<Susp
     Ok(journal_options(options).open_suspended(directory.join("journal"))?)
 }
 
-/// Translates a stream's options into its journal's. A stream that can go idle may be one of thousands, so
-/// its journal starts small. Opening checks only the last segments, which a crash may have left incomplete.
+/// Translates a stream's options into its journal's options.
 pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
     disruptor_journal::Options::new()
+        // A stream that can go idle may be one of thousands.
         .start_small(options.idle_policy().is_some())
         .segment_size(options.segment_size)
         .first_sequence(options.first_sequence)
@@ -27,19 +27,21 @@ pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
         .keep_at_most(options.keep_at_most)
         // A nested stream, which holds dead letters, may use the space that the enclosing stream leaves free.
         .leave_free(if options.is_nested { 0 } else { options.leave_free })
-        // The journal usually allocates 4 MiB at a time. On a small disk, that is more than the space of
-        // `leave_free`, which a replica may need later. So a standby allocates in smaller steps.
+        // A replica may later need the space that `leave_free` reserves. On a small disk, the usual
+        // allocation step of 4 MiB is larger than that whole reserve. So a standby takes smaller steps.
         .fill_disk_closely(options.is_standby)
         .fallocate_in_bulk(options.fallocates)
         // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the
         // journal is open.
         .keep_from(0)
+        // Check only the last segments, which a crash may have left incomplete.
         .check(disruptor_journal::Check::Tail)
 }
 
-/// Appends an encoded event. If `is_joined`, the event shares its frame (the journal's checksummed record)
-/// with the next event, so that a crash keeps both or neither. `is_last` ends the batch and syncs the
-/// journal, but is ignored for a joined event.
+/// Appends an encoded event.
+///
+/// - `is_joined` ties the event to the next one, so that a crash keeps both or neither.
+/// - `is_last` ends the batch and syncs the journal. It is ignored if `is_joined` is set.
 #[inline]
 pub(crate) fn append_event(
     journal: &mut Journal,

@@ -28,28 +28,27 @@ use crate::system::DiskSpace;
 const ROOM_FACTOR: usize = 4;
 
 impl StreamCore {
-    /// Loads the saved ids of the events that retention has removed (`Options::keep_ids`). Then saves the ids
-    /// of the remaining events, because those events may have expired while the stream was closed. Call this
-    /// before retention runs.
+    /// Loads and saves the ids of `Options::keep_ids` when the stream opens. Call this before retention runs.
     pub(super) fn open_kept_ids(&self) {
         self.load_kept_ids();
         if self.options.shares_retention {
             // The leader decides on retention, and saves the ids before it lets their events be removed.
             return;
         }
+        // The journal's events may have expired while the stream was closed. So save their ids before
+        // retention removes them.
         let Some(prefix) = self.prefix_to_save() else { return };
         let committed = self.signal.committed();
         let ids = lock(&self.ids).plain_with_prefix(prefix, self.id_window_start()..committed);
-        // A failed save is no error, because the stream must open on a full disk too. The writer tries again
-        // later.
+        // Ignore a failed save, because the stream must open on a full disk too. The writer thread tries
+        // again later.
         if self.save_kept_ids(&ids) {
             self.set_first_unsaved_id(committed);
         }
     }
 
-    /// Reads the ids that `Options::keep_ids` has saved, and adds those whose events aren't in this journal
-    /// to the stream's known ids. The saved ids are spread over `NOTES` notes, which are small replicated
-    /// files.
+    /// Reads the saved ids (`Options::keep_ids`) from their notes. Adds the ids of removed events to
+    /// `self.ids`, by which the stream detects duplicates.
     pub(super) fn load_kept_ids(&self) {
         let mut ids = Vec::new();
         for number in 0..NOTES {
@@ -65,7 +64,8 @@ impl StreamCore {
         let window_start = self.id_window_start();
         // If the journal can't be read, assume that it has removed nothing.
         let first_in_journal = self.tail().first_sequence().unwrap_or(0);
-        // Ids before `window_start` have expired, and the stream already knows the ids in its journal.
+        // The stream remembers no ids before `window_start`, and already knows those from `first_in_journal`
+        // on. So only the ids in between are missing.
         let removed = window_start..first_in_journal;
         ids.retain(|id| removed.contains(&id.sequence));
         lock(&self.ids).add_earlier(&ids);
@@ -87,8 +87,8 @@ impl StreamCore {
         first_retained <= self.first_unsaved_id()
     }
 
-    /// Saves the ids (`Options::keep_ids`) of all committed events when the stream closes. Even the ids of
-    /// retained events are saved, because the journal may remove more events until it has closed.
+    /// Saves the ids (`Options::keep_ids`) of all committed events when the stream closes. Retention runs
+    /// until the journal has closed, so it may still remove any of these events.
     pub(super) fn save_kept_ids_at_close(&self) {
         // If replicas share their retention, the leader saves the ids before it lets their events be removed.
         if !self.options.shares_retention {
@@ -96,26 +96,26 @@ impl StreamCore {
         }
     }
 
-    /// Saves the ids of the events below `keep_from`, which retention is about to remove. Only ids with the
-    /// prefix from `Options::keep_ids` are saved.
+    /// Saves the ids (`Options::keep_ids`) of the events below `keep_from`, so that retention can remove
+    /// those events.
     ///
-    /// Returns the first event that retention must keep for now. That is normally `keep_from`. But if a
-    /// publisher has locked `self.ids`, this saves nothing, and returns the first event whose id may be
-    /// unsaved.
+    /// Returns the first event that retention must keep for now. That is `keep_from`, or an earlier event if
+    /// the save has to be put off.
     pub(super) fn save_ids_below(&self, keep_from: Sequence) -> Sequence {
         let Some(prefix) = self.prefix_to_save() else { return keep_from };
         let saved_below = self.first_unsaved_id();
         if keep_from <= saved_below {
             return keep_from;
         }
-        // Waiting for the lock could deadlock. The caller may be the writer, and a publisher may keep the
-        // lock until the writer makes room in the queue.
+        // A publisher may hold this lock until the writer thread makes room in the queue. This may be the
+        // writer thread, so waiting could deadlock. If the lock is taken, put the save off.
         let Some(locked_ids) = try_lock(&self.ids) else { return saved_below };
         let committed = self.signal.committed();
         let ids = locked_ids.plain_with_prefix(prefix, self.id_window_start()..committed);
         drop(locked_ids);
 
-        // Find the first unsaved id. The save can wait until retention is about to remove that id's event.
+        // Not every event has an id with `prefix`. If the first unsaved id belongs to an event that retention
+        // keeps, no save is needed yet.
         let first_to_save = match ids.iter().find(|id| id.sequence >= saved_below) {
             Some(id) => id.sequence,
             None => committed,
@@ -128,8 +128,8 @@ impl StreamCore {
         if self.save_kept_ids(&ids) {
             self.set_first_unsaved_id(committed);
         }
-        // Retention continues after a failed save, because it may be all that can free a full disk. The ids
-        // are still in memory, so the next call tries again.
+        // Let retention go on even if the save has failed, because the disk may be full and only retention
+        // can free it. The ids are still in memory, so the next call tries again.
         keep_from
     }
 
@@ -144,9 +144,9 @@ impl StreamCore {
         self.signal.committed() - self.options.id_window
     }
 
-    /// Returns the first event whose id may still have to be saved. That is never an event before
-    /// `id_window_start`, because the stream forgets older ids anyway.
+    /// Returns the first event whose id may still have to be saved.
     fn first_unsaved_id(&self) -> Sequence {
+        // The stream forgets the ids before `id_window_start`, so those never need a save.
         // Relaxed: the number guards no other data, and an outdated one only causes another save.
         self.first_unsaved_id.load(Ordering::Relaxed).max(self.id_window_start())
     }
@@ -161,23 +161,24 @@ impl StreamCore {
         Ok(note.load_snapshot()?.map(|(_, bytes)| bytes))
     }
 
-    /// Whether the disk can take `bytes` of ids without using the space that the stream must leave free.
-    /// Replicas need that space to agree on removing old events. Returns true if the free space is unknown.
+    /// Whether `bytes` of ids fit on the disk without using the space that `leave_free` reserves. Returns
+    /// true if the free space is unknown.
+    ///
+    /// On a full disk, the replicas need the reserved space to store their decision to remove old events.
     pub(crate) fn has_room_for_ids(&self, bytes: usize) -> bool {
         let space = DiskSpace::measure(&self.directory, self.options.leave_free);
         space.is_none_or(|space| space.has_room_for(bytes as u64))
     }
 
-    /// Saves these ids, and returns whether all of them are saved now. The ids are spread by their sequences
-    /// over `NOTES` notes, which are small replicated files. A note is rewritten only if it lacks some of its
-    /// ids.
+    /// Saves `ids`, and returns whether all of them are saved. They are spread over `NOTES` notes, and an
+    /// id's sequence decides which note holds it.
     fn save_kept_ids(&self, ids: &[PlainId]) -> bool {
         let id_window = self.options.id_window;
         let needed_bytes = ROOM_FACTOR * ids.iter().map(|id| id.id.len()).sum::<usize>();
         let mut are_all_saved = true;
         for number in 0..NOTES {
-            // Leave a damaged note alone. It may have held further ids, and overwriting it would hide their
-            // loss. The new note would also replace the intact copies on other replicas.
+            // Don't overwrite a damaged note. That would hide the loss of the ids that it held, and
+            // replication would then overwrite the intact copies on other replicas too.
             let Ok(old_note) = self.read_id_note(number) else {
                 are_all_saved = false;
                 continue;

@@ -66,11 +66,13 @@ impl UpdateTrigger {
         self.bytes += event.len() as u64;
     }
 
-    /// Starts the background thread if enough bytes have been written, and the stream has keys or an index.
+    /// Starts the indexing thread after every `UPDATE_INTERVAL_BYTES` of new events, or after a segment's
+    /// worth if that is less.
     pub(super) fn start_indexing_if_due(&mut self, core: &Arc<StreamCore>) {
         if self.bytes >= UPDATE_INTERVAL_BYTES.min(core.options.segment_size) {
             self.bytes = 0;
-            // A stream without keys has an index only if a lookup, such as one by time, has created it.
+            // A stream without keys needs indexing only once a lookup, such as one by time, has created the
+            // index directory.
             if self.has_keys || core.directory.join(index::DIRECTORY).exists() {
                 core.start_indexing();
             }
@@ -212,8 +214,8 @@ impl StreamCore {
     fn unload_index(&self, loaded: &mut Option<Box<Index>>) {
         if let Some(mut index) = loaded.take() {
             let tail = self.tail();
-            // `fence.guard` skips the save if another stream may have opened the directory since this one
-            // closed. That loses nothing, because the index is only a cache.
+            // Another stream may have opened the directory since this stream closed. In that case,
+            // `fence.guard` skips the save. That loses nothing, because the index is only a cache.
             let _ = self.consumers.fence.guard(|| {
                 index.save(&tail);
                 Ok(())
@@ -255,8 +257,7 @@ impl StreamCore {
 
     /// Indexes some more of the events below `target`.
     ///
-    /// Empties `loaded` if the index can't be written, or if retention has removed the events that were to be
-    /// indexed next. The next call then loads the index again.
+    /// `loaded` is the index in memory. If it is `None`, this loads the index first.
     fn extend_index(
         &self,
         loaded: &mut Option<Box<Index>>,
@@ -277,7 +278,8 @@ impl StreamCore {
             Err(Error::Fenced) => Progress::Failed,
             Err(error) => return Err(error),
         };
-        // A damaged index file may have caused the failure. Loading the index again replaces that file.
+        // Make the next call load the index again. If a damaged index file has caused `Failed`, the load
+        // replaces that file.
         if matches!(progress, Progress::OvertakenByRetention | Progress::Failed) {
             *loaded = None;
         }
@@ -329,7 +331,7 @@ impl StreamCore {
 
     /// Makes one attempt at a lookup: indexes some more of the events below `target`, and runs `find`.
     ///
-    /// The result counts once the index has reached `target`, or earlier if `is_final` accepts it.
+    /// Returns `Done` if the index has reached `target`, or if `is_final` accepts what `find` has found.
     fn attempt_lookup<T>(
         &self,
         target: Sequence,
@@ -356,8 +358,8 @@ impl StreamCore {
             return Ok(Attempt::Unfinished);
         }
         let first = index.first();
-        // Limit the covered range to `target`, because the index may reach further. If retention has removed
-        // all events below `target`, the range is empty.
+        // The lookup covers the indexed events below `target`. If retention has removed all of those, `first`
+        // can be above `target`, and `max` makes the range empty.
         let end = index.end().min(target).max(first);
         // An idle stream keeps no index in memory.
         if self.is_idle() {
@@ -445,8 +447,8 @@ impl StreamCore {
 
     /// Returns the first event below `end` whose time is at or after `time`, or else `end`.
     fn find_time(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
-        // While the journal can't be written, only a write-ahead log has the newest events. Otherwise
-        // `unwritten` is empty, and `journal_end` is `end`.
+        // Normally `unwritten` is the empty range `end..end`. But while the journal can't be written, the
+        // newest events are only in a write-ahead log. `unwritten` then has those events.
         let unwritten = self.flush_and_get_missing(end);
         let journal_end = unwritten.sequences.start;
         let in_journal = self.find_time_in_journal(time, journal_end)?;
@@ -460,9 +462,10 @@ impl StreamCore {
     /// Returns the first event below `end` whose time is at or after `time`, or else `end`. The journal must
     /// have all events below `end`.
     fn find_time_in_journal(&self, time: u64, end: Sequence) -> Result<Sequence, Error> {
-        // The index only finds the first block of events that reaches `time`. The loop below finds the event.
+        // The index divides the events into blocks. It only finds the first block that has an event at or
+        // after `time`. The loop below finds the event itself.
         let find_block = |index: &Index| index.find_time(time);
-        // The lookup may stop indexing at the first such block.
+        // `look_up` can stop indexing as soon as `find_block` returns a block.
         let has_found_block = Option::is_some;
         let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(has_found_block))?;
         let mut events = match block {
@@ -498,8 +501,8 @@ fn scan_for_last(
     if count <= 1 {
         return Ok(all.last);
     }
-    // The first pass has only counted the events. Read the range again, up to the first wanted event. Two
-    // passes avoid keeping `count` sequences in memory.
+    // The first pass has counted the key's events. A second pass stops at the first wanted one: for the last
+    // 3 of 10, that is the 8th. Two passes avoid keeping `count` sequences in memory.
     let unwanted = all.events.saturating_sub(count);
     let up_to_first_wanted = count_key(tail, key, &range, unwanted + 1)?;
     Ok(up_to_first_wanted.last)

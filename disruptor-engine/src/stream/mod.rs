@@ -298,17 +298,17 @@ impl Stream {
     /// publishers and fires timers.
     pub fn lead(&self) {
         if self.core.is_standby() {
-            // A failover can lose events, and new events then reuse their sequences. A consumer that is ahead
-            // would skip those new events, so roll it back. If storing the rollback fails, it still applies
-            // in memory, and the next save stores it.
+            // A failover can lose events, and new events then reuse their sequences. A consumer that has
+            // passed the lost events would skip the new ones, so roll it back. Ignore an error: the rollback
+            // still applies in memory, and the next save stores it.
             let _ = self.core.roll_back_consumers(self.next_sequence());
-            // Load the saved ids of removed events (`Options::keep_ids`), to recognize duplicates. This
-            // replica may never have had those events, but the former leader has replicated their ids.
+            // To recognize duplicates, load the ids that `Options::keep_ids` has saved for removed events.
+            // The former leader has replicated these ids, even if this replica never had their events.
             self.core.load_kept_ids();
         }
         // Relaxed: the flag guards no other data, and `wake` orders it before the timers' next check.
         self.core.is_standby.store(false, Ordering::Relaxed);
-        // If the replicas share their retention, this one decides from now on which events they all keep.
+        // With `Options::share_retention`, the leader decides which events all replicas keep.
         self.core.set_retention_leader(true);
         self.core.update_retention();
         self.core.timers.wake();
@@ -335,8 +335,8 @@ impl Stream {
         self.core.signal.committed()
     }
 
-    /// Returns the sequence below which every event is on the disk. With [`Options::commit_after`], the
-    /// events from [`committed`](Self::committed) on are still waiting for their commit.
+    /// Returns the sequence below which every event is on the disk. With [`Options::commit_after`], an event
+    /// can be on the disk before it is committed, so this can exceed [`committed`](Self::committed).
     #[must_use]
     pub fn synced(&self) -> Sequence {
         self.core.synced()

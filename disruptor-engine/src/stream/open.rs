@@ -73,8 +73,8 @@ fn start_with_writer(
     let core = load(options, directory, journal.tail())?;
     let writer = core.open_queue(journal, FIRST_EPOCH);
     let write = |core: &Arc<StreamCore>| {
-        // This stream never goes idle, so it has no activity to track. The writer owns the journal, so there
-        // is no suspended one.
+        // `activity` is only for a stream that can go idle. `suspended_journal` is only for a stream that was
+        // opened without a writer.
         let (activity, suspended_journal) = (None, None);
         core.supervise_writer(Ok(writer), FIRST_EPOCH, activity, suspended_journal);
     };
@@ -82,7 +82,8 @@ fn start_with_writer(
     Ok(core)
 }
 
-/// Opens a stream that refuses events until its thread has recovered from the journal's `error`.
+/// Opens a stream whose journal can't be written because of `error`. The stream refuses events until its
+/// thread has recovered.
 fn start_unavailable(
     options: Options,
     directory: PathBuf,
@@ -95,7 +96,7 @@ fn start_unavailable(
     let recover = |core: &Arc<StreamCore>| {
         // Given an error in place of a writer, `supervise_writer` recovers as it does after a failed write.
         let writer = Err(reason);
-        // This stream never goes idle, so it has no activity to track.
+        // `activity` is only for a stream that can go idle.
         let activity = None;
         core.supervise_writer(writer, FIRST_EPOCH, activity, Some(journal));
     };
@@ -112,14 +113,15 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     // Timers and consumers may be ahead of the journal's last event.
     core.roll_back_after_opening()?;
     if !may_be_truncated(&core, committed, next) {
-        // While there are timers, retention removes only events that `core.timers` knows to be committed.
-        // Report the committed events now, because on a full disk the next commit may never come.
+        // While there are timers, retention removes only the events that `core.timers` knows to be committed.
+        // Normally the next commit tells it, but on a full disk that commit may never come. So tell it now.
         core.timers.commit(committed);
     }
-    // Load and save the ids that must outlive their events, before retention can remove those events.
+    // Some event ids must stay known after their events are removed (`Options::keep_ids`). Load and save
+    // those ids before retention runs.
     core.open_kept_ids();
-    // Load the leader's last proposal to remove old events. It may never have reached the other replicas, so
-    // retention must not act on it yet.
+    // In a replicated stream, the leader proposes which old events to remove. The stored proposal may never
+    // have reached the other replicas, so retention must not act on it yet.
     let is_replicated = false;
     core.load_retention_proposal(is_replicated);
     core.update_retention();
@@ -129,8 +131,8 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
 /// Whether a stream that was just opened may still lose some of its last events. The stream has the events
 /// below `next`, and those below `committed` are committed.
 fn may_be_truncated(core: &StreamCore, committed: Sequence, next: Sequence) -> bool {
-    // A confirmer is a consumer that must handle an event before the event is committed. A standby that has
-    // neither a confirmer nor a write-ahead log may lose even the events below `committed`.
+    // A stream can tie its commits to replication in two ways: by a consumer that replicates the events (a
+    // confirmer), or by a write-ahead log. A standby with neither may lose even the events below `committed`.
     let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && !core.has_write_ahead_log();
     let has_uncommitted_events = committed != next;
     is_unconfirmed_standby || has_uncommitted_events
@@ -153,12 +155,13 @@ struct Parts {
 fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts, Error> {
     let next = tail.durable();
     let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
-    // The findings record the damage and the repairs that turn up while the files are read.
+    // `findings` collects the damage and the repairs that turn up while the files are read.
     let findings = options.findings.clone().unwrap_or_default();
     let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;
     restore(tail, &mut ids, &timers)?;
     let consumers = Consumers::open(directory, options.order.as_deref(), options.memory.clone(), findings)?;
-    // The confirmer is the consumer that commits wait for. Without one, every stored event is committed.
+    // `commit_after` names the confirmer: a consumer that must handle an event before the event counts as
+    // committed. Without a confirmer, every stored event is committed.
     let Some(confirmer_name) = options.commit_after.as_deref() else {
         return Ok(Parts { next, committed: next, confirmer: None, consumers, timers, ids });
     };

@@ -36,8 +36,8 @@ impl Receipt {
         Self { core: Some(Arc::clone(core)), epoch, sequence: last, events: new_events }
     }
 
-    /// Returns the receipt of a call that published `events` events from `first_new` on. If no event is new,
-    /// the receipt waits for `last_duplicate`, the last existing event that the call's messages repeat.
+    /// Returns the receipt of one publishing call, which has added `events` events from `first_new` on.
+    /// `first_new` is `None` if the call has added none.
     #[inline]
     pub(super) fn of_call(
         core: &Arc<StreamCore>,
@@ -48,6 +48,7 @@ impl Receipt {
     ) -> Self {
         let (last, new_events) = match (first_new, last_duplicate) {
             (Some(first_new), _) => (first_new + events as Sequence - 1, events),
+            // All messages were duplicates of earlier events. Wait for the last of those events.
             (None, Some(last_duplicate)) => (last_duplicate, 0),
             // The call had no messages. Use the last committed event, so that the receipt needn't wait.
             (None, None) => (core.signal.committed() - 1, 0),
@@ -55,8 +56,7 @@ impl Receipt {
         Self::new(core, epoch, last, new_events)
     }
 
-    /// Sets `old` to the receipt of `events` new events from `first` on. A receipt of the same stream is
-    /// updated in place, to avoid changing the stream's reference count, which other threads share.
+    /// Sets `old` to the receipt of `events` new events from `first` on.
     #[inline]
     pub(super) fn replace(
         old: &mut Option<Self>,
@@ -66,6 +66,8 @@ impl Receipt {
         events: usize,
     ) {
         let last = first + events as Sequence - 1;
+        // If `old` belongs to the same stream, update it in place. A new receipt would clone `core`, whose
+        // reference count other threads share.
         if let Some(receipt) = old
             && let Some(old_core) = &receipt.core
             && Arc::ptr_eq(old_core, core)
@@ -95,14 +97,15 @@ impl Receipt {
         self.events > 0
     }
 
-    /// Returns how many of the events that the call published are committed. If the receipt of a batch
-    /// [is lost](Self::is_lost), this many of its first events are stored, and the others aren't. Skipped
-    /// duplicates don't count.
+    /// Returns how many of this receipt's events are committed. Skipped duplicates don't count.
+    ///
+    /// If the receipt of a batch [is lost](Self::is_lost), this many of its first events are stored, and the
+    /// others aren't.
     #[must_use]
     pub fn committed_events(&self) -> usize {
         let Some(core) = &self.core else { return self.events };
         let events_end = self.sequence + 1;
-        // The difference is negative if even later events are committed. Then `uncommitted` is 0.
+        // The difference is negative if the commits have gone beyond `events_end`. That counts as 0.
         let uncommitted = usize::try_from(events_end - self.committed_end(core)).unwrap_or(0);
         self.events.saturating_sub(uncommitted)
     }
@@ -110,8 +113,8 @@ impl Receipt {
     /// Returns the sequence below which this receipt's events are committed, and not lost.
     fn committed_end(&self, core: &StreamCore) -> Sequence {
         let committed = core.signal.committed();
-        // If the journal has lost events, new events reuse their sequences, and `committed` may count those.
-        // A loss is recorded before any such reuse, so reading `lost_from` after `committed` can't miss it.
+        // A journal failure can lose events. New events then reuse their sequences, and raise `committed`.
+        // The loss is recorded before the reuse, so reading `lost_from` second always finds it.
         match core.signal.lost_from(self.epoch) {
             Some(first_lost) => first_lost.min(committed),
             None => committed,
@@ -239,15 +242,15 @@ impl Receipt {
         // commit between the two reads would be missed, and its event reported as `Closed`.
         let ended = core.signal.has_ended();
         let is_committed = core.signal.committed() > self.sequence;
-        // If the event was lost, `is_committed` may be about a new event that has reused its sequence. A loss
-        // is recorded before any such reuse, so calling `is_lost` after `committed` can't miss it.
+        // A journal failure can lose the event. A new event then reuses its sequence, and may have made
+        // `is_committed` true. The loss is recorded before the reuse, so checking afterwards always finds it.
         if core.signal.is_lost(self.epoch, self.sequence) {
             return Some(Err(CommitError::Lost));
         }
         if is_committed {
             return Some(Ok(self.sequence));
         }
-        // The caller is waiting, so start any sync that a publisher has delayed with `linger`.
+        // The caller is waiting, so sync now, even if a publisher has allowed a delay (`Publisher::linger`).
         core.hurry();
         if ended { Some(Err(CommitError::Closed)) } else { None }
     }

@@ -61,9 +61,10 @@ impl StreamCore {
     /// Runs the journal's writer, and starts a new one after each failure, until the stream is closed or goes
     /// idle.
     ///
-    /// `writer` is the first writer, or the reason why it couldn't start. If the disk was full when the
-    /// stream was opened, `suspended_journal` has the journal, opened without a writer. `activity` is given
-    /// if the stream can go idle. `epoch` counts the failures so far.
+    /// - `writer` is the first writer, or the reason why it couldn't start.
+    /// - `epoch` counts the failures so far.
+    /// - `activity` is given if the stream can go idle.
+    /// - `suspended_journal` is given if the disk was full when the stream opened. It has no writer.
     pub(super) fn supervise_writer(
         self: &Arc<Self>,
         mut writer: Result<Writer, String>,
@@ -78,8 +79,8 @@ impl StreamCore {
                 Ok(Stopped::Closed) => break,
                 Err(reason) => reason,
             };
-            // Only a limited number of streams may be waking from idle at a time. A stream that keeps failing
-            // would block the others if it stayed among them.
+            // Only a limited number of streams may wake from idle at a time. Stop counting this stream as
+            // waking, or it would block the others for as long as it keeps failing.
             if let Some(activity) = &mut activity {
                 activity.finish_waking();
             }
@@ -100,8 +101,8 @@ impl StreamCore {
         self.set_unavailable(&reason);
         let mut recovery = match journal {
             Some(journal) => {
-                // No event was published, so none is lost. But `signal` needs a record of every failure, so
-                // record a loss that begins after the last event.
+                // No event was published, so none is lost. But `record_loss` must be called for every
+                // failure, so give it the sequence after the last event.
                 let failed_epoch = epoch - 1;
                 self.signal.record_loss(failed_epoch, self.synced());
                 Recovery::Open(journal)
@@ -221,8 +222,8 @@ impl StreamCore {
     /// and new events will reuse their sequences.
     fn forget_lost_events(&self, first_lost: Sequence) {
         if self.has_write_ahead_log() && self.is_standby() {
-            // A standby's write-ahead log goes on adding events while the journal is down. Any events from
-            // `first_lost` on are such new events, and aren't lost.
+            // While the journal is down, a standby goes on receiving events into its write-ahead log. Any
+            // events from `first_lost` on have arrived that way, and aren't lost.
             return;
         }
         lock(&self.ids).forget_from(first_lost);
@@ -246,8 +247,8 @@ impl StreamCore {
         // While there are timers, retention keeps the events that the timer file doesn't cover yet. Rewrite
         // the file first, so that retention can remove those events too.
         self.timers.save_if_useful();
-        // `retention_round` rises when the replica's role changes or a pause of retention ends. Either can
-        // change which events are needed, so `propose_retention` does nothing if the counter has risen.
+        // Read this first. With it, `propose_retention` notices if the replica's role has changed meanwhile,
+        // or a pause of retention has ended. Either can change which events are needed.
         let round_at_start = self.retention_round();
         self.update_retention();
         journal.apply_retention()?;

@@ -97,8 +97,8 @@ impl Drop for RetentionPause<'_> {
         let mut state = lock(&self.core.retention.state);
         assert!(state.pauses > 0, "each pause is counted until it ends");
         state.pauses -= 1;
-        // A consumer group may have moved back to older events during the pause. Another thread may be
-        // preparing a proposal to remove those very events.
+        // A consumer group may have moved back to older events during the pause. Another thread may already
+        // have chosen those events for removal, so keep that thread from proposing them.
         state.invalidate_unfinished_proposals();
     }
 }
@@ -108,15 +108,15 @@ impl StreamCore {
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
         // With shared retention, the leader proposes no removal while this count is above 0.
         lock(&self.retention.state).pauses += 1;
-        // Without shared retention, the journal applies any limit by age or size by itself. The journal
-        // removes no segment that is being read, so a reader at the oldest event keeps all segments.
+        // Without shared retention, the journal removes old segments by itself, if there is a limit by age or
+        // size. But it stops at a segment that is being read, so a reader at the oldest event keeps them all.
         let journal_decides = self.retention_period().is_some() && !self.options.shares_retention;
         let reader = if journal_decides { self.follow_oldest() } else { None };
         RetentionPause { core: self, _oldest: reader }
     }
 
     /// Opens a reader at the oldest event, and tries again if retention removes that event meanwhile. Returns
-    /// `None` if the journal can't be read, which the caller's next step reports.
+    /// `None` if the journal can't be read. The caller's next read of the journal reports that error.
     fn follow_oldest(&self) -> Option<Follow> {
         let tail = self.tail();
         loop {
@@ -129,8 +129,8 @@ impl StreamCore {
         }
     }
 
-    /// Keeps retention from removing the events that are committed from now on, for at least `duration`, so
-    /// that their ids are still known after a restart. Only the last `Options::id_window` events are held.
+    /// Keeps retention from removing the events that are committed from now on, for at least `duration`. The
+    /// stream can then rebuild their message ids after a restart.
     pub(super) fn hold_retention(&self, duration: Duration) {
         let events_can_expire = self.retention_period().is_some();
         if !events_can_expire {
@@ -150,22 +150,23 @@ impl StreamCore {
         self.update_retention();
     }
 
-    /// Drops the holds that have ended, and returns the first event that the remaining holds keep, if any.
-    /// A hold is a publisher's request to keep events, so that their ids are still known after a restart.
+    /// Returns the first event to keep for the publishers that have called `hold_retention`, or `None` if all
+    /// their holds have ended.
     pub(super) fn first_held(&self) -> Option<Sequence> {
         let mut holds = lock(&self.retention.holds);
         while holds.front().is_some_and(|oldest| oldest.until <= Instant::now()) {
             holds.pop_front();
         }
         let oldest = holds.front()?;
-        // The stream forgets the ids below `id_window_start` anyway, so those events needn't be kept.
+        // A hold keeps events only for their message ids. The stream forgets the ids below `id_window_start`
+        // anyway, so those events needn't be kept.
         Some(oldest.first.max(self.id_window_start()))
     }
 
-    /// Returns a counter that rises whenever a pause of retention ends or this replica's role changes. Call
-    /// this before looking at what consumers need, and pass the result to
-    /// [`propose_retention`](Self::propose_retention), which drops the proposal if the counter has risen
-    /// since.
+    /// Returns the round, a counter that rises when a pause of retention ends or the replica's role changes.
+    ///
+    /// Call this before looking at what consumers need, and pass the result to
+    /// [`propose_retention`](Self::propose_retention). That method proposes nothing if the round has changed.
     pub(super) fn retention_round(&self) -> u64 {
         self.retention_state().round
     }
@@ -178,11 +179,11 @@ impl StreamCore {
     /// that its leader has let expire.
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.retention_state();
-        // The leader proposes a sequence below which events expire. `proposed` is its latest proposal, and
-        // `decided` is the latest one known to be replicated. Every replica may remove expired events.
+        // `proposed`: the leader wants all replicas to remove the events below this sequence.
+        // `decided`: the latest such sequence that is known to be replicated, and so may be acted on.
         let expired_below = decided.max(self.removed_on_leader_below());
-        // On a standby, the consumers' positions are copies, which can lag. So don't keep expired events
-        // there for a consumer that is able to skip them.
+        // A standby's copies of the consumers' positions can be out of date. So a standby keeps no expired
+        // events for a consumer that is able to skip them, such as a group.
         let skippable_below = if leads { 0 } else { expired_below };
         let tail = self.tail();
         tail.keep_from(self.first_to_keep(skippable_below));
@@ -195,9 +196,8 @@ impl StreamCore {
     }
 
     /// On a standby, returns the sequence below which the leader has removed all events. Otherwise returns 0.
-    /// The replication code reports that sequence through `release_before`, which needs no write, so that
-    /// even a standby with a full disk learns it.
     fn removed_on_leader_below(&self) -> Sequence {
+        // The replication code reports both values in memory, so even a standby with a full disk learns them.
         let reported_at_opening = self.options.released;
         let reported_by_write_ahead_log = self.unwritten.as_ref().map_or(0, Unwritten::released);
         if self.is_standby() { reported_at_opening.max(reported_by_write_ahead_log) } else { 0 }
@@ -215,8 +215,8 @@ impl StreamCore {
     /// Hides the events below `proposed` from a standby's readers. `proposed` is the first event that the
     /// leader wants to keep.
     fn hide_on_standby(&self, proposed: Sequence) {
-        // Some consumers can skip the events below `proposed`. Others, such as a service, can't, so the
-        // events that they still need stay visible.
+        // Some consumers, such as groups, can skip the events below `proposed`. Others, such as a service,
+        // can't, so the events that they still need stay visible.
         let skippable_below = proposed;
         let first_needed = self.consumers.first_needed(skippable_below).unwrap_or(Sequence::MAX);
         let mut state = lock(&self.retention.state);
@@ -240,18 +240,19 @@ impl StreamCore {
         self.retention_state().hidden_below.min(self.signal.committed())
     }
 
-    /// Loads the leader's stored proposal, which is the sequence of the first event to keep.
+    /// Loads the leader's proposal for the first event to keep, from this replica's disk.
     ///
-    /// Earlier events may be removed only if the proposal `is_replicated`, which makes it `decided`. A
-    /// proposal that has just come from the leader is replicated. One that was found on the disk may not be.
+    /// `is_replicated` is true if the proposal has just come from the leader. It is false when the stream
+    /// opens, because the stored proposal may never have reached another replica.
     pub(crate) fn load_retention_proposal(&self, is_replicated: bool) {
         if !self.options.shares_retention {
             return;
         }
-        // If the proposal is missing or unreadable, 0 keeps the events until the next one is decided.
+        // If the proposal is missing or unreadable, use 0, which lets no event expire.
         let proposed = self.read_retention_note().unwrap_or(0);
         let mut state = lock(&self.retention.state);
         state.proposed = proposed;
+        // Retention removes the events below `decided`. It must not do so until the proposal is replicated.
         state.decided = if is_replicated { proposed } else { 0 };
         drop(state);
         self.update_retention();
@@ -280,27 +281,28 @@ impl StreamCore {
         self.update_retention();
     }
 
-    /// Stores the new role. A new leader takes over the last proposal to remove the events below `proposed`.
+    /// Stores the new role. A new leader takes over the latest proposal, which is to remove the events below
+    /// `state.proposed`.
     fn change_retention_role(&self, leads: bool) {
         let mut state = lock(&self.retention.state);
         state.leads = leads;
-        // Another thread may still be preparing a proposal that it began under the old role. A new consumer
-        // may need the events that this proposal would remove.
+        // Another thread may have chosen events to remove under the old role. A consumer may need those
+        // events by now, so keep that thread from proposing them.
         state.invalidate_unfinished_proposals();
         if leads {
             // As a standby, this replica may still have shown some events below `proposed`.
             state.hidden_below = state.proposed;
-            // The proposal is stored in a note, a small replicated value. It takes effect once replication
-            // confirms the save with the number `proposal_save_number`. A new leader replicates all its notes
-            // anyway, so `announce_save` can assign a new number without saving the note again.
+            // An undecided proposal takes effect once its save, number `proposal_save_number`, is replicated.
+            // Get such a number without saving again: a new leader replicates its stored proposal anyway.
             state.proposal_save_number =
                 if state.has_undecided_proposal() { self.notes.announce_save() } else { 0 };
         }
     }
 
-    /// On the leader, proposes that all replicas remove the events before the leader's oldest one, so that
-    /// all replicas begin at the same event. An earlier version of this program may have removed more events
-    /// here than on the other replicas.
+    /// On the leader, proposes that all replicas remove the events before the leader's oldest one.
+    ///
+    /// Under an earlier release, this replica may have removed more events than the others. The proposal
+    /// makes all replicas begin at the same event again.
     fn propose_oldest_event(&self) {
         // With `Retention::All`, any old events that are missing here were lost, not expired. The other
         // replicas must keep their copies.
@@ -316,24 +318,23 @@ impl StreamCore {
         state.leads && first > state.proposed
     }
 
-    /// On the leader, proposes that all replicas remove the events below `wanted_first`: hides these events
-    /// from readers, and then saves the proposal in the retention note, a small replicated value.
+    /// On the leader, proposes that all replicas remove the events below `wanted_first`.
     ///
-    /// The caller must get `round_at_start` from `retention_round` before it chooses `wanted_first`. If that
-    /// counter has risen since, the choice may be outdated, and nothing is proposed.
+    /// The caller must get `round_at_start` from `retention_round` before it chooses `wanted_first`. If the
+    /// round has changed since, the choice may be outdated, and nothing is proposed.
     pub(super) fn propose_retention(&self, wanted_first: Sequence, round_at_start: u64) {
         let _one_at_a_time = lock(&self.retention.proposing);
         if !self.may_propose_removal_below(wanted_first) {
             return;
         }
-        // Some message ids must outlive their events (`Options::keep_ids`), so save those ids first. A
-        // publisher that has locked the ids prevents the save, and their events must then stay for now. In
-        // that case `first` is below `wanted_first`, so check again.
+        // Some message ids must outlive their events (`Options::keep_ids`), so save those ids first. If that
+        // save is put off, the events must stay. `first` is then below `wanted_first`, so check again.
         let first = self.save_ids_below(wanted_first);
         if !self.may_propose_removal_below(first) {
             return;
         }
         let Some(was_hidden_below) = self.try_hide_on_leader(first, round_at_start) else { return };
+        // Save the proposal as a note, a small value that is replicated to the standbys.
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         let mut state = lock(&self.retention.state);
@@ -347,11 +348,14 @@ impl StreamCore {
         }
     }
 
-    /// Hides the events below `first`, so that no consumer begins among them. Returns the old `hidden_below`.
-    /// Does nothing and returns `None` if retention is paused, or if the choice of `first` is outdated.
+    /// Hides the events below `first`, so that no consumer begins among them. Returns the old `hidden_below`,
+    /// or `None` if nothing may be hidden now.
+    ///
+    /// `chosen_in_round` is the value that `state.round` had before the caller chose `first`.
     fn try_hide_on_leader(&self, first: Sequence, chosen_in_round: u64) -> Option<Sequence> {
         let mut state = lock(&self.retention.state);
-        // `round` rises when a pause ends or the role changes. Either can change which events are needed.
+        // `round` rises when a pause of retention ends, or this replica's role changes. After either, a
+        // consumer may need events below `first`.
         let is_outdated = state.round != chosen_in_round;
         if state.pauses > 0 || is_outdated {
             return None;
@@ -361,11 +365,11 @@ impl StreamCore {
         Some(was_hidden_below)
     }
 
-    /// Lets the journal remove the events below `proposed`, if the leader's proposal to do so is replicated.
-    /// The proposal is saved as a note, a small replicated value. Each save of a note gets a number, and the
-    /// saves up to the number `replicated_saves` are replicated.
+    /// Lets the journal remove the events below `state.proposed`, if the leader's proposal to do so is
+    /// replicated. `replicated_saves` is how many of the stream's saves of notes are replicated so far.
     pub(crate) fn decide_retention_if_replicated(&self, replicated_saves: u64) {
         let mut state = lock(&self.retention.state);
+        // The proposal was saved as a note, in the save with the number `proposal_save_number`.
         let is_replicated = replicated_saves >= state.proposal_save_number;
         if state.leads && state.has_undecided_proposal() && is_replicated {
             state.decided = state.proposed;

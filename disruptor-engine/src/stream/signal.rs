@@ -61,11 +61,12 @@ struct Registration {
 }
 
 impl CommitWaiters {
-    /// Adds a task, so that the commit of `sequence` wakes it. `registration` remembers the task's entry, so
-    /// that a repeated poll doesn't add it twice.
+    /// Adds a task to `tasks`, so that the commit of `sequence` wakes it. The task passes the same
+    /// `registration` on every poll, starting with `None`.
     #[inline]
     fn register(&mut self, sequence: Sequence, waker: &Waker, registration: &mut Option<Registration>) {
-        // The earlier entry is gone if `tasks` has been emptied since.
+        // Don't add the task twice. Its earlier entry still serves, unless `tasks` has been emptied since, or
+        // the waker has changed.
         if let Some(entry) = registration
             && entry.times_emptied == self.times_emptied
             && entry.waker.will_wake(waker)
@@ -115,12 +116,13 @@ impl Signal {
     /// publishers. `epoch` is the number of failures before this one.
     pub(crate) fn record_loss(&self, epoch: usize, first_lost: Sequence) {
         let mut losses = lock(&self.losses);
-        // `losses` is indexed by epoch. If the journal has failed again while it was being reopened, there is
-        // already an entry for `epoch`. Replace that entry.
+        // `losses` is indexed by epoch. Each attempt to reopen the journal may record the same failure again,
+        // so drop any earlier entry for `epoch`.
         losses.truncate(epoch);
         assert_eq!(losses.len(), epoch, "an epoch begins only once the loss of the one before is recorded");
         losses.push(first_lost);
-        // Relaxed: whatever must follow the loss, such as the next queue or a commit, is ordered after this.
+        // Relaxed: whatever must follow the loss, such as accepting or committing new events, is ordered
+        // after this store.
         self.has_losses.store(true, Ordering::Relaxed);
         drop(losses);
         // It is now known which events are lost, so none is in doubt any more.
@@ -144,8 +146,8 @@ impl Signal {
         self.is_in_doubt.load(Ordering::Relaxed)
     }
 
-    /// Returns the first sequence that was lost in the journal's failure number `epoch`, counted from 0.
-    /// Returns `None` if no such failure is recorded.
+    /// Returns the first sequence that the journal lost when it failed, or `None` if that failure isn't
+    /// recorded. `epoch` selects the failure: 0 is the first one.
     #[inline]
     pub(crate) fn lost_from(&self, epoch: usize) -> Option<Sequence> {
         // The flag lets a stream that has never failed skip the lock.
@@ -179,10 +181,10 @@ impl Signal {
     /// Wakes all waiting threads and tasks, so that they check again.
     pub(crate) fn wake(&self) {
         self.changed.notify(usize::MAX);
-        // Tasks that wait for the commit of one event don't listen on `changed`.
+        // The tasks in `wait_for_commit_async` don't listen on `changed`, so wake them separately.
         let mut waiters = lock(&self.commit_waiters);
         if !waiters.tasks.is_empty() {
-            // The new count tells each task that it must register again to go on waiting.
+            // This tells `register` that the tasks' entries are gone, so that it adds them again.
             waiters.times_emptied += 1;
             let woken = std::mem::take(&mut waiters.tasks);
             drop(waiters);

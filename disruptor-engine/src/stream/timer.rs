@@ -96,8 +96,8 @@ impl Pending {
         events_since_save >= SAVE_INTERVAL_EVENTS.max(pending_timers)
     }
 
-    /// Records that all events below this sequence are committed. Returns true if the timer file needs saving
-    /// now, but didn't before. The caller thus wakes the timer thread once, and not on every later commit.
+    /// Records that all events below `committed` are committed. Returns true only at the moment when the
+    /// timer file begins to need saving, so that the caller wakes the timer thread just once.
     fn advance_committed(&mut self, committed: Sequence) -> bool {
         let needed_saving = self.has_many_unsaved();
         self.committed = self.committed.max(committed);
@@ -146,8 +146,8 @@ impl Timers {
         })
     }
 
-    /// Like [`open`](Self::open), for a journal that begins at `first`. If the journal still has all events,
-    /// a damaged file is removed, because replaying the events finds every timer again.
+    /// Like [`open`](Self::open), but removes a damaged file if the journal can rebuild it. `first` is the
+    /// journal's first sequence.
     pub(crate) fn open_or_rebuild(
         stream: &Path,
         first: Sequence,
@@ -161,6 +161,7 @@ impl Timers {
         }
         match Self::open(stream) {
             Err(error) if error.damage().is_some() => {
+                // The journal has all events, so replaying them finds every timer again.
                 std::fs::remove_file(&path).map_err(Error::io("remove", &path))?;
                 findings
                     .add_repair(format!("{} was damaged, and is rebuilt from the journal", path.display()));
@@ -183,33 +184,34 @@ impl Timers {
         }
     }
 
-    /// Returns the sequence below which the timer file has the timers of all events. To find the other
-    /// timers, pass all events from that sequence on to [`replay`](Self::replay).
+    /// Returns the sequence below which the timer file is complete. To find the timers that the file lacks,
+    /// pass the events from this sequence on to [`replay`](Self::replay).
     pub(crate) fn covered_end(&self) -> Sequence {
         lock(&self.pending).covered_end
     }
 
-    /// Returns the first sequence that retention must keep because of timers, or `Sequence::MAX` if there are
-    /// no timers, neither in memory nor in the file.
+    /// Returns the first sequence that retention must keep because of timers, or `Sequence::MAX` if timers
+    /// need no events.
     pub(crate) fn first_needed(&self) -> Sequence {
         let pending = lock(&self.pending);
         if pending.schedule.is_empty() && !pending.file_has_timers {
             return Sequence::MAX;
         }
-        // Keep the events that the file doesn't cover, because they may set a timer or show that one has
-        // fired. This matters even if no timer is pending: the file may still list a timer that has fired,
-        // and without these events that timer would fire again after a restart.
+        // The file may not reflect the events from `covered_end` on. Such an event may set a timer, or record
+        // that a timer in the file has fired. Without the event, a restart would lose the first kind of
+        // timer, and fire the second kind again.
         pending.covered_end
     }
 
-    /// Updates the pending timers from a stored event. If the event has a due time, it is added as a timer.
-    /// If a timer has published the event, that timer is removed. This is called for the journal's events
-    /// while the stream is being opened, and for events from the leader or from a backup.
+    /// Updates the pending timers from an event. `stored` is the event's encoded form.
+    ///
+    /// The event comes from the journal while the stream is being opened, or from the leader or a backup.
     pub(crate) fn replay(&self, event: &Event<'_>, stored: &[u8]) {
         let mut pending = lock(&self.pending);
         if let Some(due) = event.due() {
             pending.schedule.insert(event.sequence, due, stored.into());
         } else if let Some(fired) = fired_timer(event) {
+            // The timer `fired` has published this event, and so is no longer pending.
             pending.schedule.remove(fired);
         }
     }
@@ -227,8 +229,8 @@ impl Timers {
     pub(crate) fn roll_back_and_save(&self, to: Sequence) -> Result<(), Error> {
         let mut pending = lock(&self.pending);
         pending.schedule.remove_from(to);
-        // `save` writes a file that claims to have all timers below `committed`. The old file claims that
-        // only below `covered_end`. Don't claim more, because later events may not have been searched yet.
+        // `save` marks the new file as complete below `committed`. The events from `covered_end` on may not
+        // have been searched for timers yet, so `committed` must not exceed `covered_end`.
         pending.committed = pending.covered_end.min(to);
         drop(pending);
         self.save()
@@ -303,8 +305,8 @@ impl Timers {
     pub(crate) fn save_if_useful(&self) {
         let first_needed = self.first_needed();
         let pending = lock(&self.pending);
-        // Retention keeps the events from `first_needed` on for the timers. A save raises that sequence to at
-        // least `committed`.
+        // The timers make retention keep the events from `first_needed` on. A save raises `first_needed` to
+        // at least `committed`.
         let helps_retention = first_needed < pending.committed;
         let helps_opening = pending.has_many_unsaved();
         drop(pending);
@@ -329,8 +331,8 @@ impl Timers {
         drop(pending);
         files::replace_checksummed(&self.path, &bytes)?;
         if has_timers {
-            // Create the witness, an empty file that shows that the timer file was written. If the timer file
-            // is lost later, the stream then isn't mistaken for one without timers.
+            // The witness is an empty file that proves that a timer file was written. Without it, a stream
+            // that loses its timer file would look like a stream without timers.
             files::add_witness(&self.path);
         }
         let mut pending = lock(&self.pending);
@@ -344,8 +346,8 @@ impl Timers {
     /// the cost. Skipping the write is safe, because the journal also records which timers have fired.
     fn save_if_outdated(&self) -> Result<(), Error> {
         let pending = lock(&self.pending);
-        // A save writes every pending timer. So it is worth its cost only once a timer has fired for every
-        // `PENDING_PER_FIRED_TIMER` pending ones.
+        // A save writes every pending timer. So wait until the number of fired timers reaches a fixed share
+        // of the number of pending ones.
         let has_many_fired = pending.fired_since_save * PENDING_PER_FIRED_TIMER >= pending.schedule.len();
         let is_outdated = has_many_fired || pending.has_many_unsaved();
         drop(pending);
@@ -380,13 +382,13 @@ impl Work {
     }
 
     /// Returns the time until a timer is due or the file must be saved, or `None` if neither is pending.
-    /// A save is due no sooner than `MIN_SAVE_DELAY` after `worked_at`, which is when the thread last had
-    /// work to do, or started.
+    /// `worked_at` is when the timer thread last did work, or else when it started.
     fn time_left(self, worked_at: Instant) -> Option<Duration> {
         let until_timer = self.next_due.map(|due| due.duration_since(SystemTime::now()).unwrap_or_default());
         if !self.must_save {
             return until_timer;
         }
+        // The thread's last work may have included a save, and saves shouldn't follow each other closely.
         let until_save = MIN_SAVE_DELAY.saturating_sub(worked_at.elapsed());
         match until_timer {
             Some(until_timer) => Some(until_timer.min(until_save)),
@@ -395,9 +397,10 @@ impl Work {
     }
 }
 
-/// Runs the timer thread, which publishes timers when they are due, and keeps their file up to date. It exits
-/// when the stream is closed, or when it is retired, which means that `generation` is no longer current.
+/// Runs the timer thread, which publishes timers when they are due, and keeps their file up to date.
+/// `generation` identifies this thread.
 pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
+    // `retire_thread` changes the generation to make this thread exit.
     let is_retired = || core.timers.generation() != generation;
     let must_exit = || core.is_closed() || is_retired();
     let mut publisher = Publisher::for_timers(Arc::clone(core));

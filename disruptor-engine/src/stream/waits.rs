@@ -23,8 +23,8 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) struct HasLingered(AtomicBool);
 
 impl HasLingered {
-    /// Records that an event has lingered, which means that its sync was allowed to wait. The flag is never
-    /// cleared.
+    /// Records that an event has lingered: its publisher has allowed its sync to be delayed. The flag is
+    /// never cleared.
     #[inline]
     pub(super) fn set(&self) {
         // Check first, so that only the first of many publishes writes to the shared flag.
@@ -34,7 +34,7 @@ impl HasLingered {
         }
     }
 
-    /// Whether the sync of any event has ever been allowed to wait.
+    /// Whether a publisher has ever allowed the sync of an event to be delayed.
     #[inline]
     fn get(&self) -> bool {
         // Relaxed: a thread that still sees `false` doesn't hurry the sync, so it merely waits longer.

@@ -59,10 +59,10 @@ impl Batches {
         self.held_bytes = 0;
     }
 
-    /// Adds a batch at the end. The list must have no gaps, so the old batches are discarded if this one
-    /// doesn't follow them. A gap arises if a batch was too large to keep, or came while no consumer was
-    /// live.
+    /// Adds a batch at the end.
     fn append(&mut self, batch: Arc<Batch>) {
+        // The window misses a batch that is too large, or that comes while no consumer reads from memory.
+        // `list` must have no gaps, so after such a miss it starts afresh.
         if self.list.back().is_some_and(|last| last.end() != batch.first()) {
             self.clear();
         }
@@ -111,12 +111,12 @@ impl Batches {
 }
 
 impl Window {
-    /// Creates an empty window for up to `max_bytes` of events. It won't keep a batch that is larger than
-    /// both `MIN_KEPT_BYTES` and a quarter of the budget for all windows.
+    /// Creates an empty window, a cache for up to `max_bytes` of recent events.
     pub(crate) fn new(max_bytes: usize, account: &Account) -> Self {
         let reservation = account.empty(Use::Windows);
         let batches = Batches { list: VecDeque::new(), event_bytes: 0, held_bytes: 0, reservation };
         let budget_for_all_windows = account.share(Use::Windows);
+        // The window won't keep a batch that is larger than this.
         let max_batch_bytes = (budget_for_all_windows / 4).max(MIN_KEPT_BYTES);
         Self { batches: RwLock::new(batches), max_bytes, max_batch_bytes }
     }

@@ -117,18 +117,20 @@ impl Inner {
         }
     }
 
-    /// Whether the journal should write the committed events now.
+    /// Whether the journal should write the committed events now: either a flush waits for them, or enough
+    /// bytes for a full batch have gathered.
     fn is_write_due(&self) -> bool {
         let is_write_requested = self.requested_end > self.written;
         // `bytes` also counts uncommitted events, so the write may turn out smaller than a full batch.
         is_write_requested || self.bytes >= FULL_BATCH_BYTES
     }
 
-    /// Whether the write-ahead log may still commit events from `committed` on. The log can commit only while
-    /// it is attached to the stream.
+    /// Whether the write-ahead log may still commit more events. `committed` is the sequence after the last
+    /// committed event.
     fn may_commit_more(&self, committed: Sequence) -> bool {
         let Some(queue) = &self.queue else { return false };
-        // An open queue may get new events, and a closed one may have accepted some that await their commit.
+        // The log commits only while it is attached to the stream, and only events from the queue. An open
+        // queue may get new events. A closed queue may have accepted events that aren't committed yet.
         self.is_attached && (queue.is_open() || queue.next_sequence() > committed)
     }
 }
@@ -263,25 +265,26 @@ impl StreamCore {
         self.unwritten.is_some()
     }
 
-    /// Returns the sequence below which the journal has every event. With a write-ahead log, this can be
-    /// lower than `synced`, which then counts the log's syncs.
+    /// Returns the sequence below which the journal has every event.
     pub(super) fn written(&self) -> Sequence {
+        // With a write-ahead log, `synced` says how far that log has synced, and the journal may be behind.
         self.unwritten.as_ref().map_or_else(|| self.synced(), |unwritten| unwritten.lock().written)
     }
 
-    /// Waits until the journal has the committed events below `end`, for code that reads its files. Returns
-    /// `end`, or a lower sequence if the journal can't take them.
+    /// Waits until the journal has the committed events below `end`, so that the caller can read them from
+    /// the journal's files. Returns `end`, or a lower sequence if the journal still lacks some events.
     pub(super) fn flush_to_journal(&self, end: Sequence) -> Sequence {
+        // Without a write-ahead log, every committed event is in the journal already.
         let Some(unwritten) = &self.unwritten else { return end };
         let end = end.min(self.signal.committed());
         let is_written = || unwritten.lock().written >= end;
-        // An idle stream has no journal thread, so each round also tries to wake the stream. The wait is
-        // short, so that a refused wake-up is retried, and a failure of the journal is noticed.
         while !is_written() {
             unwritten.request_write(end);
+            // An idle stream has no thread that writes the journal, so wake the stream.
             if self.wake_journal().is_err() {
                 return self.written().min(end);
             }
+            // Wait only briefly. The stream may have refused to wake, or the journal may fail meanwhile.
             wait_until(&unwritten.changed, Some(Instant::now() + FLUSH_POLL_INTERVAL), is_written);
         }
         end
@@ -290,7 +293,7 @@ impl StreamCore {
     /// Wakes the stream if it is idle. Fails if its journal can't be written.
     fn wake_journal(&self) -> Result<(), PublishError> {
         match self.get_queue_or_wake() {
-            // `Full` only means that the stream isn't awake yet.
+            // Here `Full` isn't a failure. It means "not awake yet, try again".
             Ok(_) | Err(PublishError::Full) => Ok(()),
             Err(PublishError::Closed) => {
                 // After the stream is closed, the journal's thread still writes its last events.
@@ -314,12 +317,12 @@ impl StreamCore {
     pub(crate) fn commit_batch(&self, batch: &Arc<Batch>) -> Result<(), PublishError> {
         let unwritten = self.unwritten.as_ref().expect("the stream has a write-ahead log");
         let _committing = unwritten.lock_commits();
-        // After a restart, the stream may already have the first part of the batch.
+        // After a restart, the stream may already have the first part of the batch. Commit only the rest.
         let stream_end = unwritten.end();
         let has_only_first_part = batch.first() < stream_end && stream_end < batch.end();
         if has_only_first_part {
-            // Commit only the rest. Copying it may be slow, so copy it here, before `commit_whole_batch`
-            // takes the lock of the unwritten batches, which the write-ahead log needs too.
+            // `rest` copies events, which may be slow. So it runs here, before `commit_whole_batch` locks
+            // `unwritten.inner`. The write-ahead log needs that lock too.
             return self.commit_whole_batch(unwritten, &Arc::new(batch.rest(stream_end)));
         }
         self.commit_whole_batch(unwritten, batch)
@@ -335,7 +338,7 @@ impl StreamCore {
         let end = batch.end();
         let is_new_batch = end > inner.end;
         if is_new_batch {
-            // This happens only on a standby. On the leader, `inner` got the batch when it left the queue.
+            // Only a standby gets here. The leader adds a batch to `inner` when it takes it from the queue.
             self.add_leaders_events(&mut inner, batch)?;
         }
         // The batch may be committed already, as when the log commits it again after a restart.
@@ -366,8 +369,8 @@ impl StreamCore {
 
     /// Lets the readers and the publishers know that the events below `end` are committed.
     fn announce_commit(&self, end: Sequence) {
-        // Without a write-ahead log, a replicated stream commits what its consumer `confirmer` has handled.
-        // Here the write-ahead log has committed the events, so move that consumer to match.
+        // `confirmer` is a consumer whose position marks how far the events are replicated. The write-ahead
+        // log has replicated the events below `end`, so move the position there.
         if let Some(confirmer) = &self.confirmer {
             confirmer.move_to(end);
         }
@@ -415,16 +418,17 @@ impl StreamCore {
         }
     }
 
-    /// Records that the log has synced the events below `end`, and how long they have waited for that.
+    /// Records that the write-ahead log has synced the events below `end`.
     fn set_synced(&self, inner: &mut Inner, end: Sequence) {
         assert!(end <= inner.end, "readers can find every synced event");
+        // For the latency metrics, record how long each newly synced range of events has waited.
         let count = inner.unsynced.partition_point(|unsynced| unsynced.events.end <= end);
         for Unsynced { events, since } in inner.unsynced.drain(..count) {
-            // With a write-ahead log, the commit is a separate step, and the wait for it is measured too.
+            // The events are committed in a later step, so have that wait measured too.
             let awaits_commit = true;
             self.latencies.record_sync(events, since, awaits_commit);
         }
-        // Release: pairs with the Acquire in `synced`.
+        // Release: pairs with the Acquire in the method `synced`.
         self.synced.fetch_max(end, Ordering::Release);
     }
 }
@@ -474,8 +478,8 @@ impl WriteAhead {
     /// more events.
     fn poll_take(&self, context: &Context<'_>) -> Poll<Option<Vec<Arc<Batch>>>> {
         let mut inner = self.unwritten().lock();
-        // `inner.taker` wakes this task when the stream opens a new queue, or is closed. For new events, the
-        // queue itself wakes the task, through the waker that `try_take` gets.
+        // Register the waker twice. The stream wakes `inner.taker` when it opens a new queue or is closed.
+        // The queue wakes the waker that is passed to `try_take` when it has new events.
         inner.taker = Some(context.waker().clone());
         let mut waiting = Waiting::default();
         let taken = match &inner.queue {
@@ -485,7 +489,7 @@ impl WriteAhead {
         match taken {
             Taken::Events => Poll::Ready(Some(self.move_to_unwritten(&mut inner, &mut waiting))),
             Taken::End if self.core.is_closed() => Poll::Ready(None),
-            // With `End`, only the queue has closed. The stream is idle or has failed, and may open another.
+            // Here `End` means that the stream is idle or has failed, and may open a new queue later.
             Taken::End | Taken::Nothing => Poll::Pending,
         }
     }
@@ -519,7 +523,8 @@ impl WriteAhead {
         }
     }
 
-    /// Announces that this machine's log has synced the [taken](Self::take) events below this sequence.
+    /// Announces that this machine's write-ahead log has synced the events below `end`. The log must have
+    /// [taken](Self::take) those events.
     pub fn synced(&self, end: Sequence) {
         let core = &self.core;
         let mut inner = self.unwritten().lock();
@@ -528,7 +533,7 @@ impl WriteAhead {
             return;
         }
         let has_advanced = end > core.synced();
-        // Readers must be able to find every synced event, so ignore an `end` beyond the taken ones.
+        // Readers may ask for any synced event, but can't find one that is still in the queue.
         let were_all_taken = end <= inner.end;
         if has_advanced && were_all_taken {
             core.set_synced(&mut inner, end);
@@ -537,8 +542,8 @@ impl WriteAhead {
         }
     }
 
-    /// Commits a batch: on the leader one that was [taken](Self::take), and on a standby one of the leader's.
-    /// Events that are committed already are left alone.
+    /// Commits a batch. The leader passes a batch that it has [taken](Self::take), and a standby passes a
+    /// batch that it has received from the leader. Events that are committed already are left alone.
     ///
     /// # Errors
     /// Returns a [`PublishError`] if the stream is closed, or if the batch would leave a gap.
@@ -552,9 +557,10 @@ impl WriteAhead {
         self.core.signal.committed()
     }
 
-    /// For a stream whose events are calls to a service, returns the range of committed calls whose outputs
-    /// the service has checked on the leader. The write-ahead log passes this range on to the standbys, which
-    /// then needn't check those calls again.
+    /// Returns the range of committed events that the leader has checked, so that standbys can skip the
+    /// check. The write-ahead log sends this range to the standbys.
+    ///
+    /// Only a service uses this. Its events are calls, and it checks that their outputs can be read back.
     #[doc(hidden)]
     #[must_use]
     pub fn checked(&self) -> Range<Sequence> {
@@ -604,9 +610,9 @@ impl WriteAhead {
     #[must_use]
     pub fn consumers_version(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        // Leave out the confirmer, the consumer whose position only follows the commits.
+        // Leave out the confirmer. That consumer only mirrors how far the events are committed.
         for named in self.core.consumers.all().iter().filter(|it| !self.core.is_confirmer(it)) {
-            // The address stands for the consumer's identity, because a name can be used again.
+            // Hash the address, not the name: a new consumer can reuse the name of a removed one.
             (Arc::as_ptr(named), named.position(), named.saves()).hash(&mut hasher);
         }
         hasher.finish()

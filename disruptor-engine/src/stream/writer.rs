@@ -63,23 +63,25 @@ struct RetentionSchedule {
 impl RetentionSchedule {
     fn new(core: &StreamCore, journal: &Journal) -> Self {
         let period = core.retention_period();
-        // Retention is due at once: an idle stream may have woken just to apply it, or the disk may be full.
+        // The first run is due at once. An idle stream may have woken only to apply retention, or the disk
+        // may be full.
         let due_at = period.map(|_| Instant::now());
-        // If replicas share their retention, the journal reports through its `Tail` what it would remove.
+        // With `shares_retention`, the leader decides for all replicas which events to remove. The journal
+        // then only reports, through its `Tail`, which events it would remove.
         let shared_tail = if core.options.shares_retention { Some(journal.tail()) } else { None };
         Self { period, due_at, shared_tail, expirable_end_at_last_run: 0 }
     }
 
     /// Whether to apply retention now.
     fn is_due(&self, now: Instant) -> bool {
-        // The journal also looks for events to remove whenever it fills a segment. If replicas share their
-        // retention, it only reports those events. Don't wait for `due_at` then to propose their removal.
+        // `expirable_end` can rise between two runs, because the journal updates it whenever a segment fills
+        // up. More events can then be removed, so run without waiting for `due_at`.
         let has_more_to_remove = self.expirable_end() > self.expirable_end_at_last_run;
         has_more_to_remove || self.due_at.is_some_and(|due_at| due_at <= now)
     }
 
-    /// If replicas share their retention, returns the sequence below which the journal would remove the
-    /// events. Otherwise returns 0.
+    /// Returns the sequence below which the journal would remove events, if the leader agreed. Returns 0 if
+    /// the journal needs no such agreement, because `Options::share_retention` is off.
     fn expirable_end(&self) -> Sequence {
         self.shared_tail.as_ref().map_or(0, Tail::expirable)
     }
@@ -97,8 +99,10 @@ impl<'a> IdleCheck<'a> {
         Self { activity, due_at }
     }
 
-    /// Once `due_at` is reached, tries to let the stream go idle. On success, the queue is closed, and the
-    /// result is a guard that pauses the stream's timer thread. A failed attempt schedules the next one.
+    /// Once `due_at` is reached, tries to begin going idle, which closes the stream's queue.
+    ///
+    /// On success, returns a guard that pauses the stream's timer thread. Returns `None` if the stream stays
+    /// active.
     fn begin_suspension_if_due<'core>(
         &mut self,
         now: Instant,
@@ -135,7 +139,7 @@ impl StreamCore {
         self.update_retention();
         let create = |first_sequence| Queue::new(epoch, first_sequence, self.options.ring);
         let queue = match &self.unwritten {
-            // With a write-ahead log, that log decides at which sequence the queue begins.
+            // The write-ahead log can be ahead of the journal, so the queue begins where that log ends.
             Some(unwritten) => unwritten.open_queue(create),
             None => create(journal.next_sequence()),
         };
@@ -169,16 +173,17 @@ impl StreamCore {
 }
 
 impl Writer {
-    /// Writes until the stream is closed or goes idle, or until the journal fails. The journal is closed or
-    /// suspended by then. `activity` tracks how long the stream has been quiet, and is `None` if the stream
-    /// never goes idle.
+    /// Writes events until the stream is closed, the stream goes idle, or the journal fails. When this
+    /// returns, the journal is closed, or suspended if the stream is idle.
+    ///
+    /// `activity` tracks how long the stream has been quiet. It is `None` if the stream never goes idle.
     pub(super) fn run(self, activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let queue = Arc::clone(&self.queue);
-        // A panic counts as a failure of the journal: recovery then reads from the disk what is stored.
-        // The panic's message has been printed already.
+        // Treat a panic as a failure of the journal, so that recovery checks which events are on disk.
         let stopped = catch_unwind(AssertUnwindSafe(|| self.write_until_stopped(activity)));
-        // However the writer has stopped, nobody will write this queue's events any more.
+        // The writer has stopped, so the events that are still in the queue will never be written.
         queue.abandon();
+        // The panic's own message has been printed already.
         stopped.unwrap_or_else(|_| Err("the journal's thread panicked".to_owned()))
     }
 
@@ -217,27 +222,26 @@ impl Writer {
 
     /// Applies retention once, and schedules the next time.
     fn apply_retention(&mut self, schedule: &mut RetentionSchedule) {
-        // `retention_round` rises when the replica's role changes or a pause of retention ends. Either makes
-        // `first_to_keep` outdated, so `propose_retention` does nothing if the counter has risen.
+        // Read this counter first. It rises if the replica's role changes or a pause of retention ends, and
+        // `propose_retention` then drops this run's proposal as outdated.
         let round_at_start = self.core.retention_round();
         // Tell the journal which events it must keep.
         self.core.update_retention();
         // An error can be ignored here. The next write then fails too, which reopens the journal.
         let _ = self.journal.apply_retention();
-        // If replicas share their retention, the journal has only reported which events it would remove.
+        // With `Options::share_retention`, the journal has only reported which events it would remove.
         // Propose that all replicas remove them.
         let first_to_keep = schedule.expirable_end();
         schedule.expirable_end_at_last_run = first_to_keep;
         self.core.propose_retention(first_to_keep, round_at_start);
-        // For the events that are removed, save the message ids that must outlive them (`Options::keep_ids`),
-        // and delete their index files.
+        // With `Options::keep_ids`, the ids of removed events must outlive the events.
         self.core.save_removed_ids();
         self.core.remove_expired_index_files();
         schedule.due_at = schedule.period.map(|period| Instant::now() + period);
     }
 
-    /// Frees what the writer holds, and then suspends the journal. `paused_timers` is the guard that keeps
-    /// the stream's timer thread from publishing meanwhile.
+    /// Frees the writer's memory, and then suspends the journal. `paused_timers` is a guard that keeps the
+    /// stream's timer thread from publishing meanwhile.
     fn go_idle(
         self,
         paused_timers: MutexGuard<'_, ()>,
@@ -279,24 +283,23 @@ impl Writer {
         let Leftovers { last_batch_bytes, last_batch_events, reusable } = self.hand_to_readers();
         self.announce_sync(first..end);
         if last_batch_bytes < FULL_BATCH_BYTES {
-            // Prepare an empty batch as large as the last one, so that publishers needn't grow a buffer under
-            // the queue's lock. They get this batch when the next `Queue::take` swaps `waiting` in.
+            // Prepare an empty batch with as much room as the last one needed. The next `Queue::take` swaps
+            // it into the queue, so publishers needn't grow a buffer while they hold the queue's lock.
             self.waiting.batches.push(Batch::recycle(reusable, last_batch_bytes, last_batch_events));
         }
         self.index_trigger.start_indexing_if_due(&self.core);
         Ok(())
     }
 
-    /// Takes the written batches out of `waiting`. They stay in memory if the stream has live consumers.
-    /// Returns the size of the last batch, and a batch whose buffers can be reused, if there is one.
+    /// Moves the written batches from `waiting` to `window`, the cache from which consumers read new events.
+    /// Skips the cache if no consumer reads it. Returns what the caller needs to prepare the next batch.
     fn hand_to_readers(&mut self) -> Leftovers {
         let batches = &mut self.waiting.batches;
         let last_batch_bytes = batches.last().map_or(0, Batch::size);
         let last_batch_events = batches.last().map_or(0, |batch| batch.ends().len());
         let mut reusable = None;
         for batch in batches.drain(..) {
-            // The window is the cache of recent batches that live consumers read. It may give a batch back,
-            // such as one that it has evicted.
+            // `push` may return a batch that nobody needs any more, such as one that it has evicted.
             let freed =
                 if self.core.has_live_consumers() { self.core.window.push(batch) } else { Some(batch) };
             if freed.is_some() {
@@ -306,16 +309,15 @@ impl Writer {
         Leftovers { last_batch_bytes, last_batch_events, reusable }
     }
 
-    /// Records how long these events have waited, and tells the queue and the stream that they are on disk.
+    /// Tells the queue and the stream that `events` are on disk, and records the latency of their sync.
     fn announce_sync(&mut self, events: Range<Sequence>) {
         let end = events.end;
         let since = self.waiting.since.take().expect("events are waiting");
-        // If a consumer must first confirm that the events are replicated, they are committed only later.
-        // The wait for that commit is then measured too.
+        // With a confirmer, events are committed only once they are replicated. Have that wait measured too.
         let awaits_commit = self.core.has_confirmer();
         self.core.latencies.record_sync(events, since, awaits_commit);
-        // Free the events' room in the queue first, so that a publisher that learns of the sync finds room
-        // for its next events.
+        // Free the events' room in the queue before announcing the sync. A publisher that learns of the sync
+        // then finds room for its next events.
         self.queue.release(end);
         self.core.announce_synced(end);
     }
@@ -328,16 +330,16 @@ impl Writer {
         for batch in &waiting.batches {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
             for (sequence, event) in (batch.first()..).zip(batch.iter()) {
-                // A timer is an event that is due at a later time. A leader registers it before the write,
-                // because a failed write may still store the event.
+                // A timer is an event that is due at a later time. On a leader, register the timer before the
+                // write, because even a failed write may store the event.
                 if !is_standby && Event::is_timer(event) {
                     core.timers.add_uncommitted(sequence, event);
                 }
                 let is_last = sequence + 1 == end;
-                // An event that is "joined" to the next one is stored together with it, or not at all.
+                // `is_joined` means that this event and the next must both be stored, or neither.
                 append_event(journal, event, batch.is_joined(sequence), is_last)
                     .map_err(|error| error.to_string())?;
-                // A standby fires no timers, and only tracks which of the leader's are pending.
+                // A standby fires no timers. It only tracks which timers are pending on the leader.
                 if is_standby {
                     core.timers.update_from_event(sequence, event);
                 }

@@ -141,23 +141,24 @@ impl<T: Task> Supervisor<T> {
     #[inline]
     fn batch_ends_after(&self, found: Found, max_events: usize) -> bool {
         if found == Found::AlreadyDead && self.batch.taken == 0 {
-            // Let the position move past the dead letter. Otherwise, when many consecutive events fail, each
-            // batch would reread all earlier dead letters.
+            // The position moves only when a batch ends, so end this one after the dead letter. Otherwise, if
+            // many events in a row fail, each batch would reread all earlier dead letters.
             return true;
         }
         self.batch.taken >= max_events || self.task.is_full()
     }
 
-    /// Returns the exclusive end of the sequences that the batch may read. A batch never mixes replayed
-    /// events with new ones. It also stops before the `isolated` events, which are retried one at a time.
+    /// Returns the exclusive end of the sequences that the batch may read.
     #[inline]
     fn end_of_batch(&self) -> Sequence {
         let begin = self.batch.begin;
         let mut end = begin + MAX_READ_EVENTS;
+        // A batch never mixes replayed events with new ones.
         let is_replay = begin < self.handled.position;
         if is_replay {
             end = end.min(self.handled.position);
         }
+        // The `isolated` events are suspected of a failure, and each must get a batch of its own.
         if begin < self.isolated.start {
             end = end.min(self.isolated.start);
         }
@@ -175,8 +176,8 @@ impl<T: Task> Supervisor<T> {
         }
         match decision {
             Taken::Passed => tally.counts.passed += 1,
-            // A skipped event wasn't meant for this task. It counts as `filtered`, but not as `withheld`,
-            // which is only for the events that the task itself has filtered out or rejected.
+            // The event wasn't meant for this task. So it doesn't count in `withheld`, which is for the
+            // events that the task itself has filtered out or rejected.
             Taken::Skipped => tally.counts.filtered += 1,
             Taken::Filtered => {
                 tally.counts.filtered += 1;
@@ -195,12 +196,12 @@ impl<T: Task> Supervisor<T> {
         Ok(Offer::Done)
     }
 
-    /// Counts an event that the task has rejected earlier, and that is read again in a retry or a replay. The
-    /// event stays rejected. A stateful task still gets the event, marked as a replay, because the task may
-    /// have changed its state when it first handled the event.
+    /// Counts an event that the task has rejected earlier, and that a retry or a replay reads again. The
+    /// event stays rejected.
     #[inline]
     fn offer_already_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<Offer, Failure> {
         if self.is_stateful() {
+            // The task may have changed its state before it rejected the event, so replay the event.
             let is_replay = true;
             match self.give_to_task(sequence, is_replay)? {
                 Taken::Passed | Taken::Filtered | Taken::Rejected(_) => self.batch.taken += 1,
@@ -293,8 +294,8 @@ impl<T: Task> Supervisor<T> {
         // Record which event to blame, in case the task fails now.
         self.batch.suspect = match self.batch.taken {
             0 => Suspect::Event(sequence),
-            // An earlier event of this batch might be the real cause. So use `Among`, which retries this
-            // event in a batch of its own. Unlike `Event`, `Among` uses up none of the event's attempts.
+            // An earlier event of this batch might be the real cause. With `Among`, this event is only
+            // retried in a batch of its own. `Event` would use up one of its attempts.
             _ => Suspect::Among(sequence..sequence + 1),
         };
         let decision = self.task.take(event, is_replay)?;
@@ -302,8 +303,8 @@ impl<T: Task> Supervisor<T> {
         Ok(decision)
     }
 
-    /// Stores that an event is rejected or dead-lettered. This doesn't add the event to `handled.counts`,
-    /// which happens only when the position moves past the event.
+    /// Stores that an event is rejected or dead-lettered. This leaves `handled.counts` alone: an event is
+    /// counted there only when the position moves past it.
     pub(super) fn store_refusal(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Failure> {
         // The consumer can refuse only its current event, so move it back to that event for a moment.
         let next = self.consumer.next;

@@ -82,8 +82,9 @@ impl<T: Task> Supervisor<T> {
         }
     }
 
-    /// Loads a snapshot's `state`, which includes the events below `replay_from`, into the task. Returns
-    /// `replay_from`, or `None` if the task is stateless and ignores the snapshot.
+    /// Loads a snapshot's `state` into the task. The state includes the events below `replay_from`.
+    ///
+    /// Returns `replay_from`, or `None` if the task is stateless and ignores the snapshot.
     fn restore_from_snapshot(
         &mut self,
         replay_from: Sequence,
@@ -97,8 +98,9 @@ impl<T: Task> Supervisor<T> {
             return Ok(None);
         }
         if replay_from > position {
-            // The snapshot is ahead of the position, as after a crash between saving the first snapshot and
-            // storing the position. Move the position up, and make `counts` add up to the new position.
+            // A crash can come after the first snapshot is saved, but before the position is stored. So move
+            // the position up to the snapshot. The `counts` of handled events must add up to the position,
+            // and `fit` adjusts them.
             self.set_position(Mark { position: replay_from, counts: counts.fit(replay_from) });
         }
         Ok(Some(replay_from))
@@ -136,8 +138,8 @@ impl<T: Task> Supervisor<T> {
 
     /// Returns the sequence of the first event that the task ever received.
     fn first_received(&self) -> Sequence {
-        // An event counts as `expired` if it is before the consumer's starting point, or if retention removed
-        // it unread. Sequences start at 0, so the event that follows N expired events has the sequence N.
+        // `expired` counts the events that the task never got: those before its starting point, and those
+        // that retention removed unread. If events 0 to 4 have expired, the count is 5, the next sequence.
         self.handled.counts.expired.cast_signed()
     }
 
@@ -218,11 +220,8 @@ impl<T: Task> Supervisor<T> {
         Ok(())
     }
 
-    /// Checks whether a task that seemed stateless has a state by now, and if so saves its first snapshot. A
-    /// task can seem stateless because `Task::save` may return `None` while the state is empty.
-    ///
-    /// Only this first snapshot is saved before the position is stored. If the position were stored first, a
-    /// crash in between would leave no snapshot at all, and the restarted task would seem stateless.
+    /// Saves the first snapshot of a task that seemed stateless, if the task has a state by now. A task seems
+    /// stateless while `Task::save` returns `None`, as it may for an empty state.
     #[inline]
     fn snapshot_if_newly_stateful(&mut self) -> Result<(), Failure> {
         let seemed_stateless = self.has_state == Some(false);
@@ -231,6 +230,8 @@ impl<T: Task> Supervisor<T> {
             // First make the task's side effects durable. A restart resumes after this snapshot, so it
             // wouldn't repeat a side effect that was lost.
             self.task.sync()?;
+            // Unlike later snapshots, this one is saved before the position. In the other order, a crash in
+            // between would leave no snapshot at all, and the restarted task would seem stateless.
             self.save_snapshot(next)?;
             self.has_state = Some(true);
             self.snapshots.restart_at(next);
@@ -246,8 +247,8 @@ impl<T: Task> Supervisor<T> {
         let next = self.consumer.next;
         let is_snapshot_outdated = next != self.snapshots.last_end;
         if self.is_stateful() && is_snapshot_outdated {
-            // The snapshot includes the events below `next`, so the stored position must have reached `next`.
-            // The exception is a task with unfinished events in `window`, which hold the position back.
+            // The snapshot will include the events below `next`, so the stored position must have reached
+            // `next`. It may be lower only while `window` has events that the task hasn't finished.
             let is_position_stored = next <= self.stored.position;
             assert!(
                 is_position_stored || !self.window.is_empty(),

@@ -71,12 +71,12 @@ impl<T: Task> Supervisor<T> {
             self.run();
             return Poll::Ready(());
         };
-        // To park is to return `Poll::Pending`, and so give up this thread until `waker` is woken.
+        // To *park* is to return `Poll::Pending`, which gives up this thread. A supervisor that has just been
+        // woken doesn't park again for `MIN_THREAD_TIME`.
         let mut keeps_thread_until = Instant::now();
         let was_parked = parking.wake_ups.is_some();
         if was_parked {
             parking.wake_ups = None;
-            // The supervisor has just been woken, so it keeps this thread for a moment before it parks again.
             keeps_thread_until += MIN_THREAD_TIME;
         }
         loop {
@@ -95,6 +95,7 @@ impl<T: Task> Supervisor<T> {
             if has_wait_ended {
                 continue;
             }
+            // The stream has become idle. Wait on this thread until parking is allowed, and then try to park.
             let parks_at = self.earliest_park_time(parking, &policy).max(keeps_thread_until);
             self.wait_on_thread(wait, parks_at);
             // `try_park` returns false if the wait has ended meanwhile, or if the stream is in use again.
@@ -131,16 +132,17 @@ impl<T: Task> Supervisor<T> {
         self.consumer.core.signal.wait_until(Some(ends_at), || self.is_interrupted(wait));
     }
 
-    /// Prepares the supervisor to give up its thread during `wait`: `waker` will be woken at the stream's
-    /// next change, or at `wait.deadline`. Returns false if the supervisor must keep its thread after all.
+    /// Prepares the supervisor to give up its thread for the rest of `wait`. Returns true if `waker` will be
+    /// woken at the stream's next change, or at `wait.deadline`. Returns false if the supervisor must keep
+    /// its thread.
     fn try_park(&mut self, wait: Wait, parking: &mut Parking, policy: &IdlePolicy, waker: &Waker) -> bool {
         let mut listener = self.consumer.core.signal.listen();
         // Check after registering the listener, so that a change that happened just before isn't missed.
         if self.is_interrupted(wait) || wait.has_expired() {
             return false;
         }
-        // Save the wait for the caller to resume, even if this returns false below. Otherwise the caller
-        // would run the next step at once, and so cut a backoff short.
+        // The wait isn't over. Save it, even if this returns false below, so that `run_until_idle` resumes
+        // it. Otherwise the next step would run at once, and cut a backoff short.
         parking.unfinished_wait = Some(wait.step);
         let is_stream_active_again = !self.consumer.core.is_idle();
         if is_stream_active_again {

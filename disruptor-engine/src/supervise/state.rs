@@ -49,10 +49,11 @@ impl Snapshots {
 
     /// Whether a snapshot is due, now that the consumer has read the events below `consumer_next`.
     pub(super) fn is_due(&self, consumer_next: Sequence) -> bool {
-        // `taken` counts the task's events since the last snapshot, except those that the task has skipped.
+        // `taken` counts the events that the task has handled since the last snapshot, and not those it
+        // skipped.
         let has_taken_enough = self.taken >= self.interval_events;
-        // A task that skips most events needs snapshots too, because retention keeps all events since the
-        // last snapshot. So a snapshot is also due after `MAX_SKIPPED_INTERVALS` intervals of any events.
+        // A task may skip most events, so that `taken` barely grows. But retention must keep all events since
+        // the last snapshot. So apply a second, larger limit, which counts skipped events too.
         let events_since_snapshot = consumer_next.abs_diff(self.last_end);
         // Divide, because `interval_events * MAX_SKIPPED_INTERVALS` could overflow.
         let has_moved_far = events_since_snapshot / MAX_SKIPPED_INTERVALS >= self.interval_events;

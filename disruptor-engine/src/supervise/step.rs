@@ -72,6 +72,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Whether the wait after a [`Step::Idle`] is over.
     pub(super) fn has_work(&self) -> bool {
+        // `window` has the events that the task is working on. The task reports each one that it finishes.
         let has_reports_to_apply = !self.window.is_empty() && self.task.has_reports();
         if has_reports_to_apply {
             return true;
@@ -134,8 +135,8 @@ impl<T: Task> Supervisor<T> {
         let now = Instant::now();
         self.checkpoint_if_due(now)?;
         match self.task.begin()? {
-            // Once the stream has ended, these two plans end the task at once. With `Plan::Batch`, the task
-            // first reads the remaining events.
+            // If the stream has ended, end the task at once. `Plan::Batch` is the exception: the task first
+            // reads the remaining events.
             Plan::Window(_) | Plan::Pause(_) if self.has_ended() => self.end(),
             Plan::Batch(max_events) => self.step_in_batch(max_events, now),
             Plan::Window(max_events) => {
@@ -299,8 +300,8 @@ impl<T: Task> Supervisor<T> {
         self.is_retrying = true;
         self.consumer.next = batch_begin;
         if matches!(failure.cause(), Failure::Rewind(_)) {
-            // The work since the position was last stored may be lost, so that work must be repeated. The
-            // restart will move `consumer.next` back too.
+            // The work since `self.stored` may be lost, so repeat it. The restart moves `consumer.next` back
+            // to that position too.
             self.set_position(self.stored);
             self.schedule_restart();
         }
@@ -331,12 +332,12 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Makes an event a dead letter after its last attempt, so that the task can go on without a backoff. If
-    /// that isn't possible, returns `retry` with a `reason` that says why. In a replay, the task also halts.
+    /// that isn't possible, returns `retry` with a `reason` that says why.
     fn try_dead_letter(&mut self, sequence: Sequence, retry: Reaction) -> Reaction {
         let is_replay = sequence < self.handled.position;
         if is_replay {
-            // The event can't become a dead letter, because it passed the first time and downstream consumers
-            // have already received it.
+            // The task handled this event successfully the first time, and downstream consumers have received
+            // it. So it can't become a dead letter, and the task must halt.
             return Reaction { reason: self.replay_error(sequence, &retry.reason), halts: true, ..retry };
         }
         if let Err(error) = self.store_refusal(sequence, Outcome::Dead(retry.reason.clone())) {

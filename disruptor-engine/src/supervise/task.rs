@@ -104,8 +104,10 @@ pub trait Task {
         false
     }
 
-    /// Empties the [window](Plan::Window) before the supervisor stops, and returns the last reports. The
-    /// first unfinished event and all later events are redelivered when the task resumes.
+    /// Empties the [window](Plan::Window) before the supervisor stops, and returns the last reports.
+    ///
+    /// Events may be left unfinished. The task later resumes at the first of them, and gets every event from
+    /// there on again.
     fn drain(&mut self) -> Vec<Report> {
         Vec::new()
     }

@@ -22,17 +22,16 @@ use crate::error::ConsumeError;
 use crate::registry::Outcome;
 
 impl<T: Task> Supervisor<T> {
-    /// Runs one step of a task that works on several events at a time, called its window. Passes new events
-    /// to the task until the window has `max_events`, and moves the position past the events that the task
-    /// reports as finished. Returns true if the next step should follow at once.
+    /// Runs one step of a task that works on several events at a time. Those events are its window, which
+    /// holds up to `max_events`. Returns true if the next step should follow at once.
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let window_before = self.events_in_window();
         self.progress.begin_batch(now);
-        // Poll the task twice. The first poll lets earlier events finish even if `fill_window` then fails to
-        // read an event. The second makes the task start its work on the new events.
+        // Let earlier events finish first, because `fill_window` may fail to read an event.
         let mut has_reports = self.poll_task()?;
         // `is_deferred` means that the task has declined to take the next event for now.
         let is_deferred = self.fill_window(max_events)?;
+        // Poll again, so that the task starts its work on the new events.
         has_reports |= self.poll_task()?;
         self.window.is_full = self.must_await_report(max_events, is_deferred);
         self.progress.end_batch();
@@ -73,7 +72,8 @@ impl<T: Task> Supervisor<T> {
         // One step reads at most `MAX_READ_EVENTS`, however large the window is.
         let read_end = window_end.min(self.consumer.next + MAX_READ_EVENTS);
         let is_deferred = self.add_slots_below(read_end)?;
-        // A later failure must not rewind the consumer to an event that is already in the window.
+        // A failure rewinds the consumer to the retry point. Move that point past the window, so that no
+        // event enters the window twice.
         self.set_retry_point(self.consumer.next);
         Ok(is_deferred)
     }
@@ -175,7 +175,7 @@ impl<T: Task> Supervisor<T> {
     /// Moves the position past the finished events at the front of the window, and counts their outcomes.
     fn advance_past_finished(&mut self) {
         let Mark { mut position, mut counts } = self.handled;
-        // The task's status shows how many events the task has withheld, that is, filtered out or rejected.
+        // `withheld` counts the events that were filtered out or rejected, for the task's status.
         let mut withheld = 0;
         while let Some(slot) = self.window.slots.front() {
             match slot {
@@ -208,7 +208,8 @@ impl<T: Task> Supervisor<T> {
             return Ok(());
         }
         self.window.reports.extend(self.task.drain());
-        // Empty the window even if a report can't be applied. Its event is then delivered again.
+        // Empty the window even if `apply_reports` fails. The event of an unapplied report is then delivered
+        // again.
         let applied = self.apply_reports();
         self.window = Window::default();
         self.consumer.next = self.handled.position;

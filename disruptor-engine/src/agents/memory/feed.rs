@@ -143,6 +143,8 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     fn handle_batch(&mut self, poller: &mut AgentPoller<M>) -> Result<Found, BoxError> {
         let shared = Arc::clone(&self.setup.shared);
         let has_dead_letter_to_report = self.setup.unreported_dead_letter.is_some();
+        // The fast path only calls the agent. It can't skip or reorder messages, take snapshots, or report a
+        // dead letter.
         let allows_fast_path = self.gets_all_in_order && !self.has_state && !has_dead_letter_to_report;
         let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
@@ -176,8 +178,9 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
         }
     }
 
-    /// Takes the agent's first snapshot, once it has state. `save` returns `None` for a stateless agent, but
-    /// may also do so while the state is still empty. So this runs after each batch.
+    /// Takes the agent's first snapshot, as soon as the agent has state.
+    ///
+    /// This runs after each batch, because `save` may return `None` for a state that is still empty.
     #[inline]
     fn save_first_snapshot(&mut self) {
         if !self.has_state {
@@ -191,7 +194,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     #[inline]
     fn end_batch(&mut self, control: Option<(Sequence, Control)>) -> Option<End> {
         self.setup.shared.progress.end_batch();
-        // Workers that share messages by load remember which messages they have claimed, in case of a retry.
+        // `route` may remember which messages this worker has claimed, so that it gets them again in a retry.
         // The messages of a finished batch are never retried.
         self.setup.route.forget_claims();
         match control {
@@ -260,10 +263,10 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     }
 
     /// Handles the urgent message at `sequence` ahead of its turn, while the agent is still at `position`.
-    /// Does nothing if another message turns out to have precedence, so that the caller chooses again.
     fn overtake(&mut self, message: &M, sequence: Sequence, position: Sequence) -> Result<(), BoxError> {
-        // Earlier messages may have been published since the caller chose this one, and are all visible now.
-        // An urgent one among them, or a control message for this agent, must come first.
+        // Since the caller chose `sequence`, more messages before it may have become visible. All of them are
+        // visible by now. If one is urgent, or is a control message for this agent, it must come first. Then
+        // return, so that the caller chooses again.
         let is_still_next = self.setup.next_urgent(position) == Some(sequence);
         if !is_still_next {
             return Ok(());
@@ -274,16 +277,18 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(())
     }
 
-    /// Handles a message in its normal turn, unless it is urgent and was already handled ahead of its turn.
+    /// Handles a message in its normal turn. Skips an urgent message that was handled ahead of its turn.
     ///
-    /// Returns `Break`, which ends the batch, after a control message for this agent. Also returns `Break` if
-    /// an urgent message is waiting, so that the next batch can begin with that message.
+    /// Returns `Break`, which ends the batch, in two cases:
+    /// - The message is a control message for this agent.
+    /// - An urgent message is waiting. The next batch then begins with the urgent message.
     #[inline(never)]
     fn handle_in_order(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         if let Some(overtaking) = &mut self.setup.overtaking {
             if overtaking.take_if_handled_early(sequence) {
                 return Ok(ControlFlow::Continue(()));
             }
+            // This resets the count of urgent messages in a row, which is limited.
             overtaking.note_backlog_turn();
         }
         let flow = self.handle_with_checks(message, sequence)?;
@@ -308,8 +313,9 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         if is_first_of_batch {
             self.began_nanos = self.tally.progress.begin_batch(Instant::now());
         }
-        // Latency samples and control messages need these checks, so the fast path ends at the next one.
-        // Publishers list them in `notes` before publishing them, so none in this batch can be missed.
+        // The fast path can't handle a control message, or a message whose latency is sampled. So it must end
+        // at the next such message. A publisher lists these messages in `notes` before it publishes them, so
+        // `notes` already has all that are in this batch.
         self.fast_path_end = self.setup.notes.next_sample_or_control(sequence + 1);
         match self.setup.notes.control(sequence) {
             None => self.handle_if_wanted(message, sequence)?,

@@ -38,8 +38,9 @@ pub(crate) fn run<M: MessageType>(
     progress.set_state(AgentState::Stopped);
 }
 
-/// Reports a failure of the agent. Then it either makes the failed message a dead letter, or waits until the
-/// next attempt is due. `handled_before` is how many messages the agent had handled when it was last created.
+/// Reports a failure of the agent, and then either dead-letters the failed message or waits for the retry.
+///
+/// `handled_before` is the value of `progress.handled()` from just before the failed agent was created.
 fn prepare_restart<M: MessageType>(
     setup: &mut Setup<M>,
     retry: &mut Retry,
@@ -48,7 +49,7 @@ fn prepare_restart<M: MessageType>(
 ) {
     let failed_message = setup.shared.progress.current_message();
     let failure = report_failure(setup, failed_message, reason);
-    // If the message is at fault, `gives_up` counts this attempt, and returns true if no attempt is left.
+    // `gives_up` returns true if the message is at fault, and has used up its attempts.
     if let Some(message) = failed_message
         && retry.gives_up(&failure, message)
     {
@@ -87,11 +88,13 @@ fn make_dead_letter<M: MessageType>(setup: &mut Setup<M>, message: Sequence, fai
     setup.unreported_dead_letter = Some((message, failure.reason().to_owned()));
 }
 
-/// Waits until the next attempt is due, or until the agent is told to stop. `handled_before` is the agent's
-/// count of handled messages when it was last created.
+/// Waits until the next attempt is due, or until the agent is told to stop.
+///
+/// `handled_before` is the value of `progress.handled()` from just before the failed agent was created.
 fn back_off<M: MessageType>(setup: &Setup<M>, retry: &mut Retry, failure: &Failure, handled_before: u64) {
     let shared = &setup.shared;
     let has_made_progress = shared.progress.handled() != handled_before;
+    // The agent worked for a while, so start again with the shortest delay.
     if has_made_progress {
         retry.reset();
     }

@@ -106,8 +106,8 @@ impl<M: MessageType> Ring<M> {
             return true;
         }
         let has_backlog = stage_status.is_some_and(|status| status.backlog != 0);
-        // The outbox has the messages that the agent couldn't publish yet because the ring was full. It is
-        // read after the backlog, because handling the last message can add to it.
+        // The outbox has the messages that the agent couldn't publish yet because the ring was full. Read it
+        // after the backlog, because the handler of the last message can still add to the outbox.
         !has_backlog && agent.outbox_len() == 0
     }
 }

@@ -136,7 +136,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         message: &mut Option<M>,
         root: &Root<'_>,
     ) -> Result<Receipt, PublishError> {
-        // `root` is either a sequence or a correlation id, and `notes` can store only a sequence.
+        // `notes` can store only a sequence. A `root` that is a correlation id isn't recorded.
         let Root::Sequence(root) = root else { return self.try_publish(message) };
         self.try_publish_noted(message, |notes, sequence| notes.add_root(sequence, *root))
     }
@@ -146,8 +146,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         self.try_publish_noted(message, Notes::add_urgent)
     }
 
-    /// Publishes without waiting, and calls `add_note` to record metadata about the message in `self.notes`.
-    /// The call comes before the message is published, so an agent that sees the message sees the metadata.
+    /// Like `try_publish`, but also calls `add_note` to record metadata about the message in `self.notes`.
     fn try_publish_noted(
         &mut self,
         message: &mut Option<M>,
@@ -159,6 +158,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         })?;
         let slot = claim.get_mut(0).expect("it has one");
         *slot = message.take().expect("it is published once");
+        // Add the metadata before publishing, so that an agent that sees the message also finds it.
         add_note(&self.notes, claim.sequences().start);
         Ok(Receipt::in_memory(claim.publish().start))
     }
@@ -173,10 +173,10 @@ impl<M: MessageType> MemoryPublisher<M> {
         Ok(Receipt::in_memory(claim.publish().start))
     }
 
-    /// Returns the current time for a latency sample, and decides after how many messages the next sample is
-    /// due. That number is doubled or halved, so that a busy stream is sampled about once per `SAMPLE_PAUSE`.
+    /// Returns the current time for a latency sample, and schedules the next sample.
     fn begin_sample(&mut self) -> Duration {
         let now = self.notes.started.elapsed();
+        // Aim for about one sample per `SAMPLE_PAUSE` in a busy stream.
         let is_too_soon = now.saturating_sub(self.last_sample_time) < SAMPLE_PAUSE;
         let adapted = if is_too_soon { self.messages_per_sample * 2 } else { self.messages_per_sample / 2 };
         self.messages_per_sample = adapted.clamp(1, MAX_MESSAGES_PER_SAMPLE);

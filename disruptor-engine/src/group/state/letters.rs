@@ -46,9 +46,9 @@ impl GroupState {
         if let Err(error) = written {
             let is_disk_failure = matches!(error, Error::Io { .. } | Error::Journal(_));
             if is_disk_failure {
-                // Turn the failed events into delayed ones, which need no dead letter for now. Otherwise
-                // every `refresh` of the group would fail here again. The group must keep working: if the
-                // disk is full, retention can free it only after workers have acknowledged events.
+                // If the events stayed in `failed`, every `refresh` of the group would fail here again. But
+                // the group must keep working, because retention can free a full disk only after workers have
+                // acknowledged events. So schedule the events for another attempt instead.
                 self.dispatcher.postpone_failed(self.now());
                 self.mark_unsaved();
             }
@@ -70,9 +70,9 @@ impl GroupState {
             let stored = batch.get(*sequence).expect("the batch has the event").to_vec();
             bytes += stored.len() + reason.len();
             let retry_of = self.dispatcher.state(*sequence).and_then(|state| state.retry_of);
-            // An event can fail a second time: in the retry of its dead letter, or in a *rerun*, when the
-            // group delivers old events again, as after a rewind. That failure needs a dead letter of its
-            // own, but equal letters are stored only once. So a prefix makes the reason differ.
+            // An event can fail again: when its dead letter is retried, or in a rerun, in which the group
+            // delivers old events again (as after a rewind). The new failure needs its own dead letter. But
+            // equal letters are stored only once, so add a prefix to the reason.
             let reason = match (retry_of, self.run) {
                 (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
                 (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),

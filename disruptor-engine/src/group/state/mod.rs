@@ -165,15 +165,15 @@ impl GroupState {
         }
     }
 
-    /// Moves the group to the event `to`. The unfinished events below `to` count as skipped. All earlier
-    /// leases become invalid, because each lease contains the id of a `Run`, and the group forgets the old
-    /// ids.
+    /// Moves the group to the event `to`. The unfinished events below `to` count as skipped, and all earlier
+    /// leases become invalid.
     pub(super) fn rewind(&mut self, to: Sequence) {
         // `dispatcher.rewind` doesn't see the events in `not_in_dispatcher`, so count those here.
         let skipped = self.not_in_dispatcher.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.dispatcher.counts.skipped += skipped as u64;
         self.dispatcher.rewind(to);
-        // The new run may deliver events for which the earlier run has made dead letters already.
+        // Each lease contains the id of a `Run`, so replacing the runs invalidates the leases. `is_rerun`
+        // says that the group may already have made dead letters for the events that it will deliver.
         let is_rerun = true;
         self.run = Run::new(is_rerun);
         self.sealed_runs = Vec::new();

@@ -93,24 +93,23 @@ impl GroupState {
             read_bytes: 0,
         };
         self.skipping_removed_events(|this| this.fill_round(&mut round))?;
-        // The unfinished events may now fill all the memory that is reserved for them. While the group has no
-        // room, new events don't wake the waiting workers. So reserve more now.
+        // The round may have used up the memory that is reserved for unfinished events. New events would then
+        // not wake the waiting workers. So try to reserve more.
         self.make_room();
         self.events.drop_batches_before(self.dispatcher.position());
         Ok(())
     }
 
-    /// Leases events until the round is full, or no more can be read. Each step leases an event that the
-    /// group has already read, if one is ready. Otherwise the step reads a new event, which a later step can
-    /// lease.
+    /// Leases events until the round is full, or no more can be read. Each iteration either leases an event
+    /// that the group has already read, or reads a new event for a later iteration to lease.
     fn fill_round(&mut self, round: &mut Round<'_>) -> Result<(), GroupError> {
-        // The event that the previous step has leased or read. The events with its key are leased first.
+        // The event that the previous iteration has leased or read. `next_to_offer` prefers the same key.
         let mut last = LastEvent::default();
         while round.may_offer_more() {
             if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
                 last = self.offer_event(round, sequence, last)?;
             } else if self.dispatcher.frontier >= round.read_limit {
-                // The group has caught up.
+                // `frontier` is the first unread event, so the group has caught up.
                 self.events.keep_new_events_in_memory();
                 break;
             } else if round.may_read_more() && self.make_room() {
@@ -131,8 +130,8 @@ impl GroupState {
         of_same_key.or_else(|| self.dispatcher.first_ready())
     }
 
-    /// Leases the event `sequence`, and adds it to `round.offers`. `last` describes the event that the round
-    /// has leased or read just before. Returns the same description of this event.
+    /// Leases the event `sequence`, and adds it to `round.offers`. `last` is the event that the round has
+    /// leased or read just before. The result is the `last` for the round's next step.
     #[inline]
     fn offer_event(
         &mut self,
@@ -143,9 +142,9 @@ impl GroupState {
         let batch = Arc::clone(self.events.batch(sequence)?);
         round.offered_bytes += self.bytes_of_offer(sequence, &batch, round.offers.last());
         let was_just_read = last.just_read == Some(sequence);
+        // A worker may get a new event without a key before the group has saved the delivery to disk.
         let is_new_without_key = if was_just_read {
-            // An event that was just read has no recorded delivery, and `last.key` is its key. So there is no
-            // need to ask the dispatcher.
+            // Skip the dispatcher's lookup: an event that was just read is new, and `last.key` is its key.
             last.key.is_none()
         } else {
             self.dispatcher.is_new_without_key(sequence)
@@ -167,7 +166,8 @@ impl GroupState {
         Ok(LastEvent { key: event.key, just_read: Some(sequence) })
     }
 
-    /// Returns how many bytes an offer of this event counts against the limit of its round.
+    /// Returns how many bytes an offer of the event `sequence` counts against the round's limit. `batch`
+    /// holds the event, and `previous` is the offer before this one.
     #[inline]
     fn bytes_of_offer(&self, sequence: Sequence, batch: &Arc<Batch>, previous: Option<&Offer>) -> usize {
         let is_held_by_previous = previous.is_some_and(|previous| Arc::ptr_eq(&previous.batch, batch));

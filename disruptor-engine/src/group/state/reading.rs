@@ -82,9 +82,8 @@ impl GroupState {
         Ok(())
     }
 
-    /// Reads the first unread event, whose sequence is `frontier`, and advances `frontier`. The event goes to
-    /// the dispatcher, or only counts as filtered if no worker should get it. `upstream` is the consumer that
-    /// the group follows, if any.
+    /// Reads the group's first unread event, and adds it to the dispatcher. An event that no worker should
+    /// get is only counted as filtered. `upstream` is the consumer that the group follows, if any.
     pub(super) fn read_next(&mut self, upstream: Option<&Named>) -> Result<NewEvent, GroupError> {
         let sequence = self.dispatcher.frontier;
         let batch = self.events.batch_of_new_event(sequence)?;

@@ -30,12 +30,12 @@ enum LeaseOrigin {
 }
 
 impl GroupState {
-    /// Finds the *run* that this lease is from. A run is a period in which the group hands out leases, and
-    /// each lease contains the id of its run.
+    /// Finds the *run* in which `lease` was handed out. A run is a period of the group's work, which a
+    /// restart or a failover ends.
     fn origin_of(&self, lease: u64) -> LeaseOrigin {
         let run = lease::run_of(lease);
-        // Look among the sealed (ended) runs first. `self.run` may be one of them, if it was loaded from the
-        // group's files.
+        // Check the sealed (ended) runs before `self.run`. If `self.run` was loaded from the group's files,
+        // it may be sealed too.
         match self.end_of_sealed_run(run) {
             Some(end) => LeaseOrigin::SealedRun { lease, end },
             None if run == self.run.id => LeaseOrigin::CurrentRun,
@@ -43,7 +43,8 @@ impl GroupState {
         }
     }
 
-    /// Applies a worker's report about these events. Returns the events for which the report was ignored.
+    /// Applies a worker's report, such as an ack, to the events at `sequences`. Returns the events for which
+    /// the report was ignored.
     pub(in crate::group) fn report(
         &mut self,
         sequences: &[Sequence],
@@ -61,8 +62,8 @@ impl GroupState {
         for &sequence in sequences {
             let is_applied = match origin {
                 LeaseOrigin::CurrentRun => self.dispatcher.report(sequence, lease, report),
-                // The lease is from an earlier period, such as before a restart. It counts only below `end`,
-                // because the stream may have lost the later events, and given their sequences to new ones.
+                // The lease was handed out before a restart or a failover. The stream may have lost the
+                // events from `end` on, and reused their sequences. So the lease counts only below `end`.
                 LeaseOrigin::SealedRun { lease, end } if sequence < end => {
                     self.restore_delivery(sequence, lease)?;
                     self.dispatcher.report(sequence, Some(lease), report)
@@ -81,36 +82,37 @@ impl GroupState {
         Ok(ignored)
     }
 
-    /// Records again that a worker has got this event under `lease`, if a crash has made the group forget
-    /// that delivery. The dispatcher would otherwise ignore the worker's report.
+    /// Records that a worker holds this event under `lease`, in case a crash has made the group forget the
+    /// delivery. Without that record, the dispatcher would ignore the worker's report.
     fn restore_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
-        // Some lease numbers encode the range of events that they cover. Only such a *range lease* proves
-        // that the worker got the event.
+        // Require proof that the worker got the event: `lease` must be a *range lease*, whose number encodes
+        // the delivered events.
         let is_proven = self.may_have_unsaved_delivery(sequence) && lease::covers(lease, sequence);
         if !is_proven {
             return Ok(());
         }
         // The group may also have forgotten that it has read the event.
         self.skipping_removed_events(|this| this.read_through(sequence))?;
-        // Restore only a first delivery of an event without a key, because only those get range leases. If
-        // the group has a record of a delivery, that record stays.
+        // A range lease applies only to the first delivery of an event without a key. If the group still
+        // remembers a delivery of this event, leave that record as it is.
         if self.dispatcher.is_new_without_key(sequence) {
             self.dispatcher.lease(sequence, lease, self.time_after(self.options.ack_wait));
         }
         Ok(())
     }
 
-    /// Whether a pull may have delivered this event without first saving the delivery. `frontier` is the
-    /// group's first unread event.
+    /// Whether a pull may have delivered this event without first saving the delivery.
     fn may_have_unsaved_delivery(&self, sequence: Sequence) -> bool {
         let is_committed = sequence < self.core.signal.committed();
+        // `frontier` is the group's first unread event. A pull that goes far beyond it always saves first.
         let is_near_frontier = sequence < self.dispatcher.frontier + MAX_UNSAVED_EVENTS;
+        // A group that follows an upstream consumer always saves first, too.
         let follows_upstream = self.options.after.is_some();
         is_committed && is_near_frontier && !follows_upstream
     }
 
-    /// Reads the unread events up to and including `last` into the dispatcher, which advances the frontier.
-    /// The group must have no upstream consumer.
+    /// Reads events into the dispatcher, up to and including `last`. The group must have no upstream
+    /// consumer.
     fn read_through(&mut self, last: Sequence) -> Result<(), GroupError> {
         let no_upstream = None;
         while self.dispatcher.frontier <= last {

@@ -37,9 +37,8 @@ impl GroupState {
         let sequence = letter.event.sequence;
         let is_unfinished = self.dispatcher.state(sequence).is_some();
         if is_unfinished {
-            // This happens, for example, if a crash came between the dead letter and the group's next save.
-            // The event will be delivered anyway. Only mark it as a retry, so that another failure gets a new
-            // dead letter.
+            // A crash can come between the dead letter and the group's next save, for example. The event is
+            // then delivered anyway. Only mark it as a retry, so that another failure gets a new dead letter.
             self.dispatcher.mark_retry(sequence, letter.number as u32);
             self.mark_unsaved();
             Ok(())
@@ -61,17 +60,16 @@ impl GroupState {
         Ok(current != letter.event)
     }
 
-    /// Accepts or refuses the retry of an event that the group has yet to read, and so will deliver anyway.
-    /// Nothing changes in either case.
+    /// Answers a request to retry an event that the group has yet to read. The group will deliver that event
+    /// anyway, so this changes nothing.
     fn retry_unread(&self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
         if self.run.is_rerun {
             // The group is reading old events again, as after a rewind. Any event that fails in such a rerun
             // gets a new dead letter, so the coming delivery serves as the retry.
             return Ok(());
         }
-        // If the event failed again, its new dead letter could equal `letter`, and equal letters are stored
-        // only once. `mark_retry` would make the letters differ, but it can't mark an unread event. So
-        // refuse.
+        // Refuse, because a second failure could go unrecorded: its dead letter could equal `letter`, and
+        // equal letters are stored only once. `mark_retry` prevents that, but can't mark an unread event.
         refuse_retry(letter, "has an event that the group will deliver again anyway: let a worker pull it")
     }
 

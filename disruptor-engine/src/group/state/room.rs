@@ -36,10 +36,10 @@ impl GroupState {
         self.dispatcher.shrink();
         self.not_in_dispatcher.shrink_to_fit();
         let open = self.dispatcher.open_events();
-        // The group may have `budgeted_events` unfinished events before it must reserve more memory. The
-        // `+ 1` lets it read at least one more event, even if no memory is left.
+        // Up to `budgeted_events` events may be open (unfinished) before the group must reserve more memory.
+        // Keep that limit above `open`, so that the group can read another event even if no memory is left.
         self.budgeted_events = (open + 1).next_multiple_of(RESERVATION_STEP_EVENTS);
-        // Keep memory reserved only for the events that are unfinished now.
+        // Keep memory reserved only for the events that are open now.
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
 }

@@ -12,9 +12,10 @@ use crate::group::lease;
 use crate::group::stored::{self, Run};
 
 impl GroupState {
-    /// Seals `self.run` if it was loaded from the group's files. A run is a period in which the group hands
-    /// out leases. After sealing, no lease of this run or of an earlier run counts for the events from `end`
-    /// on.
+    /// Records that `self.run`, a period of handing out leases, has ended. Its leases, and those of earlier
+    /// runs, then count only for the events below `end`.
+    ///
+    /// Does nothing unless the run is inherited, that is, loaded from the group's files.
     pub(in crate::group) fn seal_inherited_run(&mut self, end: Sequence) {
         if !self.is_run_inherited {
             return;
@@ -27,40 +28,37 @@ impl GroupState {
         self.mark_unsaved();
     }
 
-    /// Looks up a sealed run, a past period in which the group handed out leases. Returns the sequence below
-    /// which its leases still count, or `None` if no sealed run has this id.
+    /// Returns the sequence below which the leases of the run `id` still count. Returns `None` if that run
+    /// isn't among the ended ones, the `sealed_runs`.
     pub(super) fn end_of_sealed_run(&self, id: u64) -> Option<Sequence> {
         self.sealed_runs.iter().find(|run| run.id == id).map(|run| run.end)
     }
 
-    /// Seals `self.run`, the period of the leases so far, if it was loaded from the group's files. Sealing
-    /// can limit the events for which those leases count, but this adds no limit, and keeps an existing one.
-    ///
-    /// A group's run is normally sealed earlier, when its stream begins to lead. The exception is a group
-    /// that a [`Mirror`](crate::replica::Mirror) has copied here. Such a group has the same events on all
-    /// machines, so its leases need no limit.
+    /// Records that `self.run` has ended, if it was loaded from the group's files. Its leases keep counting
+    /// for the same events as before.
     pub(super) fn ensure_inherited_run_is_sealed(&mut self) {
+        // Normally the run was already sealed, with a limit, when the stream began to lead. This call then
+        // changes nothing. The exception is a group that a `Mirror` has copied here. Its events are the same
+        // on all machines, so its leases need no limit.
         let no_limit = Sequence::MAX;
         self.seal_inherited_run(no_limit);
     }
 
-    /// Returns the lease for a new pull. It consists of a counter and the id of the current *run*, a period
-    /// in which the group hands out leases.
+    /// Returns the lease number for a new pull. It consists of the current run's id and a counter.
     pub(in crate::group) fn new_lease(&mut self) -> u64 {
         if self.is_run_inherited {
-            // The run was loaded from the group's files, which don't list all of its leases. Continuing that
-            // run could repeat a lease, so begin a new one.
+            // `self.run` was loaded from the group's files, which don't list every lease that it has issued.
+            // Counting on under the same id could repeat a lease number, so begin a run with a new id.
             self.begin_own_run();
         }
         self.last_lease += 1;
         lease::counted(self.run.id, self.last_lease)
     }
 
-    /// Ends the run (the period of leases) that was loaded from the group's files, and begins a new one.
+    /// Replaces `self.run`, which was loaded from the group's files, with a run that has an unused id.
     fn begin_own_run(&mut self) {
         self.ensure_inherited_run_is_sealed();
-        // Draw random ids until one differs from those of all sealed runs. `self.run` was just sealed, so the
-        // loop runs at least once.
+        // The call above has put the old id into `sealed_runs`. Draw random ids until one isn't in that list.
         while self.end_of_sealed_run(self.run.id).is_some() {
             self.run = Run::new(self.run.is_rerun);
         }

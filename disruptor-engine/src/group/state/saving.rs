@@ -16,12 +16,11 @@ use crate::group::stored::{self, Head};
 const MAX_SMALL_STATE_BYTES: usize = 4_000;
 
 impl GroupState {
-    /// Encodes the state for a save. If possible, this encodes only the changes since the *base*, the state
-    /// that was last saved whole. Otherwise it encodes the whole state.
+    /// Encodes the state for a save: either whole, or only its changes since the last whole save.
     ///
     /// If the caller fails to write the result, it must clear
-    /// [`Dispatcher::changes`](super::Dispatcher::changes), which makes the next save whole. Without that,
-    /// later changes could refer to a base that isn't on disk.
+    /// [`Dispatcher::changes`](super::Dispatcher::changes), which makes the next save whole. Otherwise later
+    /// changes could refer to a whole save that isn't on disk.
     pub(in crate::group) fn encode(&mut self) -> Save {
         // Record that a save of this version has begun.
         self.encoded_version = self.version;
@@ -29,14 +28,15 @@ impl GroupState {
         let dispatcher_now = self.now();
         let system_now = SystemTime::now();
         let head = self.head();
-        // Each save of changes uses up some of `change_bytes_left`, which starts at the size of the base.
-        // Once the changes no longer fit, the state is saved whole again.
+        // Since the last whole save, all saves of changes together may be as large as that save. Beyond that,
+        // save the whole state again.
         if let Some(changes) = self.encode_changes(&head, dispatcher_now, system_now)
             && changes.len() <= self.change_bytes_left
         {
             self.change_bytes_left -= changes.len();
             return Save::Changes(changes);
         }
+        // `not_in_dispatcher` has the unfinished events that were loaded from a save, and not yet read again.
         let remaining_oldest_first = self.not_in_dispatcher.iter().rev().copied();
         let open = self.dispatcher.states().chain(remaining_oldest_first);
         let whole = stored::encode(&head, open, dispatcher_now, system_now);
@@ -54,13 +54,13 @@ impl GroupState {
         }
     }
 
-    /// Forgets the tracked changes, because the encoded `whole` state includes them. If `whole` is large, it
-    /// becomes the *base*: later saves may write only the changes since `whole`. Otherwise changes aren't
-    /// tracked, so the next save is whole too.
+    /// Forgets the tracked changes, because the encoded `whole` state includes them. If possible, begins to
+    /// track the changes since `whole`, so that later saves can write only those.
     fn reset_changes(&mut self, whole: &[u8]) {
         self.dispatcher.changes = None;
         // The dispatcher tracks the changes, and would miss any change to an event in `not_in_dispatcher`.
         let dispatcher_has_all_events = self.not_in_dispatcher.is_empty();
+        // A small state is as cheap to save whole as its changes would be.
         if whole.len() > MAX_SMALL_STATE_BYTES && dispatcher_has_all_events {
             self.base_hash = stored::hash(whole);
             self.change_bytes_left = whole.len();
@@ -73,8 +73,8 @@ impl GroupState {
     fn encode_changes(&self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
         // `changes` is `None` if there is no base to refer to.
         let changes = self.dispatcher.changes.as_ref()?;
-        // The group may have finished all events that it had read when the base was saved. The base then only
-        // holds back retention, so a whole save should replace it.
+        // `base_frontier` is how far the group had read when it saved the base. Once all earlier events are
+        // finished, the base only holds back retention. So replace it with a whole save.
         let is_base_finished = self.dispatcher.position() >= changes.base_frontier;
         // `saves_whole_groups` is set while a replica runs an earlier release, which ignores saved changes.
         if is_base_finished || self.core.notes.saves_whole_groups() {

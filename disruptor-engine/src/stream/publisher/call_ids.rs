@@ -112,12 +112,12 @@ impl<'a> CallIds<'a> {
 
 impl StreamCore {
     /// Returns the sequence from which the age of ids is measured, usually the stream's next sequence. An id
-    /// may be evicted once its event is `id_window` or more sequences before the result.
+    /// may be evicted once its age is `id_window` or more.
     pub(super) fn end_of_id_window(&self) -> Sequence {
         let first_retained = self.tail().first_sequence().unwrap_or(0);
         let last_removed = first_retained - 1;
-        // If retention has removed an event, its id may be evicted too, however recent it is. A restart would
-        // forget that id anyway, unless the option `keep_ids` saves it.
+        // The id of a removed event may be evicted too, however recent it is: a restart would forget that id
+        // anyway, unless `keep_ids` saves it. So go far enough that `last_removed` has the age `id_window`.
         let removed_ids_expire_at = last_removed + self.options.id_window;
         self.next_sequence().max(removed_ids_expire_at)
     }

@@ -51,12 +51,12 @@ impl<'a> Encoder<'a> {
                 if !is_new {
                     continue;
                 }
-                // A few values of `version` are reserved as *marks*, which say that the id is an idempotency
-                // key. This id is a plain one, so drop the version if it happens to be a mark.
+                // Some values of `message.version` are reserved to mark the id as an idempotency key. This id
+                // is an ordinary one, so clear the version if it happens to have such a value.
                 message = message.without_mark();
             }
-            // A timer is a message that is published when it is due. It grows when it fires, and must then
-            // still fit into a segment, so its limit may be lower.
+            // A message with a due time is a timer. Its event grows when the timer fires, and must then still
+            // fit into a journal segment. So its size limit may be lower.
             let is_timer = message.due.is_some();
             let limit = if is_timer { max_bytes.min(ids.core.max_timer_bytes()) } else { max_bytes };
             ends.push(append(&message, now, limit, stored)?);
@@ -64,11 +64,8 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
-    /// Encodes the messages of a call with an idempotency key. `event_count` is the number of messages.
-    ///
-    /// This replaces each message's id and version. The id is made of the key and the event's index, as in
-    /// `KEY`, `KEY/1`, `KEY/2`. The version holds a `Mark`: a few bits that say, for example, whether another
-    /// event follows.
+    /// Encodes the messages of a publish call that has an idempotency key, replacing their ids and versions.
+    /// `event_count` is the number of messages.
     #[inline]
     pub(super) fn encode_with_key<'m>(
         self,
@@ -80,7 +77,9 @@ impl<'a> Encoder<'a> {
         let mut buffer = String::new();
         for (index, message) in messages.enumerate() {
             let event_key = key.of_event(index, event_count);
+            // The ids are `KEY`, `KEY/1`, `KEY/2`, and so on.
             let id = Some(event_key.id(&mut buffer));
+            // The version holds a few flags, such as whether another event of the call follows.
             let version = Some(event_key.mark().to_version());
             ends.push(append(&Message { id, version, ..message }, now, max_bytes, stored)?);
         }

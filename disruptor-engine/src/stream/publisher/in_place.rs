@@ -39,9 +39,10 @@ impl StreamCore {
         Ok(appender.finish(events, no_linger))
     }
 
-    /// Encodes the messages into the batch, where they begin at the sequence `first`. Returns the reservation
-    /// of their memory, if they need one. `max_bytes` limits the size of one event. After an error, the
-    /// caller must remove the new events from the batch.
+    /// Appends the encoded messages to `batch`. Returns the reservation of their memory, if they need one.
+    ///
+    /// `first` is the first message's sequence, and `max_bytes` limits the size of one event. After an error,
+    /// the caller must remove the new events from the batch.
     #[inline]
     fn fill_in_place<'a>(
         &self,
@@ -55,7 +56,7 @@ impl StreamCore {
         // The queue is locked, so fail instead of waiting for memory.
         let waits = false;
         let reservation = self.reserve_memory(queue, new_events, waits).map_err(|_| PublishError::Full)?;
-        // Conditional appends must see these keys before the events are committed.
+        // Record the events' keys, because a conditional append must also check uncommitted events.
         self.in_flight.record_keys(new_events, queue.epoch, first, &self.signal);
         Ok(reservation)
     }

@@ -107,9 +107,9 @@ impl Publisher {
     /// Keeps retention from removing the events that are published from now on, for `time` or an hour at
     /// most. This protects only the last [`Options::id_window`](crate::Options::id_window) events.
     ///
-    /// A stream rebuilds its ids from its events when it opens, so it can't recognize the duplicate of a
-    /// removed event, unless it has [saved the id](crate::Options::keep_ids). Call this before you publish
-    /// events that you would publish again after a crash.
+    /// Call this before you publish events that you would publish again after a crash. A restarted stream
+    /// recognizes a duplicate only if it still has the original event, or has [saved its
+    /// id](crate::Options::keep_ids).
     pub fn hold_retention(&self, time: Duration) {
         self.core.hold_retention(time.min(MAX_HOLD));
     }
@@ -118,8 +118,8 @@ impl Publisher {
     /// with later events.
     ///
     /// They are synced at once if anyone waits for a receipt, follows the stream, or calls
-    /// [`flush`](crate::Stream::flush). They are also synced once they fill half of the queue's memory, which
-    /// is 200 bytes for each slot of the [`ring`](crate::Options::ring).
+    /// [`flush`](crate::Stream::flush). They are also synced once they fill half of the queue's memory. The
+    /// queue has 200 bytes for each slot of the [`ring`](crate::Options::ring).
     #[must_use]
     pub fn linger(mut self, linger: Duration) -> Self {
         self.inlet.linger = linger.min(MAX_LINGER);
@@ -236,8 +236,10 @@ impl Publisher {
         self.end_call(result)
     }
 
-    /// Like [`try_publish_batch`](Self::try_publish_batch), or with a `key` like
-    /// [`try_publish_once`](Self::try_publish_once), but publishes nothing if the `previous` event was lost.
+    /// Publishes events only if the `previous` event wasn't lost. Never waits.
+    ///
+    /// With a `key`, this works like [`try_publish_once`](Self::try_publish_once). Without one, it works like
+    /// [`try_publish_batch`](Self::try_publish_batch).
     ///
     /// # Errors
     /// Also returns [`PublishError::Unavailable`] if the previous event was lost.
@@ -268,12 +270,15 @@ impl Publisher {
         Ok(Receipt::new(&self.core, queue.epoch, last, new_events))
     }
 
-    /// The cheapest way to publish: it encodes the messages straight into the queue. Each event's time is
-    /// set only when the event goes to the disk. The iterator runs under the queue's lock, so it must be
-    /// quick and not panic. There must be at least one message, and none may have an id or a time.
+    /// Publishes by encoding the messages straight into the queue, which is the cheapest way. Returns the
+    /// sequence of the first event.
     ///
-    /// It works like [`try_publish_after`](Self::try_publish_after), but updates `receipt` instead of
-    /// returning a new one. Returns the sequence of the first event.
+    /// This works like [`try_publish_after`](Self::try_publish_after), with these differences:
+    ///
+    /// - It updates `receipt` instead of returning a new one.
+    /// - There must be at least one message, and none may have an id or a time. Each event gets its time only
+    ///   when it goes to the disk.
+    /// - The iterator runs under the queue's lock, so it must be quick and not panic.
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
@@ -291,7 +296,8 @@ impl Publisher {
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let waits = false;
-        // The closure fails only if the queue is full or closed. Other errors come back in `append_result`.
+        // `try_append` fails if the queue is full or closed, which `with_queue` deals with. Any error of
+        // `append_in_place` passes through as `append_result`.
         let (epoch, append_result) = inlet.with_queue(core, waits, previous, |queue: &Queue| {
             let appender = queue.try_append(events)?;
             Ok(core.append_in_place(queue, appender, messages.clone(), max_event_bytes))
@@ -346,7 +352,8 @@ impl Publisher {
     /// queue, or for uncommitted events on which the condition depends. This still blocks to read the index.
     ///
     /// An idempotency `key` works as in [`try_publish_once`](Self::try_publish_once). If an earlier attempt
-    /// has stored only some of the events, the condition expects the last of those events instead.
+    /// has stored only some of the events, those events don't break the condition: the last of them replaces
+    /// the condition's expected last event.
     ///
     /// # Errors
     /// Fails like [`publish_if`](Self::publish_if) and [`try_publish_once`](Self::try_publish_once).
@@ -380,9 +387,9 @@ impl Publisher {
     /// Checks whether [`try_publish_once`](Self::try_publish_once) would accept the key, without publishing
     /// anything.
     ///
-    /// The check has one side effect. An earlier attempt may have stored all of `messages` without knowing
-    /// whether the request has more events. If `key` says whether it has, the stream remembers that answer
-    /// until the stream is closed.
+    /// The check has one side effect, if an earlier attempt has stored all of `messages`. That attempt may
+    /// have left open whether more events follow. If `key` settles this, the stream remembers the answer
+    /// until it is closed.
     ///
     /// # Errors
     /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].

@@ -22,9 +22,11 @@ use crate::stream::{Receipt, StreamCore};
 use crate::{Message, PublishError};
 
 impl Publisher {
-    /// Publishes the messages that no earlier attempt with this idempotency key has stored. It never waits
-    /// for room. With a `check`, it publishes only if that condition holds. Without one, it publishes nothing
-    /// if the `previous` event was lost.
+    /// Publishes the messages that no earlier attempt with this idempotency key has stored. Never waits for
+    /// room.
+    ///
+    /// - With a `check`, publishes only if that condition holds.
+    /// - Without a `check`, publishes nothing if the `previous` event was lost.
     pub(super) fn send_once<'a>(
         &mut self,
         key: IdempotencyKey<'_>,
@@ -47,8 +49,7 @@ impl Publisher {
         let new_key = key_after(key, duplicates);
         let new_digests = &digests[duplicates..];
         if !new_digests.is_empty() {
-            // Reserve memory for the new events' ids. If the budget has no room, this evicts expired ids, and
-            // fails if that frees nothing. The closure tells it which ids have expired.
+            // Reserve memory for the new events' ids.
             ids.make_room(|| core.end_of_id_window())?;
         }
         encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
@@ -61,7 +62,7 @@ impl Publisher {
         }
         let waits = false;
         let Sent { epoch, first } = match check {
-            // If an earlier attempt has stored some of the events, the condition expects the last of those.
+            // Events from an earlier attempt would break the condition, so make it expect the last of them.
             Some(check) => check.resuming_after(last_duplicate).send(stored, ends)?,
             None => inlet.send(core, stored, ends, waits, previous)?,
         };
@@ -73,8 +74,9 @@ impl Publisher {
     }
 
     /// Publishes the messages, apart from those whose id is known. If `waits` is true, this waits for room.
-    /// With a `check`, it publishes only if that condition holds. Without one, it publishes nothing if the
-    /// `previous` event was lost.
+    ///
+    /// - With a `check`, publishes only if that condition holds.
+    /// - Without a `check`, publishes nothing if the `previous` event was lost.
     pub(super) fn send_all<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
@@ -140,8 +142,8 @@ fn send_in_parts(
             inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
         let part_events = part.ends.len();
         // Record this part's ids now, because the part can be stored even if a later part fails. If the
-        // journal loses this part, its recovery removes these ids again. The recovery can't come too early,
-        // because it needs the lock that `ids` holds.
+        // journal loses this part, its recovery removes the ids again. `ids` holds the lock that the recovery
+        // needs, so the removal always comes after this line.
         ids.add_part(sent_events..sent_events + part_events, first);
         sent_events += part_events;
         let last = first + part_events as Sequence - 1;

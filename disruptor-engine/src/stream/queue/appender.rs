@@ -56,8 +56,8 @@ impl<'a> Appender<'a> {
         waiting.batches.last_mut().expect("it was just added")
     }
 
-    /// Records that the `events` new events have no time yet. Whoever takes them from the queue sets their
-    /// time. Call this before `finish`, which advances `next` past them.
+    /// Records that the new events have no timestamp yet. `events` is their number. Whoever takes them from
+    /// the queue sets their timestamps. Call this before `finish`, which advances `next` past them.
     #[inline]
     pub(crate) fn leave_unstamped(&mut self, events: usize) {
         let Inner { waiting, next, .. } = &mut *self.inner;
@@ -68,9 +68,9 @@ impl<'a> Appender<'a> {
         }
     }
 
-    /// Publishes the `events` events that the caller has added to the batch, unlocks the queue, and returns
-    /// the sequence of the first. Their sync may wait for up to `linger`, so that further events share it.
-    /// Zero means no linger.
+    /// Publishes the events that the caller has added to the batch, unlocks the queue, and returns the
+    /// sequence of the first. `events` is their number. Their sync may wait for up to `linger`, so that
+    /// further events share that sync.
     #[inline]
     pub(crate) fn finish(self, events: usize, linger: Duration) -> Sequence {
         let Self { queue, mut inner, reservation } = self;
@@ -86,8 +86,8 @@ impl<'a> Appender<'a> {
     }
 }
 
-/// Starts the sync of the waiting events, or lets it wait for further events, and unlocks the queue. The
-/// first of these events was appended at `since`.
+/// Starts or delays the sync of the queue's waiting events, and unlocks the queue. `linger` is the delay that
+/// the publisher allows. It counts from `since`, when the oldest waiting event was appended.
 #[inline]
 fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant, linger: Duration) {
     // A second batch means that the first is full, or that a large buffer was added.
@@ -97,7 +97,7 @@ fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant
         queue.request_sync(inner);
         return;
     }
-    // With a linger, the sync waits for a deadline, which later events don't move.
+    // The publisher allows a delay. Set a deadline for the sync, unless earlier events have set one.
     if inner.is_lingering {
         if inner.lingers_until.is_none() {
             inner.lingers_until = since.checked_add(linger);
@@ -106,7 +106,7 @@ fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant
         }
         return;
     }
-    // The publishing thread may have asked to delay the sync until it drops a guard, the `Cork`.
+    // Inside `corked`, the sync waits until the publisher drops the `Cork` that `corked` returns.
     let is_delayed = cork::try_delay_sync(queue, &mut inner.has_cork);
     if !is_delayed {
         queue.request_sync(inner);

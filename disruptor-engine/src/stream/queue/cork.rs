@@ -31,11 +31,11 @@ impl std::fmt::Debug for Cork {
     }
 }
 
-/// Runs `publish`, and may delay the sync of its events until a `Cork` is dropped, so that more events can
-/// share that sync.
+/// Runs `publish`, and may delay the sync of its events, so that more events can share that sync. `publish`
+/// must not wait for its events to be committed.
 ///
-/// Returns the result of `publish`, and the cork. The cork is `None` if an earlier caller holds the queue's
-/// cork, or if no sync was delayed. `publish` must not wait for its events to be committed.
+/// Returns the result of `publish`, and a `Cork` that starts the sync when it is dropped. The cork is `None`
+/// if no sync was delayed, or if an earlier caller already holds the cork for the same queue.
 pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     /// Resets the thread's flag and cork, even if `publish` panics.
     struct Scope;
@@ -57,8 +57,8 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     (result, cork)
 }
 
-/// Inside [`corked`], tries to delay the queue's sync until a `Cork` is dropped. A new cork is left in the
-/// thread-local `CORK`, for `corked` to return. If this returns false, the caller must start the sync.
+/// Tries to delay the queue's sync until a `Cork` is dropped, which works only inside [`corked`]. If this
+/// returns false, the caller must start the sync.
 #[inline]
 pub(super) fn try_delay_sync(queue: &Queue, queue_has_cork: &mut bool) -> bool {
     if !IS_CORKED.get() {
@@ -68,8 +68,7 @@ pub(super) fn try_delay_sync(queue: &Queue, queue_has_cork: &mut bool) -> bool {
     if *queue_has_cork {
         return true;
     }
-    // `corked` can return only one cork. If this thread has already made one, such as for another queue, this
-    // sync can't be delayed.
+    // `CORK` holds the one cork that `corked` will return. Another queue may have filled it already.
     if CORK.with_borrow(Option::is_some) {
         return false;
     }

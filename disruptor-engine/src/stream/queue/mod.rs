@@ -244,9 +244,10 @@ impl Queue {
         (self.capacity as usize).saturating_mul(SLOT_BYTES)
     }
 
-    /// Whether the queue has the memory for `events` more events, if each needs `SLOT_BYTES`. Always false
-    /// unless the events *linger*, which means that their sync may wait. Only then may the queue hold more
-    /// events than its `capacity`.
+    /// Whether the queue may take `events` more events beyond its `capacity`.
+    ///
+    /// It may only while publishers let their events *linger*, that is, delay the sync. The limit is then the
+    /// queue's memory, and each new event counts as `SLOT_BYTES`.
     fn fits_while_lingering(&self, inner: &Inner, events: usize) -> bool {
         let used_bytes = inner.taken_bytes + inner.waiting.bytes();
         let free_bytes = self.capacity_bytes().saturating_sub(used_bytes);
@@ -259,8 +260,8 @@ impl Queue {
         let unsynced_events = inner.next - inner.first_unsynced;
         let fills_half_of_slots = 2 * unsynced_events >= self.capacity;
         if inner.is_lingering {
-            // While events linger (their sync may wait), the queue takes more events than it has slots, until
-            // its memory is full. So it counts as half full only if half of that memory is used too.
+            // While publishers delay the sync, the queue's limit is its memory, and not its slots. So half of
+            // that memory must be used too.
             fills_half_of_slots && 2 * inner.waiting.bytes() >= self.capacity_bytes()
         } else {
             fills_half_of_slots
@@ -281,9 +282,10 @@ impl Queue {
         self.request_sync(inner);
     }
 
-    /// Closes the queue if its next sequence is still `next`, so that no event has arrived since the stream
-    /// decided to go idle. Returns whether the queue was closed. Unlike `close`, this wakes nobody, because
-    /// the journal's thread itself calls it.
+    /// Closes the queue for a stream that goes idle. Returns false, and leaves the queue open, if new events
+    /// have moved its next sequence past `next`.
+    ///
+    /// Unlike `close`, this doesn't wake the journal's thread, because that thread is the caller.
     pub(super) fn close_at(&self, next: Sequence) -> bool {
         let mut inner = lock(&self.inner);
         if inner.next != next {
@@ -303,8 +305,8 @@ impl Queue {
         drop(lost);
     }
 
-    /// Makes the waiting events urgent, and wakes the journal's thread, so that it takes them or notices that
-    /// the queue is closed. Does nothing if the queue is open and empty.
+    /// Tells the journal's thread to take the waiting events now, or to notice that the queue is closed. Does
+    /// nothing if the queue is open and empty.
     #[inline]
     fn request_sync(&self, inner: MutexGuard<'_, Inner>) {
         if inner.waiting.has_events() || !inner.is_open {
@@ -315,7 +317,7 @@ impl Queue {
     }
 
     /// Wakes whoever waits to take the batches: the journal's thread if it is parked, or else `taker`, the
-    /// task of a write-ahead log. This alone doesn't ask them to take the batches now.
+    /// task of a write-ahead log. This doesn't set `is_urgent`, so the batches may keep waiting.
     #[inline]
     fn wake_taker(&self, mut inner: MutexGuard<'_, Inner>) {
         if inner.is_parked {
@@ -329,9 +331,9 @@ impl Queue {
         }
     }
 
-    /// Waits until events are due for their sync, and swaps them with `empty`, whose buffers the next events
-    /// will use. Returns `Taken::Nothing` at the deadline, and `Taken::End` once the queue is closed and
-    /// empty.
+    /// Waits until events are due for their sync, and swaps them into `empty`. The queue reuses the buffers
+    /// that `empty` had. Returns `Taken::Nothing` at the deadline, and `Taken::End` once the queue is closed
+    /// and has no events.
     pub(super) fn take(&self, empty: &mut Waiting, wait: WaitStrategy, deadline: Option<Instant>) -> Taken {
         let mut polls = 0;
         loop {
@@ -353,9 +355,8 @@ impl Queue {
         }
     }
 
-    /// Polls `is_urgent` without the lock. Stops when it is true, when the wait strategy wants to park, or
-    /// when the caller should check its deadlines. Returns whether to park. `polls` keeps counting across
-    /// calls.
+    /// Polls `is_urgent` for a short time, without the lock. Returns true if the `wait` strategy wants the
+    /// thread to park. `polls` counts the polls across calls.
     #[inline]
     fn poll_briefly(&self, wait: WaitStrategy, polls: &mut u32) -> bool {
         loop {
@@ -428,7 +429,7 @@ impl Queue {
         // Relaxed: the flag changes only under the lock.
         let was_urgent = self.is_urgent.swap(stays_urgent, Ordering::Relaxed);
         if !was_urgent {
-            // A publisher delays the sync until it drops a guard, the `Cork`.
+            // Events are waiting, but a publisher is holding them back with a `Cork`.
             return inner.register_taker(taker);
         }
         // `lingers_until` and `taken_bytes` serve only `Publisher::linger`, which has no effect with a
