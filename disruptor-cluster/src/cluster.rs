@@ -135,10 +135,10 @@ impl Cluster {
         }
     }
 
-    /// Records that whatever this node has stored about the pipelines agrees with `list`.
+    /// Records that this node has brought its own stored copy of the pipelines into line with `list`.
     ///
-    /// After a recovery on Raft, the list can be [authoritative](List::is_authoritative): it overrides what
-    /// this node has stored. This call ends that state, until the node sees another recovery.
+    /// After a recovery on Raft, the list can be [authoritative](List::is_authoritative): it overrides the
+    /// node's own copy. After this call, the list is no longer authoritative, until the next recovery.
     pub fn note_reconciled(&self, list: &List) {
         if let Backend::Raft(raft) = &self.0 {
             raft.note_reconciled(list);
@@ -170,11 +170,12 @@ impl Cluster {
         self.nats().map_or(Ok(()), |nats| nats.remove_log(pipeline, id))
     }
 
-    /// Returns warnings for the operator. On Raft, they concern the peers, and `pipelines` is ignored.
+    /// Checks the cluster, and returns warnings for the operator.
     ///
-    /// On NATS, this first repairs the JetStream streams that hold the list of pipelines and the logs of
-    /// `pipelines`, which are names with ids. It adds missing replicas, and raises a log's size limit if it
-    /// is too low. The warnings describe the problems that remain.
+    /// - On Raft, the warnings concern the peers, and `pipelines` is ignored.
+    /// - On NATS, this first repairs the JetStream streams of the list of pipelines, and of each pipeline in
+    ///   `pipelines`, given by name and id. It adds missing replicas, and raises a size limit of a pipeline's
+    ///   log that is too low. The warnings describe the problems that remain.
     pub fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         match &self.0 {
             Backend::Raft(raft) => raft.warnings(),
@@ -264,9 +265,11 @@ impl Cluster {
         self.require_raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
     }
 
-    /// On NATS, returns the epoch of the last record in a stream's log. Each new leader begins a higher
-    /// [epoch](crate::replication::Status::epoch), so a leader with a lower one has been replaced. Returns
-    /// `None` on Raft, and for a log that has lost its records.
+    /// On NATS, returns the [epoch](crate::replication::Status::epoch) of the last record in a stream's log.
+    /// Returns `None` on Raft, and for a log that has lost its records.
+    ///
+    /// Each new leader begins a higher epoch. So if a leader's epoch is below the result, that leader has
+    /// been replaced.
     ///
     /// # Errors
     /// Returns [`Error::Nats`] if JetStream doesn't respond, and [`Error::Deleted`] for a deleted stream.
@@ -278,9 +281,8 @@ impl Cluster {
 
     /// Like [`recover_without`](Self::recover_without), but finds the lost nodes itself.
     ///
-    /// The call first waits until no node is absent, or until 10 s have passed since this node last lost a
-    /// connection. If it never lost one, the 10 s count from its start. The nodes that are still absent then
-    /// count as lost.
+    /// If any node is absent, the call first waits for it, until 10 s after this node last lost a connection
+    /// (or started, if it never lost one). The nodes that are still absent then count as lost.
     ///
     /// # Errors
     /// As [`recover_without`](Self::recover_without).
@@ -311,8 +313,8 @@ impl Cluster {
         self.require_raft("recover the cluster")?.plan_recovery(lost)
     }
 
-    /// Whether a majority follows a working leader of the stream on Raft, and all nodes report that they have
-    /// no other history. This waits up to 2 s for an election.
+    /// Whether the stream has a working Raft leader that a majority follows, and no node has a different Raft
+    /// log for the stream. All nodes must respond. This waits up to 2 s for an election.
     #[doc(hidden)]
     #[must_use]
     pub fn has_undisputed_leader(&self, name: &str, id: u64) -> bool {
@@ -322,7 +324,8 @@ impl Cluster {
     /// Removes a node that is lost for good from the voters, which makes the cluster smaller. Returns false
     /// if no voter has this name.
     ///
-    /// This changes the voters of the list of pipelines. The streams drop that voter too, within seconds.
+    /// The call removes the node from the voters of the list of pipelines. Each stream then removes it from
+    /// its own voters, within seconds.
     ///
     /// # Errors
     /// Returns [`Error::Unavailable`] if the node is running or the list has no leader, and
@@ -338,11 +341,10 @@ impl Cluster {
     }
 
     /// On Raft, begins a check of this node's replica of the list of pipelines. The replica repairs itself if
-    /// the check finds damage.
+    /// the check finds damage. Returns `None` on NATS, or while the replica is closed.
     ///
-    /// The replica consists of a stream, which stores the list, and of other files. The caller must run the
-    /// returned `Scrub` to check the stream. The other files are checked in the background. Returns `None` on
-    /// NATS, or while the replica is closed.
+    /// Run the returned `Scrub` to check the stream that stores the list. The replica's other files are
+    /// checked in the background.
     #[must_use]
     pub fn scrub_list(&self) -> Option<disruptor_engine::Scrub> {
         if let Backend::Raft(raft) = &self.0 { raft.scrub_list() } else { None }
@@ -377,9 +379,10 @@ impl Cluster {
 
 impl Replication {
     /// Replicates the named stream into this directory. This node becomes the leader if no other node is.
-    /// `id` distinguishes the stream from an earlier stream with the same name; a replica of the earlier
-    /// stream is [moved aside](crate::replication::move_aside). A stream that wasn't replicated before keeps
-    /// its events if no other node has any.
+    ///
+    /// - `id` distinguishes the stream from an earlier stream with the same name. A replica of the earlier
+    ///   stream is [moved aside](crate::replication::move_aside).
+    /// - A stream that wasn't replicated before keeps its events if no other node has any.
     ///
     /// # Errors
     /// Returns [`Error::Thread`] if the OS can't start a thread. All other problems are reported in the
@@ -408,7 +411,7 @@ impl Replication {
                 nats::replicate(nats, Arc::<Cluster>::clone(cluster), replica, Box::new(host))?
             }
         };
-        // The handle keeps the cluster alive, because the cluster owns the runtime that the handle uses.
+        // The returned value uses the cluster's runtime, so it must keep the cluster alive.
         Ok(started.keeping(Arc::<Cluster>::clone(cluster)))
     }
 }

@@ -64,7 +64,7 @@ impl Cluster {
     pub fn withdraw(&self, name: &str) -> Result<bool, Error> {
         let slot = self.slot_of(name)?;
         let Some(known) = slot.listing() else { return Ok(false) };
-        // The name may have been declared again meanwhile. That pipeline has another id, so this spares it.
+        // The tombstone deletes only the pipeline with this id, and spares one that has taken the name since.
         self.put_tombstone(name, known.id)?;
         Ok(true)
     }

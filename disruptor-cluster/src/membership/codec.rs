@@ -37,12 +37,13 @@ pub(super) fn take_member(packet: &mut &[u8]) -> Result<Member<Identity>, Refuse
     Ok(Member::new(node, incarnation, state))
 }
 
-/// Appends a header: the sender, its incarnation, the receiver, and a number for the kind of message. Some
-/// kinds add the number of their probe. Those that probe through another node also add a third node.
+/// Appends the header of a gossip packet.
 fn put_header(packet: &mut Vec<u8>, header: &Header<Identity>) {
     put_identity(packet, &header.src);
     packet.extend(header.src_incarnation.to_be_bytes());
     put_identity(packet, &header.dst);
+    // A node can ping another node through a helper. `third_node` is the one of those three that neither
+    // sends nor receives this message.
     let (kind, probe_number, third_node) = match &header.message {
         Message::Ping(probe) => (1, Some(probe), None),
         Message::Ack(probe) => (2, Some(probe), None),

@@ -288,8 +288,7 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
 }
 
 /// Looks up the addresses of `seeds`, the hosts through which the node joins its cluster. Repeats the lookup
-/// after each `interval` while the node is searching for peers. `shared` is upgraded only between lookups, so
-/// slow DNS doesn't delay shutdown.
+/// after each `interval` while the node is searching for peers.
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {
@@ -298,6 +297,7 @@ pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: 
         if !found.is_empty() {
             addresses = found;
         }
+        // Hold no strong reference during the lookup above, so that slow DNS doesn't delay a shutdown.
         let Some(shared) = shared.upgrade() else { return };
         let mut inner = shared.lock();
         inner.node.set_seeds(addresses.clone(), seed_error);

@@ -41,8 +41,8 @@ impl Membership {
             Some(address) => address,
             None => socket.local_addr().map_err(cannot_listen)?,
         };
-        // Of two identities with the same name, other nodes prefer the one with the higher generation. The
-        // clock makes the generation rise with each restart.
+        // After a restart, other nodes may know this node's name from its earlier run too. They prefer the
+        // higher `generation`, so take it from the clock.
         let generation = unix_millis();
         let rng =
             SmallRng::try_from_rng(&mut SysRng).map_err(|error| cannot_listen(io::Error::other(error)))?;
@@ -54,8 +54,8 @@ impl Membership {
         let shared = Arc::new(Shared::new(socket, node, seal));
 
         let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(cannot_listen)?;
-        // Other machines can reach a node that has an address outside loopback, so that node needs a secret.
-        // Keep the address for `set_secrets`, which then refuses to remove the last secret.
+        // Remember any address outside loopback. Other machines can reach it, so `set_secrets` must then
+        // refuse to remove the last secret.
         let exposed_address = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
         Ok(Self { shared, address, exposed_address, thread: Some(thread) })
     }

@@ -33,8 +33,8 @@ impl Identity {
         self.successor_above(self.generation)
     }
 
-    /// Returns the next identity of the same process. The new generation exceeds both the current one and
-    /// `generation`, so all nodes prefer the new identity to those with either generation.
+    /// Returns the next identity of the same process, with a generation above both `self.generation` and
+    /// `generation`. Among identities with the same name, all nodes prefer the highest generation.
     pub(super) fn successor_above(&self, generation: u64) -> Self {
         Self { generation: self.generation.max(generation) + 1, left: false, ..self.clone() }
     }

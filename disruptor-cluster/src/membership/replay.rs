@@ -55,9 +55,10 @@ impl Windows {
         window.mark_received(counter)
     }
 
-    /// Whether there are too many senders to track. If the node simply forgot their counters, it would accept
-    /// replayed packets. So it must also start a new session, which makes it reject all packets that are
-    /// addressed to the old session.
+    /// Whether there are too many senders to track.
+    ///
+    /// Merely forgetting their counters would let replayed packets through. So the node must also start a new
+    /// session, and thus reject all packets that are addressed to the old one.
     pub(super) fn has_too_many_senders(&self) -> bool {
         self.0.len() >= MAX_SENDERS
     }

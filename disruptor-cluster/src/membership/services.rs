@@ -190,10 +190,11 @@ impl OwnList {
         part
     }
 
-    /// Appends a record for each pipeline that has changed after change number `since`. Stops before the
-    /// reply (`records` plus a head) exceeds `room` bytes. Returns the number of the last change covered.
+    /// Appends to `records` a record for each pipeline that has changed after change number `since`, as long
+    /// as the whole reply fits in `room` bytes. Returns the number of the last change that the reply covers.
     fn put_changes(&self, records: &mut Vec<u8>, since: u64, room: usize) -> u64 {
-        // `FIRST_CHANGE` stands for `self.about`, which the receiver has already, or finds in `records`.
+        // `FIRST_CHANGE` is always covered. It is the node's details (`self.about`), which the receiver
+        // either has already, or gets at the start of `records`.
         let mut covered = since.max(FIRST_CHANGE);
         for (&change, name) in self.name_by_change.range(since + 1..) {
             let record = pipeline_record(&self.pipelines[name]);

@@ -144,8 +144,8 @@ impl Network {
             self.add(settings(number));
         }
         let members: Vec<Identity> = self.nodes.iter().map(|node| node.identity().clone()).collect();
-        // Each node needs a copy of every other node's list of pipelines. All lists are empty, so one copy
-        // serves for all.
+        // Each node needs a copy of every other node's list of pipelines. All lists are empty, so build one
+        // `copy` for all nodes, from an empty list's reply to a request for the `whole_list`.
         let about = About { http: None, version: "1.0".into() };
         let mut copy = ListCopy::default();
         let whole_list = Ask { copied_until: 0, last_removal: 0 };
@@ -488,8 +488,8 @@ fn a_node_that_has_heard_too_many_senders_takes_a_new_session() {
     let mut network = Network::new(1);
     network.add_members(5);
     let before = network.nodes[0].identity().session;
-    // A node remembers 100,000 senders. These packets are malformed because they are empty, but the node has
-    // recorded each sender before it reads the content.
+    // A node remembers at most 100,000 senders, so send it packets from that many sessions. It refuses each
+    // empty packet as malformed, but only after it has recorded the sender.
     for from_session in 1..=100_000 {
         let head = Head { format: 1, kind: Kind::Gossip, to_session: before, from_session, counter: 1 };
         assert_eq!(

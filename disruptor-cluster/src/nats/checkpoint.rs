@@ -46,11 +46,11 @@ impl NatsCheckpoint {
         self.had_quorum && self.term.as_ref().is_some_and(|term| term.voters.len() < MIN_QUORUM_VOTERS)
     }
 
-    /// Records a divergence, which means that two replicas have acknowledged different events. Does nothing
-    /// for `None`, if a divergence is recorded already, or if an operator has resolved this one. Returns true
-    /// if the checkpoint has changed. The caller must then store it.
+    /// Records a divergence: two replicas have acknowledged different events. Returns true if the checkpoint
+    /// has changed, and the caller must then store it.
     pub(super) fn remember_divergence(&mut self, divergence: Option<&Divergence>) -> bool {
         let Some(divergence) = divergence else { return false };
+        // Keep a divergence that is recorded already, and ignore one that an operator has resolved.
         if self.divergence.is_some() || divergence.is_resolved_by(self.accepted_ballot()) {
             return false;
         }
@@ -82,15 +82,16 @@ impl NatsCheckpoint {
         if is_late {
             return false;
         }
-        // `is_interrupted` means that this epoch has had a late record. That record may have displaced one
-        // that the following records depend on, so the rest of the epoch is invalid too.
+        // `is_interrupted` means that a late record has arrived during this epoch. It may have taken the
+        // place of a record that the following records depend on. So the rest of the epoch is invalid too.
         !self.is_interrupted
     }
 
-    /// Whether a valid record directly follows the last valid record that this replica has read. `stamp` has
-    /// the new record's headers, which include the checksum of its predecessor.
+    /// Whether the record with the headers `stamp` directly follows the last valid record that this replica
+    /// has read. The record must itself be valid.
     pub(super) fn is_continued_by(&self, stamp: &Stamp) -> bool {
         match (stamp.link, self.checksum) {
+            // `link.previous` is the checksum of the record's predecessor.
             (Some(link), Some(last_checksum)) => link.previous == last_checksum,
             // Earlier releases write no checksums, so there is nothing to compare.
             _ => true,
@@ -108,8 +109,8 @@ impl NatsCheckpoint {
         }
     }
 
-    /// Call this before a new term replaces `self.term`. Some values are computed from `self.term`, and are
-    /// still needed afterwards, so this stores them in fields.
+    /// Copies into fields the values that depend on `self.term`, and are still needed after a new term has
+    /// replaced it. Call this before `self.term` changes.
     fn keep_results_of_term(&mut self) {
         // Until the replica has caught up with the new term, elections use its present record and rank.
         self.last_record_of_earlier_term = self.ranked_record();
@@ -140,8 +141,8 @@ impl NatsCheckpoint {
                 self.note_saved_state(&part.consumer, part.next, part.total);
             }
             Record::Extension(Extension::DeadLetter(part)) => {
-                // Only the leader counts the dead letter here, because `part.next` is the leader's number for
-                // it. A standby may use a different number, and counts the letter in `add_dead_letter`.
+                // `part.next` is the number that the leader has given to the dead letter. A standby may
+                // number its letters differently, so it updates `dead_letters_in_log` in `add_dead_letter`.
                 if self.is_leader() && part.is_last() {
                     let letter_number = part.next;
                     self.dead_letters_in_log = self.dead_letters_in_log.max(letter_number + 1);
@@ -153,8 +154,10 @@ impl NatsCheckpoint {
         self.checksum = stamp.checksum();
     }
 
-    /// Updates `large_states` after a consumer's state, saved at the sequence `next`, has reached the log. A
-    /// new leader doesn't resend the states in `large_states`, because that would slow its first commits.
+    /// Records in `large_states` whether the consumer's state that has just reached the log is large. `next`
+    /// is the sequence at which the state was saved, and `bytes` is its size.
+    ///
+    /// A new leader doesn't resend large states, because that would slow its first commits.
     fn note_saved_state(&mut self, consumer: &str, next: Sequence, bytes: usize) {
         if bytes >= LARGE_STATE_BYTES {
             self.large_states.insert(consumer.to_owned(), next);

@@ -86,8 +86,10 @@ impl<'a> StreamCopy<'a> {
         })
     }
 
-    /// Whether this replica may accept `term` before a majority has accepted it. With three or more voters,
-    /// this replica must refuse if it has got further than the term's leader had when elected.
+    /// Whether this replica may accept `term` before a majority has accepted it.
+    ///
+    /// With fewer than three voters, it always may. Otherwise it must not be ahead of where the term's leader
+    /// was at its election.
     pub(super) fn may_accept_before_majority(&self, term: &Term) -> bool {
         let own_history = History { ballot: self.checkpoint.rank(), end: self.replica.next_sequence() };
         term.is_acceptable_before_majority(own_history, self.checkpoint.ranked_record())
@@ -102,10 +104,10 @@ impl<'a> StreamCopy<'a> {
     /// Applies the log's next record, which must be [valid](NatsCheckpoint::is_valid_record). The checkpoint
     /// advances only if the record is accepted.
     pub(super) fn apply(&mut self, record: &Record, stamp: &Stamp) -> Result<Outcome, Error> {
-        // A very large record of events arrives in chunks, which are joined into `assembled_record`. Then
-        // comes a placeholder, an `Events` record with no events, and `assembled_record` is applied in its
-        // place. If any other record comes first, `assembled_record` is discarded.
+        // A very large record of events arrives in chunks, which `collect_record_chunk` joins into
+        // `assembled_record`. The leader then sends a placeholder, an `Events` record with no events.
         let is_placeholder = matches!(record, Record::Events { lengths, .. } if lengths.is_empty());
+        // Apply `assembled` instead of the placeholder. If `record` is anything else, discard `assembled`.
         let assembled = self.assembled_record.take();
         match &assembled {
             Some(assembled) if is_placeholder => self.apply_whole(assembled, stamp),
@@ -113,8 +115,8 @@ impl<'a> StreamCopy<'a> {
         }
     }
 
-    /// Applies a record as it is, and moves the checkpoint past it if it is accepted. The record is rejected
-    /// if something is missing between this replica and the record.
+    /// Applies a complete record, and moves the checkpoint past it if it is accepted. The record is rejected
+    /// if this replica lacks something that comes before it.
     fn apply_whole(&mut self, record: &Record, stamp: &Stamp) -> Result<Outcome, Error> {
         if !self.follows_on(record, stamp) {
             return Ok(Outcome::Rejected);
@@ -162,14 +164,12 @@ impl<'a> StreamCopy<'a> {
         !has_gap && self.checkpoint.is_continued_by(stamp)
     }
 
-    /// Whether `record` is a chunk of an awaited state, and this replica lacks the earlier chunks, as after a
-    /// restart.
-    ///
-    /// A consumer's saved state is *awaited* if clients wait for it to be replicated, as they do for a
-    /// consumer group's. This replica must not skip an awaited state.
+    /// Whether `record` is a chunk of a consumer's state that this replica must not skip, but whose earlier
+    /// chunks it lacks, as after a restart.
     fn lacks_start_of_awaited_state(&self, record: &Record) -> bool {
         let Record::State(chunk) = record else { return false };
         let is_later_chunk = chunk.offset > 0;
+        // A state must not be skipped if clients wait for its replication, as they do for a consumer group's.
         is_group_or_awaited_note(&chunk.consumer)
             && is_later_chunk
             && !continues(&self.state_or_letter_chunks, chunk)
@@ -193,8 +193,8 @@ impl<'a> StreamCopy<'a> {
         if is_current_term {
             return Outcome::Accepted;
         }
-        // With `quorum`, `may_accept_before_majority` checks that this replica isn't ahead of the new leader.
-        // A replica that is ahead may have acknowledged events that the leader lacks.
+        // With `quorum`, reject the term if this replica is ahead of the new leader. This replica may then
+        // have acknowledged events that the leader lacks.
         if self.is_quorum && !self.may_accept_before_majority(term) {
             return Outcome::Rejected;
         }
@@ -276,26 +276,26 @@ impl<'a> StreamCopy<'a> {
         self.checkpoint.is_leader()
     }
 
-    /// Whether the consumers' states on this disk take precedence over those in the log. Only a former leader
-    /// may prefer its disk, while it rereads the records that it wrote itself.
+    /// Whether this replica prefers the consumers' states on its own disk to those in the log. Only a former
+    /// leader can, while it rereads the records that it wrote itself.
     fn trusts_own_disk(&self) -> bool {
         if !self.is_former_leader() {
             return false;
         }
-        // With `commits_by_majority`, every acknowledged change to a consumer is on a majority. The log is
-        // then safer than this disk, which may have been rolled back. Without `commits_by_majority`, this
-        // disk may have the only copy of an acknowledged change.
+        // If commits need a majority, every acknowledged change is on several replicas. The log is then safer
+        // than this disk, which may have been rolled back. Otherwise this disk may have the only copy of an
+        // acknowledged change.
         let commits_by_majority = self.is_quorum && self.checkpoint.voters().len() >= MIN_QUORUM_VOTERS;
         !commits_by_majority
     }
 
-    /// Whether this replica keeps its own saved state of `consumer`, and ignores the log's state, which
-    /// covers the events below `logged_at`. Only a former leader keeps its own, because it may have saved a
-    /// newer state than it has sent to the log.
+    /// Whether this replica keeps its own saved state of `consumer`, instead of applying a state from the
+    /// log. The state in the log covers the events below `logged_at`.
     fn keeps_own_state(&self, consumer: &str, logged_at: Sequence) -> bool {
         if !self.is_former_leader() {
             return false;
         }
+        // As the leader, this replica may have saved a newer state than it has sent to the log.
         let Some(own_at) = self.replica.saved_up_to(consumer) else { return false };
         match own_at.cmp(&logged_at) {
             // The log's state is older, and may need events that retention has since removed.
@@ -380,8 +380,9 @@ impl<'a> StreamCopy<'a> {
     /// Stores a dead letter that the leader has sent.
     pub(super) fn add_dead_letter(&mut self, stored: &[u8]) -> Result<(), Error> {
         let own_number = self.replica.add_dead_letter(stored)?;
-        // If this replica becomes the leader, it sends only the letters from number `dead_letters_in_log` on.
-        // So that counter must never jump over a letter that the log may lack.
+        // The letters below number `dead_letters_in_log` count as replicated: if this replica becomes the
+        // leader, it doesn't send them. An earlier letter may be missing from the log, so advance the counter
+        // only if it has reached this letter.
         let are_earlier_letters_counted = own_number == self.checkpoint.dead_letters_in_log;
         if are_earlier_letters_counted {
             self.checkpoint.dead_letters_in_log += 1;
@@ -392,7 +393,7 @@ impl<'a> StreamCopy<'a> {
 
 /// Whether `chunk` begins exactly where the bytes in `received` end, and belongs to the same value.
 fn continues(received: &SavedState, chunk: &StatePart) -> bool {
-    // A value is identified by its consumer and by `next`, which for a saved state is its position.
+    // All chunks of one value have the same `consumer` and `next`.
     let is_same_value = chunk.consumer == received.consumer && chunk.next == received.next;
     is_same_value && chunk.offset == received.bytes.len()
 }
@@ -404,8 +405,8 @@ fn assemble(received: &mut SavedState, chunk: &StatePart) -> Option<SavedState> 
     if is_first_chunk {
         *received = SavedState { consumer: chunk.consumer.clone(), next: chunk.next, bytes: Vec::new() };
     }
-    // Ignore a chunk that doesn't continue `received`. If a consumer's new state is missed in this way, the
-    // replica keeps the consumer's old state, and all events that came after the old state.
+    // Ignore a chunk that doesn't continue `received`. The replica may then miss a consumer's new state, but
+    // it still has the old state and all events since.
     if !continues(received, chunk) {
         return None;
     }

@@ -47,11 +47,11 @@ impl Healing {
         }
     }
 
-    /// Keeps a handle to a stream that has just opened, so that `Self::damage` can ask it for damage later.
+    /// Records that `stream` has opened, and keeps a handle for `Self::damage`.
     pub(super) fn note_opened(&mut self, stream: &Stream) {
         let earlier_damage = self.damage.take();
-        // Damage that kept the stream from opening must be gone now. But damage that was found while the
-        // stream was open isn't detected by reopening, so pass that damage on to the new `stream`.
+        // If the previous open failed, `earlier_damage` was the cause, and must be gone now. Otherwise it was
+        // found in the running stream. Opening doesn't detect such damage, so tell the new `stream`.
         let was_found_while_open = self.last_open_succeeded;
         if was_found_while_open && let Some(damage) = earlier_damage {
             stream.report_damage(damage);
@@ -72,8 +72,8 @@ impl Healing {
         self.failure = None;
     }
 
-    /// Whether enough time has passed for a leader to close its stream for another attempt at a repair. The
-    /// caller checks that the leader is damaged and has no successor.
+    /// Whether enough time has passed for a leader to attempt another repair, for which it must close its
+    /// stream. The caller checks that there is damage, and that no standby can take over.
     pub(super) fn is_due_on_leader(&self) -> bool {
         self.last_attempt_at.is_none_or(|at| at.elapsed() >= LEADER_ATTEMPT_INTERVAL)
     }

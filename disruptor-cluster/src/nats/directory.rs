@@ -13,13 +13,13 @@ use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::{REPLICATE, is_blank, move_aside};
 
 impl Node {
-    /// Opens the stream as a standby. Under `quorum`, an event is committed only once the consumer
-    /// `REPLICATE` has confirmed that the event is replicated.
+    /// Opens the stream as a standby.
     pub(super) fn open(&mut self) -> Result<Stream, Error> {
         // With `share_retention`, the leader decides which events to remove.
         let mut options = self.options.clone().standby().share_retention();
         options = self.room.adjust_for_full_disk(options, &self.directory);
         if self.is_quorum() {
+            // Commit an event only once it is replicated, which the consumer `REPLICATE` confirms.
             options = options.commit_after(REPLICATE);
         }
         Ok(options.open(&self.directory)?)
@@ -54,9 +54,10 @@ impl Node {
     /// Removes the journal and the timers of a replica with no events to keep, so that the replica can begin
     /// again at another sequence.
     fn clear(&self) -> std::io::Result<()> {
-        // An earlier attempt to join may have copied the leader's timers, which may have fired since.
+        // An earlier attempt to join may have copied the leader's timers. The copies can be stale, because
+        // the leader may have fired those timers since.
         let timers = self.directory.join("timers");
-        // A marker file, the witness, records that the file `timers` exists. Remove the witness first, or the
+        // The witness is a marker file, which says that `timers` must exist. Remove the witness first, or the
         // missing `timers` would count as lost data.
         files::remove_witness(&timers)?;
         if timers.exists() {

@@ -127,11 +127,11 @@ impl Candidate {
         }
     }
 
-    /// Whether the poll can end early: every voter has responded or exited, or a majority already lets the
-    /// candidate stand.
+    /// Whether the poll can end early, without waiting for more responses.
     fn is_decided(&self, responses: &[Standing]) -> bool {
-        // Keep waiting if `self.voters` may be outdated: the log doesn't continue the candidate's history, or
-        // the candidate is blank, with no events and no leader so far.
+        // `self.voters` may be outdated if the log doesn't continue the candidate's history, or if the
+        // candidate is blank (no events, and no leader so far). The real voters may then be other nodes, so
+        // keep waiting.
         let log_continues_own_history = self.own.is_attached;
         if !log_continues_own_history || self.own.is_blank() {
             return false;
@@ -182,7 +182,8 @@ impl Candidate {
         }
         match self.compare(other) {
             Ordering::Greater => true,
-            // On a tie, prefer an attached replica, which can use the existing log and needn't rebuild it.
+            // A replica is attached if the log continues its history. Prefer such a replica, because it
+            // needn't rebuild the log.
             Ordering::Equal => other.is_attached && !self.own.is_attached,
             Ordering::Less => false,
         }
@@ -194,7 +195,7 @@ impl Candidate {
         if self.commits_by_majority() {
             return majority(self.voters.len());
         }
-        // From here on, an acknowledged event might be on fewer than a majority of the voters.
+        // Without `commits_by_majority`, an acknowledged event may be on only a minority of the voters.
         let log_continues_own_history = self.own.is_attached;
         if !log_continues_own_history {
             // The log can't show which events the candidate lacks, so it needs the vote of every voter.
@@ -202,8 +203,8 @@ impl Candidate {
         }
         let becomes_third_voter = self.is_quorum && self.next_voters(responses).len() >= MIN_QUORUM_VOTERS;
         if becomes_third_voter {
-            // The candidate will join the two current voters. A majority of those three is the candidate plus
-            // one current voter. Only the current voters' votes are counted, so one vote is needed.
+            // The candidate joins two current voters, so the majority will be two of three. `count_votes`
+            // doesn't count the candidate yet, so one vote completes that majority.
             return 1;
         }
         // No vote is needed. A candidate wins by appending a record to the log, and that append succeeds only
@@ -226,29 +227,29 @@ impl Candidate {
         supporters.filter(|voter| has_same_name(voter.as_str())).count()
     }
 
-    /// Returns `Greater` if the other replica is ahead of the candidate. `history` decides first: the later
-    /// term wins, and then the later end of the events. On a tie, the replica with the later last log record
-    /// wins, provided that both replicas report that record.
+    /// Returns `Greater` if the other replica is ahead of the candidate.
     fn compare(&self, other: &Standing) -> Ordering {
+        // `ranked_record` is the number of a replica's last log record. An earlier release doesn't report it.
         let by_last_record = match (other.ranked_record, self.own.ranked_record) {
             (Some(theirs), Some(own)) => theirs.cmp(&own),
             _ => Ordering::Equal,
         };
+        // Histories compare by their terms, and then by the ends of their events.
         other.history.cmp(&self.own.history).then(by_last_record)
     }
 
-    /// Returns the standing of the replica that holds this voter's vote, which may be the candidate's own.
+    /// Finds the replica that holds the vote of the name `voter`, among the candidate and the `responses`.
     /// Returns `None` if that replica hasn't responded.
     fn holder<'a>(&'a self, voter: &str, responses: &'a [Standing]) -> Option<&'a Standing> {
         let mut replicas = responses.iter().chain([&self.own]);
-        // A vote belongs to one replica, which `instance` identifies. Usually the replica's node is still
-        // named `voter`.
+        // A vote belongs to a replica's directory, whose id is `instance`. Usually that directory is still on
+        // the node named `voter`.
         for replica in replicas.clone() {
             if replica.node == voter && self.voters.gives_vote_to(voter, replica.instance) {
                 return Some(replica);
             }
         }
-        // Otherwise the replica may be on a node with another name now.
+        // The node may have been renamed, so search by `instance` alone.
         replicas.find(|replica| self.voters.former_name(&replica.node, replica.instance) == Some(voter))
     }
 
@@ -264,26 +265,26 @@ impl Candidate {
         if voter_is_ahead {
             return false;
         }
-        // `ballot` names the last term that a replica has caught up with, and every voter once had one. So a
-        // voter with the default ballot has lost data, and no longer knows what it has acknowledged.
+        // `history.ballot` names the last term that a replica has caught up with. A replica becomes a voter
+        // only by catching up. So a voter with the default ballot has lost data, and no longer knows what it
+        // has acknowledged.
         let voter_has_lost_data = voter.history.ballot == Ballot::default();
         if self.commits_by_majority() && voter_has_lost_data {
             return false;
         }
-        // Besides events, the log carries notes, which are small saved values. While `needs_snapshot` is set,
-        // the candidate has copied events without their notes. A voter that has read further in the log may
-        // then have a note that the candidate lacks, even if that voter has fewer events.
+        // While `needs_snapshot` is set, the candidate has copied events without the notes (small saved
+        // values) between them. So even a voter with fewer events may have a note that the candidate lacks.
+        // Compare the numbers of their last log records instead.
         let is_same_term = voter.history.ballot == self.own.history.ballot;
         let voter_has_later_record = voter.ranked_record > self.own.ranked_record;
         let might_lack_notes = self.needs_snapshot && is_same_term && voter_has_later_record;
         !might_lack_notes
     }
 
-    /// Whether the stream may have moved on without the candidate and the replicas in `responses`. If so, the
-    /// candidate must not rebuild the log from its own replica.
+    /// Whether the log's last record shows that the stream may have moved on without the candidate. If so,
+    /// the candidate must not rebuild the log from its own replica.
     ///
-    /// `last` has the headers of the log's last record. `is_unread` means that the candidate hasn't read that
-    /// record.
+    /// `last` has the record's headers. `is_unread` means that the candidate hasn't read the record.
     pub(super) fn may_have_missed_progress(
         &self,
         responses: &[Standing],
@@ -305,8 +306,8 @@ impl Candidate {
         }
     }
 
-    /// The log has records that the candidate hasn't read. Returns whether a leader may have acknowledged any
-    /// of them to a client. `last` has the headers of the last unread record.
+    /// Whether a leader may have acknowledged any of the log's records that the candidate hasn't read. `last`
+    /// has the headers of the last unread record.
     fn unread_may_be_acknowledged(&self, responses: &[Standing], last: &Stamp) -> bool {
         // With fewer than three voters, a leader can acknowledge records without a majority.
         if self.voters.len() < MIN_QUORUM_VOTERS {
@@ -318,18 +319,19 @@ impl Candidate {
         if !had_majority {
             return false;
         }
-        // A supporter is never ahead of the candidate. If all voters are supporters, no voter has the unread
-        // records, so the records can't have been acknowledged. A majority of supporters isn't proof enough,
-        // because one supporter may have confirmed the records, and then been restored from a backup.
+        // A voter supports the candidate only if it isn't ahead of the candidate. So if all voters are
+        // supporters, none has the unread records, and the records can't have been acknowledged. A mere
+        // majority proves nothing: a supporter may have had the records, and lost them when it was restored
+        // from a backup.
         let is_supported_by_all = self.non_supporters(responses).is_empty();
         !is_supported_by_all
     }
 
-    /// Returns the voters of the new term, under their current names.
+    /// Returns the voters that the candidate's term would have, under their current names.
     pub(super) fn next_voters(&self, responses: &[Standing]) -> Roster {
         if self.voters.len() < MIN_QUORUM_VOTERS {
-            // With fewer than three voters, there is no majority to preserve. So keep only the voters that
-            // have responded and whose histories the log continues, and add the candidate.
+            // With so few voters, no majority is required, so voters may be dropped. Keep those that have
+            // responded and whose histories the log continues. Then add the candidate.
             return self.attached_voters(responses).with(&self.own.node, self.own.instance);
         }
         // The voters stay the same. Each one that has responded gets the name that its node has now.
@@ -357,11 +359,11 @@ impl Candidate {
     }
 }
 
-/// Responds to polls, even while the node's own thread is waiting for a poll or for its disk. Returns `None`
-/// once the node has stopped or the NATS client is closed.
+/// Responds to each poll with the latest `standing`, even while the node's own thread is busy with a poll or
+/// with its disk. Returns `None` once the node has stopped or the NATS client is closed.
 pub(super) async fn respond(rpc: Rpc, mut standing: watch::Receiver<Standing>) -> Option<()> {
-    // Subscribe to polls only once this replica has events or has had a leader. A new pipeline's poll then
-    // has no subscribers, which NATS reports at once, so its first election needn't wait for a timeout.
+    // A blank replica (no events, and no leader so far) doesn't subscribe yet. So nobody listens to a new
+    // pipeline's first poll. NATS reports that at once, and the poll needn't wait for its timeout.
     standing.wait_for(|standing| !standing.is_blank()).await.ok()?;
     let mut polls = rpc.subscribe_polls().await.ok()?;
     loop {

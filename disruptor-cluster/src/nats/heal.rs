@@ -73,8 +73,10 @@ struct Donors {
 }
 
 impl Node {
-    /// Tries to repair the closed stream, if it is damaged. Returns whether the whole replica was given up,
-    /// to be fetched again. The caller must then skip any pending truncation or reset.
+    /// Tries to repair the closed stream, if it is damaged.
+    ///
+    /// Returns true if the whole replica was given up, to be fetched again. The caller must then skip any
+    /// pending truncation or reset.
     pub(super) async fn heal(&mut self) -> Result<bool, Error> {
         let Some(file) = self.find_damaged_file() else { return Ok(false) };
         self.healing.last_attempt_at = Some(Instant::now());
@@ -85,8 +87,7 @@ impl Node {
                 return Ok(false);
             }
         };
-        // A cure that fails here isn't kept for a retry. The next attempt calls `find_cure` again, and so
-        // checks again that a leader can send the files.
+        // If this fails, don't keep `cure`. A retry must check again that a leader can send the files.
         self.apply_cure(&cure, &file)?;
         self.report_cure(&cure, file.path());
         Ok(matches!(cure, Cure::Refetch))
@@ -142,8 +143,10 @@ impl Node {
         }
     }
 
-    /// Returns the mildest cure that works: patching the journal, which happens here, or else fetching one
-    /// directory again, or else the whole replica.
+    /// Returns the mildest cure that works:
+    /// - `Patched`: this call has already repaired the journal.
+    /// - `Replace`: one directory must be fetched again.
+    /// - `Refetch`: the whole replica must be fetched again.
     async fn find_cure_for_stream(&self, damage: &Damage) -> io::Result<Cure> {
         let part = Part::of(self.directory(), damage);
         let leader = self.listen_for_serving_leader().await;
@@ -181,9 +184,10 @@ impl Node {
         }
     }
 
-    /// Checks that the leader can send all of its committed events, by fetching and discarding them. This
-    /// comes before giving up this replica: the leader may have damage that it hasn't found yet, and this
-    /// replica may have the only other copy of those events.
+    /// Checks that the leader can send all of its committed events, by fetching and discarding them.
+    ///
+    /// Call this before giving up this replica. The leader may have damage that it hasn't found yet, and this
+    /// replica may then have the only intact copy of some events.
     async fn check_leader_can_send_all(&self, leader: TermBeat) -> io::Result<()> {
         let mut next = 0;
         while next < leader.committed {
@@ -206,12 +210,13 @@ impl Node {
     /// again. Does nothing if the replica has no checkpoint.
     fn give_up_part(&mut self, part: &Path) -> Result<(), Error> {
         let Some(mut checkpoint) = NatsCheckpoint::read_if_exists(self.directory())? else { return Ok(()) };
+        // Until it has caught up, this replica lacks data, so elections must prefer the others.
         checkpoint.drop_to_lowest_rank();
         checkpoint.needs_snapshot = true;
         // Restart the count of replicated dead letters, in case `part` is the dead letters' directory.
         checkpoint.dead_letters_in_log = 0;
-        // Store the checkpoint before the move. After a crash, nothing else would show that `part` is
-        // missing.
+        // Store the checkpoint before the move. After a crash, only `needs_snapshot` shows that `part` must
+        // be fetched again.
         checkpoint.write(self.directory())?;
         // A marker file, the witness, records that `part` exists. Remove the witness first, or the missing
         // `part` would count as lost data.
@@ -272,9 +277,9 @@ impl Node {
         Ok(true)
     }
 
-    /// Whether to give up on the event at `sequence`, which no other replica has sent. That is so if the
-    /// leader has removed the event, or if the leader's history differs from this replica's. A missing
-    /// response is no reason to give up, because a silent replica may send the event later.
+    /// Whether to give up on the event at `sequence`, which no other replica has sent.
+    ///
+    /// Only the leader's responses count. A replica that is silent may still send the event later.
     async fn is_lost_for_good(&self, sequence: Sequence, donors: &Donors) -> bool {
         // Ask the leader for an empty range at `sequence`. If its retention has removed that event, the
         // response begins after `sequence`.
@@ -283,7 +288,7 @@ impl Node {
         is_removed_by_retention || donors.leader_history == History::Different
     }
 
-    /// Finds the replicas that share this replica's history, because they too have `own_event` at `sequence`.
+    /// Finds the replicas that also have `own_event` at `sequence`, and so share this replica's history.
     async fn find_donors(&self, leader: Option<TermBeat>, sequence: Sequence, own_event: &[u8]) -> Donors {
         // Only a leader checks a request's term, so without a leader any value will do.
         let term = leader.map_or(0, |leader| leader.term);
@@ -293,8 +298,8 @@ impl Node {
                 replicas.push(other);
             }
         }
-        // `find_others` misses a leader that runs an earlier release. So also ask through `self.rpc`, which
-        // addresses whichever node leads. `is_lost_for_good` needs the leader's result too.
+        // Ask the leader separately, through `self.rpc`. `find_others` misses a leader that runs an earlier
+        // release, and `is_lost_for_good` needs `leader_history`.
         let leader_history = match leader {
             Some(_) => compare_history(&self.rpc, term, sequence, own_event).await,
             None => History::Unknown,

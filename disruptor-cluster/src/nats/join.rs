@@ -68,15 +68,16 @@ impl StreamCopy<'_> {
         Error::Gap { next: self.checkpoint.next }
     }
 
-    /// Takes one step of catching up with the leader. The first step fetches a snapshot. Later steps copy the
-    /// events up to that snapshot, then fetch its remaining pages of dead letters, and finally apply it.
+    /// Takes one step of catching up with the leader. The first step fetches a snapshot of the leader's
+    /// state. Later steps copy the events up to that snapshot, store its dead letters, and finally apply the
+    /// rest.
     pub(super) async fn take_catch_up_step(&mut self, rpc: &Rpc, own_name: &str) -> Result<Step, Error> {
         let Some(mut snapshot) = self.snapshot.take() else { return self.begin_join(rpc, own_name).await };
         if self.checkpoint.next != snapshot.next {
             return self.copy_events(rpc, snapshot).await;
         }
-        // All events are copied. Dead letters come in pages: `term_snapshot.dead_letters` is the current
-        // page, which isn't on the disk yet. `next_letter` is where the next page begins, if there is one.
+        // All events are copied. The dead letters come in pages. While another page follows, store the
+        // current page and fetch the next one. `finish_join` stores the last page.
         if let Some(from) = snapshot.next_letter
             && let Some(term_snapshot) = &mut snapshot.term
         {
@@ -111,14 +112,14 @@ impl StreamCopy<'_> {
         Ok(letters.has_more.then_some(page_end))
     }
 
-    /// Fetches and stores the next page of the events up to the snapshot. If the result is `Unfinished`,
-    /// the next step goes on with the same `snapshot`. Otherwise it fetches a new one.
+    /// Fetches the next page of the leader's events before `snapshot.next`, and stores it in this replica.
     async fn copy_events(&mut self, rpc: &Rpc, snapshot: Snapshot) -> Result<Step, Error> {
         let from = self.checkpoint.next;
         let Page { first, lengths, bytes } = self.fetch_page(rpc, &snapshot, from..snapshot.next).await?;
         let has_leader_removed_events = from < first && first <= snapshot.next;
         if has_leader_removed_events {
-            // Retention has removed the events before `first`.
+            // The leader's retention has removed `from..first`, so start again with an empty replica at
+            // `first`.
             return Ok(Step::ReopenAfter(Next::ResetToEmpty { first }));
         }
         let continues_replica = first == from && !lengths.is_empty();
@@ -133,6 +134,7 @@ impl StreamCopy<'_> {
             // An unacknowledged event differs.
             Outcome::MustTruncateAt(end) => return Ok(Step::ReopenAfter(Next::TruncateAt(end))),
         }
+        // The next step goes on with this snapshot. After an early return above, it fetches a new one.
         self.snapshot = Some(snapshot);
         Ok(Step::Unfinished)
     }
@@ -154,10 +156,10 @@ impl StreamCopy<'_> {
             }
             OwnEvents::Truncate => {
                 self.plan_copy(common, &snapshot);
-                // The checkpoint now asks for a snapshot, so the join begins again after the truncation.
+                // `plan_copy` has set `needs_snapshot`, so the join begins again after the truncation.
                 Ok(Step::ReopenAfter(Next::TruncateAt(common)))
             }
-            // The reset keeps the old files under another name.
+            // `ResetToEmpty` keeps the old files under another name.
             OwnEvents::MoveAside => Ok(Step::ReopenAfter(Next::ResetToEmpty { first: 0 })),
             OwnEvents::Diverged => Ok(self.step_after_divergence(common, snapshot, own_name)),
         }
@@ -185,23 +187,25 @@ impl StreamCopy<'_> {
         }
     }
 
-    /// Whether this replica may have acknowledged events that no other replica has. That is possible if it
-    /// was the leader of fewer than three voters, because such a leader can continue alone. After a crash, it
-    /// doesn't know which events it has acknowledged.
+    /// Whether this replica may have acknowledged events that no other replica has.
     fn may_have_acknowledged_alone(&self) -> bool {
+        // Even with `quorum` consistency, a leader of fewer than three voters can acknowledge events alone.
+        // After a crash, that leader doesn't know which events it has acknowledged.
         self.is_quorum && self.checkpoint.is_leader() && self.checkpoint.voters().len() < MIN_QUORUM_VOTERS
     }
 
     /// Records in the checkpoint that this replica is catching up from a snapshot, and which event to copy
-    /// next. The replica already has the events below `common`, and the copying ends at `snapshot.next`.
+    /// next. The replica already has the leader's events below `common`.
     fn plan_copy(&mut self, common: Sequence, snapshot: &Snapshot) {
+        // The copying ends at `snapshot.next`. If `common` is beyond that end, nothing is left to copy.
         self.checkpoint.next = common.min(snapshot.next);
         self.checkpoint.needs_snapshot = true;
     }
 
-    /// Adopts the snapshot's timers, leader and term, and keeps the snapshot for the next steps of the join.
-    /// Those steps copy events, which may show that a timer has fired. So the timers must be stored first.
+    /// Adopts the snapshot's timers, leader and term, and keeps the snapshot for the next steps of the
+    /// catch-up.
     fn accept_snapshot(&mut self, snapshot: Snapshot) -> Result<(), Error> {
+        // Add the timers before any event is copied, because a copied event may show that a timer has fired.
         self.replica.add_timers(&snapshot.timers)?;
         let term = snapshot.term.as_ref().map(|term_snapshot| &term_snapshot.term);
         self.checkpoint.accept(snapshot.leader.clone(), term.cloned());
@@ -221,16 +225,17 @@ impl StreamCopy<'_> {
                 Step::ReopenAfter(Next::ResetToEmpty { first: 0 })
             }
             Some(term) => Step::Diverged(term.id, divergence),
-            // A leader of an earlier release sends no term. The id 0 stands for none.
+            // A leader that runs an older release sends no term, so use 0 as the term's id.
             None => Step::Diverged(0, divergence),
         }
     }
 
-    /// Whether the snapshot comes from a leader that this replica may follow. This must be checked because a
-    /// former leader may still respond.
+    /// Whether this replica may follow the leader that has sent `snapshot`. The sender could be a former
+    /// leader that still responds.
     fn may_follow(&self, snapshot: &Snapshot) -> bool {
         let Some(theirs) = &snapshot.term else {
-            // A leader of an earlier release sends no term. It must not be behind this replica's checkpoint.
+            // A leader that runs an older release sends no term. Follow that leader unless its epoch or its
+            // events are behind this replica's checkpoint.
             let epoch = snapshot.leader.as_ref().map_or(0, |leader| leader.epoch);
             return epoch >= self.checkpoint.epoch() && snapshot.next >= self.checkpoint.next;
         };
@@ -246,10 +251,10 @@ impl StreamCopy<'_> {
         is_accepted_by_majority || self.may_accept_before_majority(&theirs.term)
     }
 
-    /// Returns the sequence up to which this replica has the same events as the leader.
+    /// Returns the sequence below which this replica has the same events as the leader.
     ///
-    /// Each event includes its publication time, so histories that have diverged never match again. A binary
-    /// search therefore works: if a few events match, so do all before them.
+    /// This is a binary search. Each event includes its publication time, so after the first difference, the
+    /// two streams never match again. If a few events match, all earlier events therefore match too.
     async fn common_end(&mut self, rpc: &Rpc, snapshot: &Snapshot) -> Result<Sequence, Error> {
         // `unknown` is the range that is left to search. The events below it match, and the event at
         // `unknown.end` differs or is missing.
@@ -273,7 +278,7 @@ impl StreamCopy<'_> {
 
     /// Returns the range of the events that this replica has, cut off where the leader's events end.
     fn comparable_events(&self, snapshot: &Snapshot) -> Result<Range<Sequence>, Error> {
-        // A leader of an earlier release doesn't say where its events end, so use the snapshot's end.
+        // A leader that runs an older release doesn't say where its events end, so use the snapshot's end.
         let leader_end = snapshot.term.as_ref().map_or(snapshot.next, |term_snapshot| term_snapshot.end);
         let end = self.replica.next_sequence().min(leader_end);
         let start = self.stream.first_sequence()?.min(end);
@@ -317,7 +322,7 @@ impl StreamCopy<'_> {
                 let ask = Ask::Stored { term: theirs.term.id, from, to };
                 download(rpc, &ask).await.map(Bytes::from)
             }
-            // A leader of an earlier release sends no term, and can't be asked to stop at `to`.
+            // A leader that runs an older release sends no term, and can't be asked to stop at `to`.
             None => rpc.ask(&Ask::Events { from }).await,
         };
         let Some(response) = response else { return Err(self.retry_later()) };
@@ -330,9 +335,8 @@ impl StreamCopy<'_> {
         Ok(Page { first, lengths, bytes })
     }
 
-    /// Applies the rest of a snapshot once its events are stored: the consumers' states, the last page of
-    /// dead letters, and the consumers' progress. Then points the checkpoint at the log record at which the
-    /// snapshot was taken, so that this replica goes on reading after that record.
+    /// Applies the rest of a snapshot, once its events are stored. The rest is the consumers' states, the
+    /// last page of dead letters, and the consumers' progress.
     fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
         self.replace_consumers(&progress)?;
@@ -349,6 +353,7 @@ impl StreamCopy<'_> {
         for consumer_progress in &progress {
             self.replica.apply(consumer_progress)?;
         }
+        // The snapshot was taken at this record of the replicated log. The replica goes on reading after it.
         let snapshot_record = snapshot.log;
         self.checkpoint.last_record = snapshot_record;
         self.checkpoint.checksum = snapshot.term.and_then(|term_snapshot| term_snapshot.checksum);

@@ -80,8 +80,8 @@ impl Stored {
         self.message.len()
     }
 
-    /// Decodes the record. If it doesn't match the checksum in its stamp, it was corrupted in NATS. This then
-    /// fails with `Error::Log`, as for a lost log, which the servers rebuild from their replicas.
+    /// Decodes the record. Fails with `Error::Log` if NATS has corrupted it, as the checksum in `stamp`
+    /// shows. That error makes the servers treat the log as lost, and rebuild it from their replicas.
     pub(crate) fn decode(&self) -> Result<Record, Error> {
         if self.stamp.fits(&self.message) { Record::decode(&self.message) } else { Err(Error::Log) }
     }
@@ -119,13 +119,13 @@ impl Log {
         sent.map_err(|error| Error::nats("listen to the leader", error))
     }
 
-    /// Sends a record, which JetStream accepts only if its last record has the number `after`. Returns the
-    /// future of JetStream's response.
+    /// Sends a record, and returns a future for JetStream's response. JetStream accepts the record only if
+    /// the log's last record has the number `after`.
     pub(crate) async fn append(&self, record: Bytes, stamp: &Stamp, after: u64) -> Result<PendingAck, Error> {
         let message =
             PublishMessage::build().payload(record).headers(stamp.headers()).expected_last_sequence(after);
-        // If the connection is lost, no response comes, so the returned future then fails at once. Listen
-        // before sending, so that no disconnect is missed.
+        // After a disconnect, no response comes, so the returned future must fail at once. Listen before
+        // sending, so that no disconnect is missed.
         let disconnect = self.cluster.disconnects().next();
         let sent = self.cluster.context().send_publish(self.subject.clone(), message).await;
         let answer = sent.map_err(|error| Error::nats("write to the log", error))?.into_future();
@@ -155,9 +155,10 @@ impl Log {
         self.get_from_log_leader(number).await
     }
 
-    /// Returns the record `number` from the NATS server that leads the log, which never lags. The caller must
-    /// know that the record `number - 1` was written. So if the log ends before `number - 1`, NATS has lost
-    /// records, and this fails with `Error::Log`.
+    /// Returns the record `number` from the NATS server that leads the log, which never lags.
+    ///
+    /// Call this only if the record `number - 1` is known to be written. Fails with `Error::Log` if the log
+    /// ends before that record, because NATS has then lost records.
     pub(crate) async fn get_from_log_leader(&self, number: u64) -> Result<Entry, Error> {
         let state = self.state().await?.ok_or_else(leaderless)?;
         let has_lost_previous_record = state.last_sequence + 1 < number;
@@ -179,8 +180,9 @@ impl Log {
     }
 
     /// Returns the number of the log's last record, and whether the log still has the records that a replica
-    /// has read, according to its `checkpoint`. Returns `None` if the responding NATS server knows no leader
-    /// of the log, so that the log's [state](Self::state) is unknown.
+    /// has read. `checkpoint` is that replica's.
+    ///
+    /// Returns `None` if the responding NATS server knows no leader of the log.
     pub(crate) async fn check(&self, checkpoint: &NatsCheckpoint) -> Result<Option<LogEnd>, Error> {
         let Some(state) = self.state().await? else { return Ok(None) };
         let last = state.last_sequence;
@@ -198,11 +200,11 @@ impl Log {
         Ok(Some(LogEnd { last, is_intact }))
     }
 
-    /// Moves the log's leadership away from the NATS server `server`, if it leads and another one is up to
-    /// date. The caller needs a timeout, because this waits until the move is done.
+    /// If the NATS server `server` leads the log, hands that role to another NATS server that is up to date.
+    /// This waits until the move is done, so the caller needs a timeout.
     ///
-    /// The pipeline's leader calls this with its local NATS server, so that one machine's failure doesn't
-    /// take down both leaders. Losing the log's leader stops all writes for 4 to 9 seconds, and no setting of
+    /// The pipeline's leader passes its local NATS server, so that one machine's failure doesn't take down
+    /// both leaders. Losing the log's leader stops all writes for 4 to 9 seconds, and no setting of
     /// nats-server shortens that.
     pub(crate) async fn keep_away_from(&self, server: &str) -> Result<(), Error> {
         let Some(cluster) = self.info().await?.cluster else { return Ok(()) };
@@ -248,11 +250,11 @@ impl Log {
         }
     }
 
-    /// Returns the number of the last record, but fails if the log isn't writable, because most of its NATS
-    /// servers are down. A successful read doesn't show that they are up: the log's leader keeps responding
-    /// for about ten seconds after it has lost its peers.
+    /// Checks that the log is writable, and returns the number of its last record.
     pub(crate) async fn probe(&self) -> Result<u64, Error> {
         let info = self.info().await?;
+        // A response alone doesn't prove that a majority is up: the log's leader keeps responding for about
+        // ten seconds after it has lost its peers.
         if live_servers(&info) < majority(info.config.num_replicas) {
             return Err(Error::nats("write to the log", "most of its NATS servers don't respond"));
         }

@@ -146,7 +146,7 @@ impl Node {
 
     /// Updates the published status, and logs a change of role or leader.
     pub(super) fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
-        // If this time gets too old, the application's handle assumes that this thread hangs.
+        // Show that this thread is alive. `Replication::is_blocked` reports a hang if this time gets too old.
         *lock(&self.status_renewed_at) = Instant::now();
         self.status_publisher.publish_damage(self.healing.damage().as_ref());
         for line in self.status_publisher.publish_status(is_available, change) {
@@ -154,8 +154,8 @@ impl Node {
         }
     }
 
-    /// Updates and returns this replica's `Standing`, its response to other replicas' polls. Also publishes
-    /// the voters to operators.
+    /// Updates and returns this replica's `Standing`: what it tells other replicas that ask before an
+    /// election. Also publishes the voters to operators.
     ///
     /// `end` is the sequence after the replica's last event. `is_attached` says whether the log in JetStream
     /// continues from this replica's events.
@@ -165,7 +165,7 @@ impl Node {
         end: Sequence,
         is_attached: bool,
     ) -> Standing {
-        // Elections compare replicas by this: the last term that the replica has caught up with, and `end`.
+        // Elections compare replicas by `history`. `rank` is the last term that the replica caught up with.
         let history = History { ballot: checkpoint.rank(), end };
         let standing = Standing {
             node: self.own_name().to_owned(),
@@ -198,10 +198,11 @@ impl Node {
         });
     }
 
-    /// Returns the voters of the current term. A vote belongs to a node's directory, whose random id is
-    /// `instance`. So this node is left out if it has lost the directory with which it became a voter.
+    /// Returns the voters of the current term, without this node if it has lost its vote.
     fn voters_to_show(&self, checkpoint: &NatsCheckpoint) -> Roster {
         let voters = checkpoint.term.as_ref().map(|term| term.voters.clone()).unwrap_or_default();
+        // A vote belongs to the replica's directory, which has the random id `instance`. If the directory was
+        // replaced, `voters` may still list this node's name, but with the old id.
         let this_disk_votes = voters.gives_vote_to(self.own_name(), Some(checkpoint.instance));
         if this_disk_votes { voters } else { voters.without(self.own_name()) }
     }
@@ -238,22 +239,22 @@ impl Node {
         Instant::now() >= self.unfit_until && self.leave_deadline.is_none() && self.host.problem().is_none()
     }
 
-    /// Whether this node may stand for election. It needn't be ready to serve at once. `Barred` means that
-    /// its host would give wrong results.
+    /// Whether this node may stand for election. Unlike `is_ready`, this allows a node that can't serve yet.
     pub(super) fn can_lead(&self) -> bool {
+        // `Barred` means that `host`, the application, would give wrong results.
         self.is_fit() && !matches!(self.host.readiness(), Readiness::Barred(_))
     }
 
-    /// Whether this node could serve immediately. Other nodes defer to a node, or hand over to it, only if it
-    /// is ready.
+    /// Whether this node could serve as the leader immediately. Only then do other nodes let it go first in
+    /// an election, or hand the leadership over to it.
     pub(super) fn is_ready(&self) -> bool {
         // `uses_reserve` means that the disk is full, and the replica writes into the space that it should
         // leave free.
         self.is_fit() && !self.room.uses_reserve && self.readiness() == Readiness::Ready
     }
 
-    /// Tells the host that the replica is restored: it has the notes and saved states that belong to its
-    /// events. Does nothing if the host has been told already.
+    /// Tells `host` that the replica has not only its events, but also the matching notes and the consumers'
+    /// saved states. Does nothing if `host` has been told already.
     pub(super) fn tell_host_restored(&mut self) {
         if !self.is_restored {
             self.is_restored = true;
@@ -264,11 +265,13 @@ impl Node {
     /// Keeps this node from leading for a while, after its disk or its host has failed.
     pub(super) fn set_unfit(&mut self) {
         self.unfit_until = Instant::now() + self.lease() * UNFIT_LEASES;
-        // Update the response to polls at once, so that no other node defers to this one.
+        // Other nodes ask for `standing` before an election. Update it at once, so that they don't wait for
+        // this node to take over.
         self.standing.send_modify(|standing| standing.can_lead = false);
     }
 
-    /// Handles a command, or `None` if the channel is closed. Returns whether the node should stop.
+    /// Handles a command, and returns whether the node should stop. `command` is `None` if the channel is
+    /// closed.
     ///
     /// `Promote`, `Leave` and `Resolve` only set a deadline here. The standby's loop acts on them later.
     pub(super) fn handle_command(&mut self, command: Option<Command>) -> bool {
@@ -277,8 +280,8 @@ impl Node {
             Some(Command::Promote(limit)) => self.promotion_deadline = deadline_in(limit),
             Some(Command::Leave(limit)) => self.leave_deadline = Some(deadline_in(limit)),
             Some(Command::Resolve(asked_at)) => self.resolve_deadline = Some(asked_at + RESOLVE_TIMEOUT),
-            // A scrub checks the files beside the stream. On NATS, that is only the checkpoint, which is
-            // rewritten anyway whenever the log changes.
+            // `Scrub` asks to check replication's own files for damage. On NATS, the only such file is the
+            // checkpoint. It needs no check, because it is rewritten whenever the log changes.
             Some(Command::Scrub) => {}
             Some(Command::Stop(_) | Command::Restart(_)) | None => return true,
         }
@@ -310,12 +313,12 @@ impl Node {
         }
     }
 
-    /// Reports a problem, and waits before the retry, unless a command arrives first. Returns whether the
-    /// node should stop, because it was told to, or because its deadline for leaving has passed.
+    /// Reports `problem`, and waits for `RETRY_DELAY` or until a command arrives. Returns whether the node
+    /// should stop: either a command says so, or `leave_deadline` has passed.
     pub(super) async fn pause(&mut self, problem: &Error) -> bool {
         let is_available = false;
         self.publish_status(is_available, |status| status.problem = Some(problem.to_string()));
-        // Keep the status from showing an operator's request that has timed out.
+        // If an operator's `cluster resolve` has timed out, stop showing it as pending in the status.
         self.expire_resolve_request();
         if let Ok(command) = tokio::time::timeout(RETRY_DELAY, self.commands.recv()).await {
             let is_told_to_stop = self.handle_command(command);

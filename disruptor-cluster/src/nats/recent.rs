@@ -68,17 +68,19 @@ impl Recent {
         Ok(Self { cache, _listener: Task(listener) })
     }
 
-    /// Returns the `count` records that follow the replica's last record, and end with the one that the
-    /// leader has announced. `last_read` and `announced` are the checksums of those two records. Returns
-    /// `None` if a record is missing, or the count is wrong.
+    /// Takes the records after `last_read`, up to and including `announced`. Returns them only if all are
+    /// cached, and there are exactly `count`.
     ///
-    /// The announced record and all before it leave the cache, even if the result is `None`.
+    /// `last_read` is the checksum of the replica's last record. `announced` is the checksum of the record
+    /// that the leader has announced.
     pub(super) fn take(&self, last_read: u32, announced: u32, count: u64) -> Option<Vec<Stored>> {
         let mut cache = lock(&self.cache);
         let index = cache.records.iter().rposition(|record| record.stamp.checksum() == Some(announced))?;
-        // The cache may hold records that JetStream has rejected, but `find_chain` never returns one. It
-        // follows the checksums back from `announced`. The leader announces only accepted records, and each
-        // checksum covers all earlier records too.
+        // The announced record and all before it leave the cache, even if the result is `None`.
+        //
+        // JetStream may have rejected some of them, but those never end up in `chain`. The leader announces
+        // only accepted records, and `find_chain` follows the checksums back from `announced`. Each checksum
+        // covers all earlier records too.
         let chain = find_chain(cache.records.drain(..=index), last_read, announced);
         // Give back the memory of the records that have left.
         cache.evict_to_fit();

@@ -37,8 +37,8 @@ fn space(directory: &Path) -> Option<DiskSpace> {
     DiskSpace::measure(directory, Options::LEAVE_FREE_BYTES)
 }
 
-/// Whether the disk has comfortably more free space than the reserve that a stream normally leaves free.
-/// `has_room_for` sets the margin. Also true if the free space is unknown.
+/// Whether the disk has at least 1.5 times the space that a stream normally leaves free. Also true if the
+/// free space is unknown.
 fn has_room(directory: &Path) -> bool {
     let bytes_to_write = 0;
     space(directory).is_none_or(|it| it.has_room_for(bytes_to_write))
@@ -53,11 +53,11 @@ async fn oldest_event_of_leader(rpc: &Rpc, term: u64) -> Option<Sequence> {
 }
 
 impl Room {
-    /// Adds to the stream's options what this replica has planned to do about a full disk.
+    /// Applies the decision of `plan_for_full_disk` to the `options` with which the stream is opened.
     pub(super) fn adjust_for_full_disk(&mut self, options: Options, directory: &Path) -> Options {
-        // Let retention remove the events that the leader has removed. This replica's consumer groups may
-        // still seem to need those events, because the groups' progress can't be replicated to a full disk.
-        // `take` resets the field to 0, so this applies only to the current opening of the stream.
+        // A full disk can't store the progress of consumer groups. The groups may then seem to need events
+        // that the leader has already removed. Let retention remove those events anyway, but only for this
+        // opening of the stream: `take` leaves 0, which releases no events.
         let leaders_oldest_event = std::mem::take(&mut self.leaders_oldest_event);
         let options = options.release_before(leaders_oldest_event);
         if self.uses_reserve
@@ -70,18 +70,15 @@ impl Room {
         options
     }
 
-    /// Decides how to get disk space after the journal has failed. The decision takes effect when the stream
-    /// is next opened:
-    ///
-    /// - If a leader serves (accepts events), this replica's retention removes what that leader has removed.
-    /// - If no leader serves, this replica uses its reserve, the space that it normally leaves free.
-    ///
-    /// Call this before closing the stream. It takes at least `RETRY_DELAY`, so that retention can run.
+    /// Decides how to get disk space after the journal has failed. `adjust_for_full_disk` applies the
+    /// decision when the stream is next opened. Call this before closing the stream.
     pub(super) async fn plan_for_full_disk(&mut self, rpc: &Rpc, lease: Duration) {
         let heartbeat_of_serving_leader = rpc.serving_term(lease);
+        // The stream is still open, so its retention can free some space during this wait.
         let time_for_retention = tokio::time::sleep(RETRY_DELAY);
         let (serving, ()) = tokio::join!(heartbeat_of_serving_leader, time_for_retention);
         match serving {
+            // A leader serves (accepts events). Plan to remove the events that it has removed.
             Ok(Some(TermBeat { term, .. })) => {
                 if let Some(oldest) = oldest_event_of_leader(rpc, term).await {
                     self.leaders_oldest_event = oldest;
@@ -89,6 +86,7 @@ impl Room {
             }
             // NATS has failed, so it is unknown whether a leader serves.
             Ok(None) => {}
+            // Plan to store events in the reserve: the space that a stream normally leaves free.
             Err(_no_leader_serves) => self.uses_reserve = true,
         }
     }

@@ -150,10 +150,10 @@ impl Rpc {
         Self { node: Some(node.to_owned()), ..self.clone() }
     }
 
-    /// Returns the subject for requests, which go to the node chosen with `to_node`, or else to the leader. A
-    /// damaged replica chooses a node in order to fetch intact events from it, which is called *salvage*.
+    /// Returns the subject for requests. They go to the node chosen with `to_node`, or else to the leader.
     fn request_subject(&self) -> String {
         match &self.node {
+            // A damaged replica asks a particular node in order to salvage intact events from it.
             Some(node) => format!("{}.{node}", self.own_subject("salvage")),
             None => self.shared_subject("ask"),
         }
@@ -235,9 +235,11 @@ impl Rpc {
         Some(Heartbeat { beat, term: Some(term), divergence })
     }
 
-    /// Waits up to half of `lease` for the heartbeat of a leader that accepts events. `Err` means that no
-    /// such leader was heard in time. `Ok(None)` means that NATS has failed, so it is unknown whether there
-    /// is one.
+    /// Waits up to half of `lease` for the heartbeat of a leader that accepts events. Returns:
+    ///
+    /// - `Ok(Some(_))` with that leader's term, if the heartbeat comes.
+    /// - `Err` if no such heartbeat comes in time.
+    /// - `Ok(None)` if NATS fails, so that it is unknown whether such a leader exists.
     pub(super) async fn serving_term(&self, lease: Duration) -> Result<Option<TermBeat>, Elapsed> {
         tokio::time::timeout(lease / 2, self.next_serving_term()).await
     }
@@ -271,8 +273,10 @@ impl Rpc {
         self.ask_all("poll").await
     }
 
-    /// Asks all nodes that have a replica, open or not, for their names. Returns the inbox for their
-    /// responses. A damaged replica does this to find the nodes from which it can salvage intact events.
+    /// Asks every node that has a replica for its name, even if its replica isn't open. Returns the inbox for
+    /// the responses.
+    ///
+    /// A damaged replica calls this to find the nodes from which it can salvage intact events.
     pub(super) async fn call_roll(&self) -> Option<Subscriber> {
         self.ask_all("salvage").await
     }

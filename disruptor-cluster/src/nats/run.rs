@@ -54,10 +54,10 @@ impl Node {
     async fn prepare(&mut self, pending: &mut Next) -> Result<(), Error> {
         let was_replica_given_up = self.heal().await?;
         if was_replica_given_up {
-            // Nothing is left to truncate or reset.
+            // The whole replica will be fetched again, so nothing is left to truncate or reset.
             *pending = Next::Open;
         }
-        // The checkpoint says which pipeline these files belong to. A missing one is created with `self.id`.
+        // The checkpoint file has the id of the pipeline that owns this directory.
         let stored_id = NatsCheckpoint::read_or_create(&self.directory, self.id)?.id;
         if stored_id != self.id {
             self.set_aside("it belongs to another pipeline with the same name")?;
@@ -81,8 +81,8 @@ impl Node {
         }
     }
 
-    /// Carries out the `pending` change of the stream's files, opens the stream, and follows or leads until
-    /// the stream must be closed. Returns what must happen next.
+    /// Opens the stream, and follows or leads until the stream must be closed. Returns what must happen next.
+    /// `pending` can ask for a truncation or reset before the opening.
     async fn serve(&mut self, pending: &mut Next) -> Result<Next, Error> {
         self.ensure_not_on_raft()?;
         let log = Log::open(&self.cluster, &self.name, self.id).await?;
@@ -95,9 +95,9 @@ impl Node {
 
         let mut result = self.follow(&log, &stream, &mut source, &mut checkpoint).await;
         if matches!(result, Ok(Next::Lead)) {
-            // This node leads now, so end any pending request to promote it.
+            // The node asks to be promoted until this deadline. It leads now, so let the deadline pass.
             self.promotion_deadline = Instant::now();
-            // Before the host is told to lead, it must know that the replica has its notes and saved states.
+            // `Host::restored` must be called before `Host::lead`.
             self.tell_host_restored();
             result = self.lead(&log, &stream, &mut source, &mut checkpoint, notes).await;
         }
@@ -105,7 +105,8 @@ impl Node {
         self.report_closing(result.as_ref().err());
         if self.has_journal_failed(&result) {
             self.set_unfit();
-            // The disk may be full. Plan before closing the stream, so that its retention can run meanwhile.
+            // The disk may be full, so decide how to get space. Do that while the stream is open, because its
+            // retention can then free some space meanwhile.
             let lease = self.lease();
             self.room.plan_for_full_disk(&self.rpc, lease).await;
         }
@@ -131,14 +132,13 @@ impl Node {
         Ok((stream, source))
     }
 
-    /// Lets the host run the stream as a standby. If the replica is already *restored*, which means that it
-    /// has the notes and saved states that belong to its events, this tells the host that too.
+    /// Gives the stream to `host`, the application, which runs it as a standby.
     fn give_to_host(&mut self, stream: &Stream, checkpoint: &NatsCheckpoint) {
         self.host.follow(stream.clone());
         self.host_has_stream = true;
         self.is_restored = false;
-        // A replica that has never had a leader, or that must catch up from a snapshot, may still lack notes
-        // or saved states.
+        // A replica is *restored* once it has the notes and saved states that match its events. It may still
+        // lack them if it has never had a leader, or must catch up from a snapshot.
         if checkpoint.leader.is_some() && !checkpoint.needs_snapshot {
             self.tell_host_restored();
         }
@@ -157,9 +157,10 @@ impl Node {
         });
     }
 
-    /// Whether `result` says that the journal has failed, and the host isn't the cause.
+    /// Whether `result` is an error that the journal has caused.
     fn has_journal_failed(&self, result: &Result<Next, Error>) -> bool {
-        // `Unfit` comes either from a failed sync of the journal or from a problem of the host.
+        // `Unfit` has two causes: a failed sync of the journal, or a problem that `host`, the application,
+        // reports. If `host` reports a problem, don't blame the journal.
         matches!(result, Err(Error::Write(_) | Error::Unfit { .. })) && self.host.problem().is_none()
     }
 

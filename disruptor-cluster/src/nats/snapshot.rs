@@ -86,22 +86,22 @@ impl Snapshot {
         let next_letter = has_more.then_some(stored.len() as Sequence);
         let term_snapshot = TermSnapshot {
             term: checkpoint.term.clone().expect("this node leads"),
-            // On the leader, `is_ranked_by_last_term` means that a majority has accepted the term.
+            // Elections rank the leader by its current term once a majority has accepted that term.
             is_established: checkpoint.is_ranked_by_last_term(),
             checksum: checkpoint.checksum,
             end: source.limit(),
             dead_letters: stored,
         };
-        // In its binary encoding, `TermSnapshot` leaves out the newer fields of `Term`. So the whole term
-        // follows as JSON.
+        // The binary encoding of `term_snapshot` has only the original fields of its `term`. So send the
+        // whole `term` as well, as JSON.
         let whole_term = serde_json::to_string(&term_snapshot.term).expect("it is plain data");
-        // Newer fields follow `snapshot` as separate values, so that earlier versions can still decode it.
+        // Earlier releases decode `snapshot`, and ignore the trailing values that they don't know.
         Ok(rpc::encode(&(snapshot, term_snapshot, next_letter, whole_term)))
     }
 
-    /// Returns a snapshot of the leader's stream with only the fields that all versions can decode.
+    /// Returns a snapshot of the leader's stream, without the fields that only newer releases can decode.
     fn read_original_fields(source: &Source, checkpoint: &NatsCheckpoint) -> Result<Self, Error> {
-        // Omit the consumers' saved states that include events after the snapshot's last event. Those states
+        // The snapshot ends at `checkpoint.next`, so omit the consumers' states that are ahead of it. They
         // reach the replica later, through the log.
         let states = source.all_states()?.into_iter().filter(|state| state.next <= checkpoint.next);
         Ok(Self {
@@ -111,9 +111,10 @@ impl Snapshot {
             is_interrupted: checkpoint.is_interrupted,
             progress: source.all_progress(checkpoint.next).into_iter().map(Into::into).collect(),
             states: states.map(|state| (state.consumer, state.next, state.bytes)).collect(),
-            // A replica finds timers in the events that it copies. So send only those whose events are gone.
+            // Send only the timers whose events retention has removed. The replica finds the other timers in
+            // the events that it copies.
             timers: source.old_timers()?,
-            // These two fields are skipped when encoding. `take` sends them as separate values.
+            // Serde skips these two fields. `take` encodes their values after the snapshot.
             term: None,
             next_letter: None,
         })

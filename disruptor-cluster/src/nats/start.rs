@@ -24,8 +24,8 @@ pub(crate) fn replicate(
     host: Box<dyn Host>,
 ) -> Result<Replication, Error> {
     let runtime = nats.runtime().clone();
-    // The thread sets `renewed` whenever it renews its status. If the thread is blocked for `lifetime`, the
-    // handle treats that status as stale.
+    // The thread sets `renewed` whenever it updates the replica's status. If `renewed` gets older than
+    // `lifetime`, the thread must be blocked, and the returned handle treats the status as stale.
     let renewed = Arc::new(Mutex::new(Instant::now()));
     let leader_lease = nats.settings().lease;
     let lifetime = MIN_STATUS_LIFETIME.max(leader_lease * 3);

@@ -33,10 +33,10 @@ struct Peer {
 }
 
 impl Peer {
-    /// Whether this replica may take over the vote of a voter that has the same name or the same disk.
+    /// Whether this replica may replace a voter that has the same name or the same disk.
     fn may_inherit(&self, lease: Duration, now: Instant) -> bool {
-        // The old voter may have confirmed any record that the log had when this replica appeared, so this
-        // replica must have all of those records.
+        // `appeared` describes the moment when the leader first heard from this replica. The old voter may
+        // have confirmed any record that the log had by then, so this replica must have them all.
         let has_all_records = self.ack.last_record >= self.appeared.last_record;
         // Without a delay, two running nodes with one name would keep taking the vote from each other.
         let min_age = lease / 2;
@@ -82,8 +82,10 @@ impl Voters {
         Self { leader_name, leader_instance, term, peers: BTreeMap::new(), timeouts_start: now }
     }
 
-    /// Records a standby's ack, and whether the standby keeps up. `log_end` is the sequence after the log's
-    /// last event, and `last_record` is the number of its last record.
+    /// Records a standby's ack, and whether the standby keeps up.
+    ///
+    /// The replicated log numbers its records separately from the events in them. `log_end` is the sequence
+    /// after its last event, and `last_record` is the number of its last record.
     pub(super) fn handle_ack(&mut self, ack: Ack, log_end: Sequence, last_record: u64, now: Instant) {
         let mut peer = self.updated_peer(ack, last_record, now);
         let acked_end = peer.ack.next;
@@ -105,7 +107,8 @@ impl Voters {
             // This is the first ack from the node, or the node's replica directory (`instance`) has changed.
             _ => {
                 let appeared = Appearance { at: now, last_record };
-                // `handle_ack` sets `kept_up_at` to `now` if this ack shows that the replica keeps up.
+                // The replica hasn't yet shown that it keeps up, so `kept_up_at` gets the earliest time that
+                // counts. `handle_ack` then updates it.
                 Peer {
                     ack,
                     heard_at: now,
@@ -153,7 +156,8 @@ impl Voters {
     /// Whether a majority has accepted this term. After that, leaders of earlier terms can't acknowledge any
     /// more events.
     pub(super) fn is_established(&self, voters: &Roster) -> bool {
-        // Any ack of this term counts, so there is no value to compare.
+        // `reached_by_majority` returns `Some` if a majority has a value in this term. Any ack will do here,
+        // so the value is just `()`.
         self.reached_by_majority(voters, (), |_| Some(())).is_some()
     }
 
@@ -246,11 +250,11 @@ impl Voters {
         Some(furthest.node.clone())
     }
 
-    /// Returns the voters after the next change, or `None` if no change is due. Changing one voter at a time
-    /// ensures that the old and new majorities overlap.
+    /// Returns the voters after the next change, or `None` if no change is due. Only one voter changes at a
+    /// time, so that the old and new majorities overlap.
     ///
-    /// To become a voter, a replica must have all events below `recent_end`, which is where the log's events
-    /// ended a short time ago.
+    /// `recent_end` is the sequence at which the log ended a short time ago. A replica can become a voter
+    /// only if it has all events below `recent_end`.
     pub(super) fn change(
         &self,
         voters: &Roster,
@@ -296,11 +300,12 @@ impl Voters {
     }
 
     /// Returns the voters after adding the replica that sent `ack`, or `None` if that replica must wait. The
-    /// caller has checked that the replica has caught up, and that `voters.has_recorded` is false for it.
+    /// `ack` must have passed `is_candidate`.
     fn admit(&self, voters: &Roster, ack: &Ack, lease: Duration, now: Instant) -> Option<Roster> {
         let node = ack.node.as_str();
         let peer = &self.peers[node];
-        // The replica may be a voter that is listed only by name. Then just add its directory's id.
+        // `voters` may list this replica by name, but without `instance`, the id of its directory. The
+        // replica then has a vote already, so just add the id.
         if voters.gives_vote_to(node, ack.instance) {
             return Some(voters.clone().with(node, ack.instance));
         }
@@ -326,17 +331,17 @@ impl Voters {
         if voters.has_name(&peer.ack.node) {
             return Newcomer::SameName;
         }
-        // `twin` is the name of a voter whose disk has the same id (`instance`) as the disk of `peer`.
+        // Look for `twin`, a voter whose disk has the same id (`instance`) as the disk of `peer`.
         let Some(twin) = voters.former_name(&peer.ack.node, peer.ack.instance) else {
             return Newcomer::Unrelated;
         };
-        // So a node was either renamed or cloned. If `peer` has been silent since `twin` appeared, the node
-        // was renamed to `twin`, and `peer` is only the last ack under its old name.
+        // Two names share one disk id, so a node was renamed or its disk was copied. If `peer` has been
+        // silent since `twin` appeared, `peer` was renamed to `twin`, and its ack is an old one.
         let twin_came_later = self.peers.get(twin).is_some_and(|voter| voter.appeared.at >= peer.heard_at);
         if twin_came_later {
             return Newcomer::OldAck;
         }
-        // If `twin` still runs, `peer` has a copy of its disk. Otherwise `twin` was renamed to `peer`.
+        // If both run at once, `peer` has a copy of the disk of `twin`. Otherwise `twin` became `peer`.
         let twin_still_runs = twin == self.leader_name
             || self.voting_standby(voters, twin).is_some_and(|voter| voter.heard_at > peer.appeared.at);
         if twin_still_runs { Newcomer::Cloned } else { Newcomer::RenamedFrom(twin) }

@@ -133,9 +133,11 @@ impl RaftSettings {
         self.check_loopback_or_tls(address).map(|()| address)
     }
 
-    /// Like [`address`](Self::address), but waits for at most `limit` while this node's name doesn't resolve,
-    /// or still resolves to another machine. An orchestrator publishes a name only after it has started the
-    /// node. `on_wait` gets the reason for each further attempt.
+    /// Like [`address`](Self::address), but retries for up to `limit` until this node's name resolves to this
+    /// machine.
+    ///
+    /// An orchestrator publishes a name only after it has started the node. Before each retry, `on_wait` gets
+    /// the error.
     ///
     /// # Errors
     /// As [`address`](Self::address).

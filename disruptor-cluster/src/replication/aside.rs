@@ -28,6 +28,7 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
         seconds += 1;
         aside = path_at(seconds);
     }
+    // Stop the stream's consumers from writing. They write by path, and so could recreate the directory.
     fence_off(directory);
     fs::rename(directory, &aside)?;
     // Make the rename durable.
@@ -35,7 +36,7 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     Ok(aside)
 }
 
-/// Returns the lowest number that the next move may use in the name `NAME.aside-SECONDS`. Normally that is
+/// Returns the lowest `SECONDS` that `move_aside` may use in the name `NAME.aside-SECONDS`. Normally that is
 /// the current time, in seconds since 1970.
 fn earliest_seconds(directory: &Path) -> io::Result<u64> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
@@ -96,8 +97,8 @@ fn has_data(stream: &Stream) -> Result<bool, ConsumeError> {
     if has_events {
         return Ok(true);
     }
-    // Retention may have removed all events, but timers, dead letters and consumers outlive them. A
-    // `Source` can list all three. Its consumers include the groups and the notes (small saved values).
+    // Retention may have removed all events, but timers, dead letters and consumers outlive the events.
+    // `source` serves only to list these three. Consumer groups and notes count as consumers.
     let source = Source::new(stream, REPLICATE)?;
     let has_timers = !source.old_timers()?.is_empty();
     let (first_letter, max_bytes) = (0, 1);

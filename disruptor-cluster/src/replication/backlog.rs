@@ -36,7 +36,7 @@ impl Backlog {
     }
 
     /// Queues what has changed in `source`, as updates of about `max_bytes` at most. The order is: removed
-    /// consumers, dead letters, each consumer's `progress` (its position and counts), and saved states.
+    /// consumers, dead letters, the consumers' progress, and their saved states.
     pub(crate) fn gather(
         &mut self,
         source: &mut Source,
@@ -44,10 +44,11 @@ impl Backlog {
         log_retention_bytes: u64,
     ) -> Result<(), Error> {
         self.add_removals(source);
-        // The states are read before the positions, so that no state in the log is ahead of its position.
+        // Read the states before `progress`, which has the positions. Then no state is ahead of its position.
         let states = source.new_states()?;
-        // Don't cap a position at the log's end: a consumer's counts are valid only for its exact position.
-        // Instead, the position waits in the backlog until its events have been sent to the log.
+        // A position may be ahead of the events that were sent to the log. It can't be lowered, because a
+        // consumer's counts are valid only for its exact position. Instead, `take_ready` holds the position
+        // back until its events have been sent.
         let (no_position_limit, no_byte_limit) = (Sequence::MAX, usize::MAX);
         let progress = source.progress(no_position_limit, no_byte_limit);
         // Read the dead letters after the positions, but queue them first. Otherwise a position could reach
@@ -142,22 +143,22 @@ impl Backlog {
         }
     }
 
-    /// Queues the consumers' progress. While any saved state is too large to send, the *holds* are left out.
-    /// A hold is a consumer whose only job is to keep retention from removing events.
+    /// Queues the consumers' progress, as updates of about `max_bytes` at most.
     fn add_progress(&mut self, mut progress: Vec<Progress>, max_bytes: usize) {
-        // The large state may be a service's snapshot, after which the service advances its hold. A standby
-        // lacks that snapshot, and so still needs the earlier events. Its hold must therefore stay behind.
+        // A *hold* is a consumer that only keeps retention from removing events. A service advances its hold
+        // after a snapshot. If the snapshot is too large to send, the standbys lack it, and still need the
+        // earlier events. So send no holds while any state is too large.
         if !self.too_large.is_empty() {
             progress.retain(|it| !it.consumer.starts_with(HOLD_PREFIX));
         }
         self.split_and_pack_progress(progress.into_iter(), max_bytes);
     }
 
-    /// Queues the consumers' progress, as updates of about `max_bytes` at most. A consumer's progress is
-    /// split if its *outcomes*, such as which events it has rejected, exceed about half an update.
+    /// Queues the consumers' progress, as updates of about `max_bytes` at most. One consumer's progress may
+    /// be split over several updates.
     fn split_and_pack_progress(&mut self, all: impl Iterator<Item = Progress>, max_bytes: usize) {
-        // The outcomes get only half, because `split` keeps to its limit only roughly, and doesn't count
-        // the other fields.
+        // `split` limits only the size of the `outcomes`, such as the list of rejected events, and only
+        // roughly. So leave half of the update as a margin.
         let max_outcome_bytes = max_bytes / 2;
         let parts = all.flat_map(|progress| progress.split(max_outcome_bytes));
         self.pack_progress(parts.collect(), max_bytes);
@@ -165,8 +166,8 @@ impl Backlog {
 
     /// Queues the states that may be sent, in chunks of at most `max_bytes`.
     fn add_states(&mut self, states: Vec<SavedState>, max_bytes: usize, max_state_bytes: u64) {
-        // `may_send` lets some states exceed `max_state_bytes`, such as a consumer group's. No single chunk
-        // may exceed that size, though, because the log rejects a record larger than its retention limit.
+        // The log rejects a record that is larger than the log's retention limit. `max_state_bytes` is well
+        // below that limit, but `may_send` lets some larger states pass. So cap the chunks at that size too.
         let state_limit = usize::try_from(max_state_bytes).unwrap_or(usize::MAX);
         // `split` panics on a size of 0.
         let chunk_bytes = max_bytes.min(state_limit.max(1));
@@ -240,11 +241,10 @@ impl Backlog {
     }
 }
 
-/// Whether a saved state may go into the replicated log.
-///
-/// A large state is left out, because it would push events out of the log before the standbys have read them.
-/// The exception is a state whose save is acknowledged only once it is replicated, such as a group's.
+/// Whether a saved state may go into the replicated log. A large state normally may not, because it would
+/// push events out of the log before the standbys have read them.
 fn may_send(state: &SavedState, max_state_bytes: u64) -> bool {
+    // Groups and most notes are sent at any size, because saving them waits for their replication.
     state.bytes.len() as u64 <= max_state_bytes || is_group_or_awaited_note(&state.consumer)
 }
 

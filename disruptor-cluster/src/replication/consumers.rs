@@ -127,9 +127,10 @@ impl Letters {
     }
 }
 
-/// Whether a change to this consumer's state is acknowledged only once it is replicated. Consumer groups and
-/// *notes* (small named values that a stream saves) are stored as consumers, with a prefix in their names.
+/// Whether this name belongs to a consumer group, or to a note other than a snapshot. A change to either is
+/// acknowledged only once it is replicated.
 pub(crate) fn is_group_or_awaited_note(consumer: &str) -> bool {
+    // Groups and notes are stored as consumers, with a prefix in their names.
     let is_group = consumer.starts_with("_group-");
     let is_note = consumer.starts_with("_note-");
     // A service's snapshot is a note too. Nothing waits for it, since a standby can compute it from events.

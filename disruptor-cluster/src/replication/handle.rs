@@ -184,10 +184,10 @@ impl Replication {
         if self.status.borrow().role == Role::Leader {
             return;
         }
-        // The send can fail in two ways, and both are harmless:
-        // - The queue is full. Then it already has a command to lead or to stop. The only other command,
-        //   `Scrub`, can't fill the queue, because it is sent only when the queue is empty.
-        // - The node's thread has exited. Then the node can't lead anyway.
+        // Ignore a failure to send:
+        // - If the queue is full, it already has a command to lead or to stop. (`Scrub` commands can't fill
+        //   it, because `scrub` sends only to an empty queue.)
+        // - If the node's thread has exited, the node can't lead anyway.
         let _ = self.commands.try_send(Command::Promote(limit));
     }
 

@@ -34,9 +34,11 @@ pub trait Host: Send + 'static {
         Readiness::Ready
     }
 
-    /// Whether the application has all the data that it keeps beside the stream. A new replica becomes a
-    /// [voter](super::Details::voters) only then, so that it doesn't displace the last replica that has the
-    /// data. Like [`readiness`](Self::readiness), this must be cheap.
+    /// Whether the application has all the data that it keeps outside the stream. Like
+    /// [`readiness`](Self::readiness), this must be cheap.
+    ///
+    /// A new replica becomes a [voter](super::Details::voters) only once this is true. Otherwise it could
+    /// replace the last voter that has the data.
     fn is_complete(&self) -> bool {
         true
     }

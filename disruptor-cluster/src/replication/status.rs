@@ -72,7 +72,7 @@ impl Status {
         Some(format!("this server is a standby of `{leader}`, in epoch {}", self.epoch))
     }
 
-    /// Turns this status, taken after a request to make this node the leader, into that request's result.
+    /// Returns the result of a request to make this node the leader, given the status after that request.
     /// `limit` is the request's timeout, and only appears in the error.
     ///
     /// # Errors
@@ -150,8 +150,8 @@ impl StatusPublisher {
         self.status.subscribe()
     }
 
-    /// Shows this damage in the details, or clears it. `may_be_torn` damage isn't shown: it may be just a
-    /// write that a crash has interrupted, and the stream uses a second copy of the affected file.
+    /// Shows this damage in the details, or clears it. Damage that is marked `may_be_torn` counts as none. It
+    /// may be just a write that a crash has interrupted, and the stream uses the file's second copy instead.
     pub(crate) fn publish_damage(&self, damage: Option<&Damage>) {
         let message = damage.filter(|damage| !damage.may_be_torn).map(|damage| &damage.message);
         if self.details.borrow().damage.as_ref() != message {
@@ -173,10 +173,10 @@ impl StatusPublisher {
         if let Some(line) = status.describe_role_change(before.role) {
             lines.push(line);
         }
-        // A new leader is logged, and counted as a failover, only once the stream is available.
+        // A change of leader counts only once the stream is available.
         let leader_change =
             if is_available { self.remember_leader(&status) } else { LeaderChange::Unchanged };
-        // Only a standby gets a line here. A new leader has got its line from the change of its role.
+        // On a standby, log who leads. If this server is the new leader, `describe_role_change` has said so.
         if leader_change != LeaderChange::Unchanged
             && let Some(line) = status.describe_standby()
         {
@@ -194,8 +194,8 @@ impl StatusPublisher {
         lines
     }
 
-    /// Compares the status's leader with the last one that was seen, and remembers it for the next call. The
-    /// caller ensures that the stream is available, so the status normally names a leader.
+    /// Returns how `status.leader` differs from `last_leader`, and updates `last_leader`. Call this only
+    /// while the stream is available, so that the status normally names a leader.
     fn remember_leader(&mut self, status: &Status) -> LeaderChange {
         if status.leader == self.last_leader {
             return LeaderChange::Unchanged;

@@ -90,14 +90,15 @@ impl Latest {
         self.by_session.entry(session).or_insert(0);
     }
 
-    /// Records a node's latest change number. If the node is known and the number is new, this returns true,
-    /// and adds the node to `changed_sessions`, so that the next round requests its changes.
+    /// Records `last_change`, the number of the latest change to the pipeline list of the node `session`.
+    /// Returns false if the node is unknown, or the number isn't new.
     fn record(&mut self, session: u64, last_change: u64) -> bool {
         let Some(recorded) = self.by_session.get_mut(&session) else { return false };
         if last_change <= *recorded {
             return false;
         }
         *recorded = last_change;
+        // The next round of gossip requests the changes from these nodes.
         self.changed_sessions.push(session);
         true
     }
@@ -150,8 +151,8 @@ impl Copies {
     pub(super) fn start_copying_pipelines(&mut self, session: u64) {
         self.lists.entry(session).or_default();
         self.change_numbers.lock().add_node(session);
-        // Act as if the node had announced the first change to its list. If that is news to this node, the
-        // next round of gossip requests the list.
+        // Act as if the other node had announced the first change to its list. The next round of gossip then
+        // requests the list, unless a change of that node was already recorded.
         self.record_change_number(session, FIRST_CHANGE);
     }
 
@@ -160,8 +161,8 @@ impl Copies {
         self.change_numbers.lock().record(session, last_change);
     }
 
-    /// Schedules a request if the copy of a node's pipeline list lacks `last_change`. This node may have
-    /// heard of the change before, and given up requesting it. In that case, this makes it try again.
+    /// Schedules a request to the node `session` if the local copy of its pipeline list lacks the change
+    /// number `last_change`. This applies even if an earlier request for that change was given up.
     pub(super) fn request_if_behind(&mut self, session: u64, last_change: u64, now: Duration) {
         if self.lists.get(&session).is_some_and(|copy| copy.copied_until() < last_change) {
             self.requests.entry(session).or_insert(Request { send_at: now, unanswered_tries: 0 });
@@ -174,10 +175,10 @@ impl Copies {
         due.map(|(session, _)| *session).take(MAX_REQUESTS_PER_ROUND).collect()
     }
 
-    /// Registers the new session id that this node has taken. The next round then announces this node's
-    /// latest change again, under that id.
+    /// Records that this node has taken a new session id.
     pub(super) fn set_own_session(&mut self, session: u64) {
-        // Changes are numbered from 1, so 0 means that none has been gossiped or announced yet.
+        // Changes to the pipeline list are numbered from 1, so 0 means that none was announced. The next
+        // round of gossip then announces the latest change again, under the new id.
         self.change_numbers.lock().by_session.insert(session, 0);
         self.last_announced = 0;
     }
@@ -255,8 +256,7 @@ impl Node {
         Some(member.id().address)
     }
 
-    /// Sends the pending request for the next part of a node's pipeline list, if there is such a request. It
-    /// stays pending, so that it is sent again if no reply comes in time.
+    /// If a request to the node `session` is pending, asks that node for the next part of its pipeline list.
     fn request_next_part(&mut self, session: u64, address: SocketAddr) {
         let Some(copy) = self.copies.lists.get(&session) else { return };
         let Some(request) = self.copies.requests.get_mut(&session) else { return };
@@ -266,6 +266,7 @@ impl Node {
             return;
         }
         self.copies.requests_left_in_round -= 1;
+        // The request stays pending, and is sent again if no reply comes in time.
         request.send_at = self.now + self.settings.response_timeout();
         request.unanswered_tries += 1;
         let ask = copy.next_ask().write();

@@ -87,8 +87,7 @@ struct ListPart {
 }
 
 impl ListPart {
-    /// Encodes `members` in order, as many as fit in `room` bytes. If some don't fit, `next_cursor` is the
-    /// name hash of the last encoded member, so that the next part can begin after that member.
+    /// Encodes `members` in order, as many as fit in `room` bytes.
     fn fill(members: &[&Member<Identity>], room: usize) -> Self {
         let mut encoded = Vec::new();
         let mut last_hash = 0;
@@ -97,6 +96,7 @@ impl ListPart {
             put_member(&mut encoded, member);
             if encoded.len() > room {
                 encoded.truncate(length_before);
+                // The next part begins after the last member that fitted.
                 return Self { encoded, next_cursor: last_hash };
             }
             last_hash = member.id().name_hash;
@@ -407,10 +407,10 @@ impl Node {
         self.end_attempt(token, Err(error));
     }
 
-    /// Enters the cluster of the node that has sent the welcome. The welcome may report a `namesake`, a
-    /// process with this node's name. If that may be another running process, this first sends it a hello.
+    /// Enters the cluster of the node that has sent `welcome`, unless this node's name needs a check first.
     fn enter_or_check_name(&mut self, welcome: Greeting) {
         let Greeting { token, node: seed, namesake, .. } = welcome;
+        // A namesake is a process that the cluster knows under this node's name.
         let Some(Namesake { node: namesake, is_active }) = namesake else {
             return self.enter(token, seed, None);
         };
@@ -424,9 +424,9 @@ impl Node {
             self.attempts.get_mut(&token).expect("it is there").step = step;
             self.continue_attempt(token);
         } else {
-            // The namesake was declared down, or is an earlier process at this node's own address. So the
-            // name is free. To replace the namesake, even if that is this very process, this node needs a
-            // higher generation.
+            // The name is free: the namesake was declared down, or was an earlier process at this node's
+            // address. This node replaces it by entering with a higher generation. That also applies if the
+            // process that was declared down is this one.
             self.enter(token, seed, Some(namesake.generation));
         }
     }

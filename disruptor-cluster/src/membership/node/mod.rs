@@ -81,9 +81,9 @@ pub(super) struct Node {
 impl Node {
     /// Creates a node.
     ///
-    /// Among the identities with one name, the highest generation wins. So `generation` should be higher than
-    /// at the previous start, and the current time is a good choice. If `generation` is too low, the node
-    /// raises it when the first seed responds.
+    /// `generation` tells the runs of a node with this name apart, and other nodes prefer the highest. So it
+    /// should be higher than at the previous start, and the current time is a good choice. If it is too low,
+    /// the node raises it when the first seed responds.
     pub(super) fn new(settings: Settings, address: SocketAddr, generation: u64, mut rng: SmallRng) -> Self {
         let session = rng.random();
         let has_left = false;
@@ -95,8 +95,8 @@ impl Node {
         let swim =
             Foca::with_custom_broadcast(identity, settings.swim(), swim_rng, Codec, change_numbers.clone());
         let own_list = OwnList::new(About { http: settings.http.clone(), version: settings.version.clone() });
-        // Rounds, heals and syncs are first due after a random fraction of their periods, so that nodes that
-        // start together don't send in lockstep.
+        // Each periodic task is first due after a random fraction of its period, so that nodes that start
+        // together don't send in lockstep.
         let part_of_interval = settings.probe_interval.mul_f64(rng.random());
         let next_heal = part_of_interval * join::HEAL_INTERVALS;
         let next_sync = part_of_interval * join::SYNC_INTERVALS;
@@ -287,7 +287,8 @@ impl Node {
         Ok(())
     }
 
-    /// Queues a packet for a node. In a hello, `to_session` is 0, because the session isn't known yet.
+    /// Queues a packet for the node at `address`. `to_session` is that node's random id, or 0 in a hello,
+    /// which is sent before the id is known.
     fn send(&mut self, kind: Kind, to_session: u64, address: SocketAddr, content: &[u8]) {
         self.packet_counter += 1;
         // Greetings have a fixed format, which every release can read.
@@ -317,7 +318,8 @@ impl Node {
                 OwnedNotification::MemberUp(node) | OwnedNotification::Rename(_, node) => {
                     self.copies.start_copying_pipelines(node.session);
                 }
-                // Search for other nodes in the next round, to rejoin under a new identity.
+                // The cluster has declared this node dead. Search for other nodes in the next round, to
+                // rejoin under a new identity.
                 OwnedNotification::Defunct if self.standing == Standing::Member => {
                     self.standing = Standing::DeclaredDead;
                     self.next_search = self.now;
@@ -354,8 +356,8 @@ impl Node {
         let mut identity = self.identity().successor();
         identity.session = self.rng.random();
         self.replay_windows = Windows::default();
-        // The other nodes store their copies of this node's pipeline list by session. So the list's latest
-        // change must be announced again, under the new session.
+        // The other nodes keep a copy of this node's pipeline list under its session. This makes the node
+        // announce the list's latest change again, under the new session.
         self.copies.set_own_session(identity.session);
         // This fails only if a packet can't hold the identity, which the minimum packet size rules out.
         let _ = self.swim.change_identity(identity, &mut self.effects);

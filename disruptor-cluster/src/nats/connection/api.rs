@@ -51,8 +51,9 @@ impl Nats {
     }
 }
 
-/// Converts JetStream's error response. `NoRoom` and `Refused` need an operator, whereas the result of
-/// `Error::nats` may be transient. `action` says in the error what couldn't be done.
+/// Converts JetStream's error response. `action` says in the error what couldn't be done.
+///
+/// `NoRoom` and `Refused` need an operator. `Error::nats` is for errors that may pass by themselves.
 pub(crate) fn convert_api_error(action: &'static str, error: &jetstream::Error) -> Error {
     let reason = error.to_string();
     match error.error_code() {
@@ -64,8 +65,8 @@ pub(crate) fn convert_api_error(action: &'static str, error: &jetstream::Error) 
         // A NATS cluster returns the same error code for servers that are out of storage and for servers that
         // are down, so check the message too.
         ErrorCode::CLUSTER_NO_PEERS if reason.contains("insufficient") => Error::NoRoom { action, reason },
-        // There are two possible causes. If servers are down, `remedy` helps. If all servers run but have
-        // lost writes, the user needs the advice that `Error::nats` appends, so this isn't a `Refused`.
+        // Either servers are down, and `remedy` helps, or they have lost writes. Use `Error::nats`, because
+        // its message also has the advice for lost writes.
         ErrorCode::CLUSTER_NO_PEERS => {
             let remedy = "start all NATS servers, or lower `server.cluster.replicas`";
             Error::nats(action, format!("{reason}; {remedy}"))

@@ -40,8 +40,8 @@ impl Echo {
     }
 }
 
-/// Keeps sending messages to this node through NATS, each with its time of sending in microseconds after
-/// `start`. When one comes back, stores that time in `sent_at`. Returns `None` once the client is closed.
+/// Keeps sending messages through NATS to this node itself. Whenever one comes back, stores in `sent_at` when
+/// that message was sent. Returns `None` once the client is closed.
 async fn exchange(client: Client, sent_at: Arc<Mutex<Instant>>) -> Option<()> {
     let start = Instant::now();
     let inbox = client.new_inbox();
@@ -58,6 +58,7 @@ async fn exchange(client: Client, sent_at: Arc<Mutex<Instant>>) -> Option<()> {
             }
             // Send only while connected, because the client would otherwise queue the messages.
             _ = ticks.tick() => if client.connection_state() == State::Connected {
+                // The payload is the time of sending, in microseconds after `start`.
                 let micros = start.elapsed().as_micros() as u64;
                 client.publish(inbox.clone(), Bytes::copy_from_slice(&micros.to_be_bytes())).await.ok()?;
             },

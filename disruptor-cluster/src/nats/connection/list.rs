@@ -67,8 +67,10 @@ impl Nats {
         lock(&self.last_list).as_ref().filter(|last| last.version == version).cloned()
     }
 
-    /// Fills `list.slots` with the entry of each pipeline name, and `list.tombstones` with the names and ids
-    /// of the deleted pipelines. If `only` names a pipeline, this limits `slots`, but not `tombstones`.
+    /// Reads the bucket's entries into `list`:
+    ///
+    /// - `list.slots` gets the entry of each pipeline name, or just the entry of `only` if that is given.
+    /// - `list.tombstones` gets the names and ids of all deleted pipelines.
     async fn read_slots(&self, list: &mut List, only: Option<&str>) -> Result<(), Error> {
         // A tombstone has its name and id in its key, and no value. So only the other keys must be read.
         let mut names = Vec::new();
@@ -82,8 +84,8 @@ impl Nats {
         }
         let reads = stream::iter(names).map(|name| async { self.slot(&name).await.map(|slot| (name, slot)) });
         list.slots = reads.buffer_unordered(PARALLEL_REQUESTS).try_collect().await?;
-        // If a pipeline was deleted after `keys` returned, the loop above has missed its tombstone. The
-        // pipeline's slot records the deletion and the id too, so take the tombstone from there.
+        // A pipeline may have been deleted after `keys` returned, so that the loop above has missed its
+        // tombstone. The pipeline's slot has the deleted id too, so take it from there.
         for (name, slot) in &list.slots {
             if let Content::Deleted(Some(id)) = slot.content {
                 list.tombstones.insert((name.clone(), id));

@@ -289,8 +289,9 @@ impl Disconnects {
     }
 }
 
-/// Runs forever, and moves the client back to the nearest server whenever it is connected to another one. The
-/// nearest server is the one at `address`, the first URL in the settings. It is preferred because it shares
+/// Runs forever, and moves the client back to the nearest server whenever it is connected to another one.
+///
+/// `address` is the first URL in the settings. Its server counts as the nearest, because it usually shares
 /// this node's machine.
 async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, link: Arc<Mutex<Link>>) {
     let mut backoff = Backoff::new(2 * MIN_NEAREST_DELAY, MAX_NEAREST_DELAY);
@@ -306,8 +307,8 @@ async fn stay_near(client: Client, login: ConnectOptions, address: ServerAddr, l
         } else if let Some(probe) = probe_nearest(&login, &address, &link).await {
             let has_reconnected = reconnect_if_ready(&client, &current_server, probe).await;
             if has_reconnected {
-                // Back off before the next check. If the first URL is a load balancer, it may lead to a
-                // different server each time, and the node would otherwise reconnect constantly.
+                // If `address` is a load balancer, each probe may find a different "nearest" server. Back
+                // off, so that the client doesn't reconnect constantly.
                 pause = backoff.next_delay();
             }
         }

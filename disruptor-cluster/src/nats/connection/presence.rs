@@ -106,9 +106,10 @@ async fn respond(client: Client, subject: String) -> Option<()> {
     }
 }
 
-/// Keeps pinging a node on `subject`, and publishes in `exited` whether that node has exited. Ends once
-/// `exited` has no receivers, or with `None` if the NATS client closes first. A node that has been absent for
-/// longer than `lease`, the leader's lease, no longer counts as exited.
+/// Keeps pinging a node on `subject`, and publishes in `exited` whether that node has exited. `Evidence::add`
+/// decides that from the responses and from `lease`, the duration of a leader's lease.
+///
+/// Returns `Some` once `exited` has no receivers, or `None` if the NATS client closes first.
 async fn ping(client: Client, subject: String, lease: Duration, exited: watch::Sender<bool>) -> Option<()> {
     let inbox = client.new_inbox();
     let statistics = client.statistics();
@@ -148,8 +149,8 @@ struct Evidence {
 }
 
 impl Evidence {
-    /// Adds the response to a ping, and returns whether the node counts as exited. `is_absent` means that
-    /// NATS has responded with "no responders". `connection` changes whenever we reconnect to NATS.
+    /// Adds the response to a ping, and returns whether the pinged node counts as exited. `is_absent` means
+    /// that NATS has responded with "no responders". `connection` numbers this node's connections to NATS.
     fn add(&mut self, is_absent: bool, connection: u64, lease: Duration, now: Instant) -> bool {
         if !is_absent {
             *self = Self { seen_on: Some(connection), absent_since: None };
@@ -157,11 +158,12 @@ impl Evidence {
         }
         let absent_since = *self.absent_since.get_or_insert(now);
         let absence = now - absent_since;
-        // An absence counts only if the other node has responded since our last connect to NATS. Otherwise it
-        // may be reconnecting too, or may run an older release that never responds to pings.
+        // An absence counts only if the pinged node has responded since this node last connected to NATS.
+        // Otherwise the pinged node may just be reconnecting too, or may run an older release that never
+        // responds to pings.
         let was_seen_on_this_connection = self.seen_on == Some(connection);
-        // After one lease period, the absence no longer counts: the node may have restarted with an older
-        // release that never responds to pings.
+        // An absence shorter than `MIN_ABSENCE` may be a switch to another NATS server. One as long as
+        // `lease` no longer counts, because the node may have restarted with a release that ignores pings.
         was_seen_on_this_connection && (MIN_ABSENCE..lease).contains(&absence)
     }
 }

@@ -47,9 +47,9 @@ impl Nats {
     /// pipeline was deleted or replaced.
     pub(crate) async fn provision_log(&self, pipeline: &str, id: u64) -> Result<Stream, Error> {
         self.open_log(pipeline, id).await.map_err(|error| match error {
-            // `Refused` normally means that only a change of settings can help. But a restarting NATS server
-            // also refuses requests for a moment. So turn it into a transient error, which lets replicas stay
-            // open during an outage.
+            // `Refused` would tell the caller that only a change of settings can help. But a restarting NATS
+            // server also refuses requests for a moment. So report a transient error, which lets replicas
+            // stay open during an outage.
             Error::Refused { action, reason, remedy } => Error::nats(action, format!("{reason}; {remedy}")),
             error => error,
         })
@@ -85,8 +85,8 @@ impl Nats {
             return Err(deleted());
         }
         self.add_log(pipeline, id).await?;
-        // Check again after creating the log. If another node has deleted the pipeline in the meantime, the
-        // list has a tombstone for it. That node may have missed the new log, so delete the log here.
+        // Another node may have deleted the pipeline meanwhile, and missed the new log. So look for the
+        // record of a deletion (a tombstone), and delete the log here.
         if self.has_tombstone(pipeline, id).await? {
             self.delete_log(pipeline, id).await?;
             return Err(deleted());
@@ -110,8 +110,8 @@ impl Nats {
         self.block_on(async || self.delete_log(pipeline, id).await)
     }
 
-    /// Repairs the settings of the JetStream streams that hold the list of pipelines and the logs of
-    /// `pipelines`, each given by name and id. Returns one warning for each problem that remains, even if
+    /// Repairs the settings of the JetStream streams that this cluster uses: the list of pipelines, and the
+    /// log of each `(name, id)` in `pipelines`. Returns one warning for each problem that remains, even if
     /// several streams have that problem.
     pub(crate) fn check_streams(&self, pipelines: &[(String, u64)]) -> Vec<String> {
         let settings = self.settings();
@@ -133,9 +133,9 @@ impl Nats {
         warn_once_per_cause(problems.into_iter().flatten())
     }
 
-    /// Makes at most one repair to a stream: raises its replica count if that is too low, or otherwise raises
-    /// its size limit if that is below `min_limit`. If neither is needed, checks that its replicas are
-    /// online. Returns what is still wrong with the stream, or `None` if nothing is known to be wrong.
+    /// Checks a stream's replica count, its size limit (at least `min_limit`), and that its replicas are
+    /// online. Makes at most one repair. Returns what is still wrong, or `None` if nothing is known to be
+    /// wrong.
     async fn check_stream(&self, name: &str, min_limit: i64) -> Option<String> {
         let Ok(Some(mut info)) = self.stream_info::<Value>("check a stream", name).await else {
             // A missing or unresponsive stream is reported by the code that uses it.
@@ -177,9 +177,10 @@ impl Nats {
         response.map_err(|error| convert_api_error(ACTION, &error))
     }
 
-    /// Creates the pipeline list as a key-value bucket. A bucket is a stream with one subject for each key,
-    /// and with the settings below. The NATS client has a function that creates one, but it hides the cause
-    /// of a failure.
+    /// Creates the pipeline list as a key-value bucket, which is a stream with one subject for each key.
+    ///
+    /// This spells out a bucket's settings, because the NATS client's own function for creating a bucket
+    /// hides the cause of a failure.
     pub(crate) async fn add_list(&self) -> Result<(), Error> {
         const ACTION: &str = "create the list of pipelines";
         let mut config = Config {
@@ -197,8 +198,8 @@ impl Nats {
         };
         let mut response = self.add_stream(ACTION, &config).await?;
         if response.as_ref().is_err_and(|error| error.error_code() == ErrorCode::STREAM_MAX_BYTES_REQUIRED) {
-            // This NATS account requires a size limit for each stream, so try again with one. The account
-            // must allow streams of `keep` bytes for the logs anyway, so a limit of at most `keep` is safe.
+            // This NATS account requires a size limit for each stream, so try again with one. Ask for no more
+            // than `keep_bytes`, which the account must allow anyway for the pipelines' logs.
             config.max_bytes = LIST_BYTES.min(self.keep_bytes());
             response = self.add_stream(ACTION, &config).await?;
         }

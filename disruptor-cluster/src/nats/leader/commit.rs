@@ -62,9 +62,8 @@ impl Leading<'_> {
         }
     }
 
-    /// Commits the events and notes (small saved values) that are ready, and starts serving once all events
-    /// from earlier leaders are committed. Nothing is committed if replicas have diverged, or before this
-    /// leader's term is established.
+    /// Commits the events and the notes that are ready. Starts serving once all events from earlier leaders
+    /// are committed.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
         if self.must_store_checkpoint {
             self.store_checkpoint().await?;
@@ -73,8 +72,8 @@ impl Leading<'_> {
             return Ok(());
         }
         if !self.is_term_established() {
-            // Under `quorum`, a majority must accept the term before it is established. From then on, no
-            // earlier leader can commit.
+            // This leader commits nothing until its term is established. Under `quorum`, a majority must
+            // first accept the term, so that no earlier leader can commit any more.
             if !self.is_term_accepted() {
                 return Ok(());
             }
@@ -102,8 +101,8 @@ impl Leading<'_> {
     /// checkpoint, and announces it to the standbys.
     async fn establish_term(&mut self) -> Result<(), Error> {
         tracing::debug!(pipeline = self.node.name, epoch = self.term.ballot.epoch, "the term is established");
-        // The checkpoint has no flag for "established". The term counts as established once elections rank
-        // this replica by it.
+        // This call is the mark: `is_term_established` checks that the replica's rank in elections is that of
+        // this term. The checkpoint has no separate flag.
         self.checkpoint.rank_by_last_term();
         self.store_checkpoint().await?;
         self.beat().await;
@@ -145,8 +144,9 @@ impl Leading<'_> {
         } else {
             logged_end
         };
-        // Under `quorum`, a majority has now caught up with this term. Every later record says so in its
-        // headers, which tells an election that the record's events may have been acknowledged.
+        // Under `quorum`, this line is reached only if a majority has caught up with this term. Later log
+        // records carry `has_majority`, so that an election knows that their events may have been
+        // acknowledged.
         self.has_majority = true;
         // This advances the stream's committed sequence.
         self.source.confirm(committed_end)?;
@@ -171,15 +171,16 @@ impl Leading<'_> {
 
     /// Whether a majority of the voters has the record with the number `record`, which is already in the log.
     fn majority_has_record(&self, record: u64) -> bool {
-        // The leader wrote `record`, so it counts as having it, unless only its stored checkpoint counts.
+        // The leader is a voter too, and it wrote `record`. But if it needs a stored checkpoint, it counts as
+        // having only the records that this checkpoint covers.
         let own_last_record =
             if self.needs_stored_checkpoint_to_count() { self.stored_checkpoint_record } else { record };
         self.voters.is_record_on_majority(&self.term.voters, own_last_record, record)
     }
 
-    /// Whether the leader counts towards a log record's majority only after storing its checkpoint. This
-    /// applies with three or more voters, because an election after a crash sees only the stored checkpoint.
+    /// Whether the leader must store its checkpoint before it counts towards a log record's majority.
     fn needs_stored_checkpoint_to_count(&self) -> bool {
+        // With three or more voters it must: after a crash, an election sees only the stored checkpoint.
         self.term.voters.len() >= MIN_QUORUM_VOTERS
     }
 
@@ -257,15 +258,15 @@ impl Leading<'_> {
         self.begin_handover_to(successor);
     }
 
-    /// Keeps this node from leading again for a while. A node with a full disk also stays unready until it
-    /// has room, so that replicas with full disks don't keep handing over to each other.
+    /// Keeps this node from leading again for a while.
     fn withdraw_as_candidate(&mut self) {
         self.node.set_unfit();
-        // If the stream is rejecting events, assume that the disk is full, which is what `uses_reserve`
-        // means. `stop_using_reserve_if_room` then checks the disk, and clears the flag if there is room.
+        // Replicas with full disks must not keep handing over to each other. So set `uses_reserve`, which
+        // marks the disk as full, and keeps this node unready until it has room.
         if self.stream.unavailable().is_some() {
             self.node.room.uses_reserve = true;
         }
+        // The stream may be unavailable for another reason. If the disk has room, this clears the flag again.
         self.node.stop_using_reserve_if_room();
     }
 
@@ -328,11 +329,11 @@ impl Leading<'_> {
     }
 
     /// Whether the leader may replace the current voters with `new_voters`. Normally its term must be
-    /// established first, which means that a majority has accepted the term.
+    /// established first: a majority must have accepted the term.
     fn may_change_voters_to(&self, new_voters: &Roster) -> bool {
-        // With two voters, the term is never established if the other voter fails before accepting it. This
-        // node may then become the only voter, because it could have won the election alone. The exception is
-        // a term that rebuilds the log, because that election needs every vote.
+        // With two voters, the other voter may fail before it accepts the term. The term is then never
+        // established. This node may still become the only voter, because it could have won the election
+        // alone. An election that rebuilds the log needs every vote, so `is_rebuild` rules this out.
         let may_continue_alone = new_voters.len() == 1 && !self.term.is_rebuild;
         self.is_term_established() || may_continue_alone
     }
@@ -384,10 +385,11 @@ impl Leading<'_> {
         self.publish_role(problem);
     }
 
-    /// Updates the node's warnings, and returns the most serious one for the status's `problem`: full disks,
-    /// or else a state that is too large to replicate. Lagging voters are only a warning.
+    /// Updates the node's warnings. Returns the most serious one, if it should be the status's `problem`.
     fn update_warnings(&mut self) -> Option<String> {
+        // A saved state may be too large to replicate.
         let large_state = self.backlog.problem().map(|problem| problem.to_string());
+        // Some voters may be lagging. That is only a warning, and never the `problem`.
         let lapse = self.lapse_warning();
         let full_disks = self.refusal_reason();
         self.node.warnings = [full_disks.clone(), large_state.clone(), lapse].into_iter().flatten().collect();

@@ -9,11 +9,11 @@ use crate::Error;
 use crate::nats::record::Record;
 
 impl Leading<'_> {
-    /// Adds the consumers' progress and saved states to the backlog of updates for the log. The states
-    /// include the notes, which are small values that callers save in the stream.
+    /// Adds the consumers' progress, their saved states and the stream's notes to the backlog, the queue of
+    /// updates that are yet to be sent to the log.
     pub(super) fn gather_updates(&mut self) -> Result<(), Error> {
-        // `gathered_note_count` notes will later be confirmed as replicated. Read that count before
-        // gathering, so that it can't include a note that the backlog has missed.
+        // This many notes will later be confirmed as replicated. So count before gathering: a later count
+        // could include a note that was saved too late for the backlog.
         self.gathered_note_count = self.notes.saved();
         let size = self.max_record_bytes();
         self.backlog.gather(self.source, size, self.node.cluster.settings().keep)
@@ -21,9 +21,9 @@ impl Leading<'_> {
 
     /// Whether the consumers' progress may be added to the backlog now.
     pub(super) fn may_gather_updates(&self) -> bool {
-        // Gather only into an empty backlog, which bounds memory use. Meanwhile, the source keeps just the
-        // latest state and position of each consumer. Once the stream is exhausted (closed, and read to its
-        // end), its final progress has been gathered already.
+        // Waiting for an empty backlog bounds memory use: until then, `source` keeps only the latest state
+        // and position of each consumer.
+        // An exhausted stream is closed and read to its end, and its final progress is gathered already.
         self.backlog.is_empty() && !self.is_stream_exhausted
     }
 
@@ -45,8 +45,8 @@ impl Leading<'_> {
     /// backlog has reached the log.
     pub(super) async fn commit_gathered_notes(&mut self) -> Result<(), Error> {
         if self.uncommitted_notes.is_some() {
-            // Earlier notes are still waiting for their commit. Adding the new notes would make all of them
-            // wait for a later log record, so under a steady flow of notes, none would ever be committed.
+            // Earlier notes are waiting for a log record to be committed. Adding the new notes would make all
+            // of them wait for a later record. Under a steady flow of notes, that wait would never end.
             return Ok(());
         }
         let count = self.gathered_note_count;

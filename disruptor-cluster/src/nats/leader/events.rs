@@ -51,10 +51,10 @@ impl Leading<'_> {
     /// `max_record_bytes` is the normal size limit of a record.
     fn must_split_batch(&self, message_bytes: usize, max_record_bytes: usize) -> bool {
         let has_several_events = self.batch.ends().len() > 1;
-        // Encoding may compress the batch, so it is too large only if both its raw and its encoded size are.
+        // Encoding may compress the batch, so both the raw and the encoded size must exceed the limit.
         let is_too_large = self.batch.size() > max_record_bytes && message_bytes > max_record_bytes;
-        // A batch of several events gets this large only if it has a conditional append (`publish_if`), whose
-        // events must stay in one batch.
+        // Several events exceed the limit together only if they include a conditional append (`publish_if`).
+        // Its events can't be divided among batches, so the one batch is sent in chunks.
         if has_several_events && is_too_large {
             return true;
         }

@@ -27,14 +27,14 @@ impl Leading<'_> {
         self.node.cluster.client().max_payload()
     }
 
-    /// Whether another record may be sent now. The records in flight, which JetStream hasn't acknowledged
-    /// yet, must be below the limits on bytes and count. And the leader must know what the log has.
+    /// Whether another record may be sent now. `flights` has the records that JetStream hasn't answered yet.
     pub(super) fn may_send_record(&self) -> bool {
         let last = self.flights.back().map(|flight| &flight.content);
         // The first record of an epoch, or a handover record, blocks all others while it is in flight.
         let is_blocked_by_last = matches!(last, Some(Content::Epoch(_) | Content::Handover));
         // While replication exceeds its share of the memory budget, send one record at a time.
         let max_records = if self.is_over_budget { 1 } else { MAX_IN_FLIGHT_RECORDS };
+        // While `must_read_log_back` is set, a record may be lost, so the log's end is unknown.
         !self.must_read_log_back
             && self.bytes_in_flight < MAX_IN_FLIGHT_BYTES
             && self.flights.len() < max_records
@@ -55,14 +55,16 @@ impl Leading<'_> {
         self.send_with_term(message, content, None).await;
     }
 
-    /// Sends a record, and adds it to the records in flight, without waiting for JetStream's response. If the
-    /// sending fails, the record counts as lost. With a `term`, the record names that term, and starts the
-    /// next epoch.
+    /// Sends a record, and adds it to `flights` without waiting for JetStream's response. If the sending
+    /// fails, the record counts as lost.
+    ///
+    /// Pass a `term` to begin the next epoch. The record then announces that term to the replicas.
     pub(super) async fn send_with_term(&mut self, message: Bytes, content: Content, term: Option<&Term>) {
         let bytes = message.len();
         let current_epoch = self.checkpoint.epoch();
         let epoch = if term.is_some() { current_epoch + 1 } else { current_epoch };
-        // With `quorum`, the record says which events are committed, for later elections.
+        // With `quorum`, the record says which events are committed. A later candidate for leader can then
+        // tell whether it lacks any.
         let commit = Commit { next: self.stream.committed(), has_majority: self.has_majority };
         let commit = if self.node.is_quorum() { Some(commit) } else { None };
         // The stamp becomes the record's NATS headers. Its checksum continues that of the previous record.
@@ -79,7 +81,7 @@ impl Leading<'_> {
                 self.flights.push_back(Flight { response, number, bytes, stamp, content });
             }
             Err(error) => {
-                // An update of the consumers returns to the backlog, so that it is sent again.
+                // If the record has an update of the consumers, queue that update to be sent again.
                 if let Some(update) = content.into_update() {
                     let size = self.max_record_bytes();
                     self.backlog.put_back(update, size);
@@ -96,15 +98,15 @@ impl Leading<'_> {
         self.last_error = Some(error.to_string());
     }
 
-    /// Handles JetStream's response to the oldest record in flight. The record counts as lost unless it was
-    /// stored under the expected number. A stored handover record ends the leadership, and the result then
-    /// says what this node does next.
+    /// Handles JetStream's response to the oldest record in flight. Returns `None` while this node stays the
+    /// leader, and otherwise what it does next.
     pub(super) async fn handle_publish_ack(
         &mut self,
         response: Result<PublishAck, PublishError>,
     ) -> Option<Next> {
         // The leader writes a handover record as its last one, when it steps down.
         let is_handover = matches!(self.flights.front(), Some(Flight { content: Content::Handover, .. }));
+        // Unless the record was stored under this number, it counts as lost, which sets `must_read_log_back`.
         let expected_number = self.checkpoint.last_record + 1;
         match response {
             Ok(accepted) if accepted.sequence == expected_number => self.finish_oldest_flight(),
@@ -114,7 +116,7 @@ impl Leading<'_> {
         let is_handover_stored = is_handover && !self.must_read_log_back;
         if is_handover_stored {
             // Announce the handover record in a last heartbeat, so that the next leader reads it immediately.
-            // Plain `beat` won't do, because the checkpoint never advances to a handover record.
+            // Plain `beat` would announce the checkpoint, which stays before a handover record.
             self.beat_at(self.last_sent).await;
             return Some(self.next_after_step_down());
         }
@@ -158,7 +160,7 @@ impl Leading<'_> {
     /// record's `stamp` (its headers) changes the voters, the new voters take effect now.
     pub(super) fn advance_past(&mut self, record: &Record, stamp: &Stamp) {
         self.checkpoint.advance_past(record, stamp);
-        // The voters are part of the term, which only the stamp of an epoch's first record carries.
+        // Only a record that begins an epoch has a term in its stamp, and only a term names voters.
         let Some(term) = stamp.term() else { return };
         if term.voters == self.term.voters {
             return;

@@ -43,8 +43,10 @@ impl Leading<'_> {
         self.step_down.as_ref().map_or(Next::Open, |step_down| step_down.then)
     }
 
-    /// During a step-down, sends the handover record once everything is committed. If the leader gives up
-    /// waiting for that, it steps down now without the record, and the result says what it does next.
+    /// Continues a step-down, if one has begun: sends the handover record once everything is committed.
+    ///
+    /// Returns `Some` only if the leader gives up waiting, and must step down without the record. The value
+    /// says what this node does next.
     pub(super) async fn continue_any_step_down(&mut self) -> Option<Next> {
         let step_down = self.step_down.as_ref()?;
         if !self.is_everything_committed() {
@@ -69,7 +71,8 @@ impl Leading<'_> {
     /// Stops reporting this node as the leader, and then sends the handover record.
     async fn send_handover(&mut self, successor: Option<String>) {
         let message = self.encoder.record(&Record::Handover { to: successor });
-        // The status comes first, because the next leader may start before this node has closed its files.
+        // Once the record is sent, the next leader may start, even before this node has closed its files. So
+        // publish first that this node no longer leads.
         self.has_handed_over = true;
         self.publish_status();
         self.send(message, Content::Handover).await;

@@ -255,8 +255,8 @@ impl<'a> Leading<'a> {
         source.seek(checkpoint.next);
         // Send only the consumers' progress beyond the positions that the log already has.
         source.resume_progress(checkpoint.positions.clone());
-        // Don't resend the large states that were already replicated. This is also safe after the log was
-        // rebuilt, because the standbys then get all states in a snapshot.
+        // Don't resend the consumers' large saved states that were already replicated. A log that was rebuilt
+        // may lack them, but the standbys then get all states in a snapshot.
         for (consumer, next) in &checkpoint.large_states {
             source.skip_state(consumer, *next);
         }
@@ -267,17 +267,18 @@ impl<'a> Leading<'a> {
         // A consumer group normally saves just the changes to its state. A voter on an earlier release
         // ignores such changes, so if there is one, make the groups save their whole states.
         notes.save_whole_groups(term.voters.has_earlier_version());
-        // Delay the first check of which NATS server leads the log, except in the log's first term. A server
-        // may just have failed, and the other NATS servers may not have noticed yet.
+        // The leader regularly checks which NATS server leads the log. Any term but the first may follow a
+        // server's failure, which the other NATS servers may not have noticed yet. So delay the first check
+        // then.
         let is_first_term = term.ballot.epoch == 1;
         let first_check_delay = if is_first_term { Duration::ZERO } else { LOG_LEADER_CHECK_INTERVAL / 2 };
         Self {
             last_sent: checkpoint.mark(),
-            // `is_interrupted` means that a late record from an old epoch has landed in the log. Replicas
-            // skip all records after it until a new epoch begins, and reading the log back begins one.
+            // If a late record from an old epoch has interrupted the log, replicas skip all further records
+            // until a new epoch begins. The leader begins one when it reads the log back.
             must_read_log_back: checkpoint.is_interrupted,
             voters: Voters::new(node.own_name().to_owned(), checkpoint.instance, term.id, now),
-            // Treat the term's voters as a change that a majority has yet to store.
+            // Make the next change of the voters wait until a majority has stored the log up to this record.
             pending_voters_record: Some(checkpoint.last_record),
             has_majority: false,
             planned_voters: None,

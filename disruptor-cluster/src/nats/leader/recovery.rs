@@ -85,9 +85,9 @@ impl Leading<'_> {
     }
 
     /// Whether the log's next record shows that another node has taken over, or that this node has stepped
-    /// down.
+    /// down. `stamp` has the record's headers.
     fn ends_leadership(&self, record: &Record, stamp: &Stamp) -> bool {
-        // Only the first record of an epoch names a term in its headers (`stamp`).
+        // A leader's term consists of epochs, and only the first record of each epoch names the term.
         let begins_own_epoch = stamp.term().is_some_and(|term| term.id == self.term.id);
         // A later epoch means a takeover, unless this node has begun that epoch itself.
         let is_from_later_epoch = stamp.epoch.is_some_and(|epoch| epoch > self.checkpoint.epoch());
@@ -142,25 +142,26 @@ impl Leading<'_> {
         self.source.seek(self.checkpoint.next);
     }
 
-    /// Begins a new epoch, either to change the voters or to invalidate lost records that may still arrive.
+    /// Begins a new epoch, which applies any `planned_voters`. If a lost record of the old epoch still
+    /// arrives afterwards, the replicas skip it.
     pub(super) async fn begin_epoch(&mut self) {
         let current = self.checkpoint.leader.clone().expect("the log names this node");
         let epoch = current.epoch + 1;
         let record = Record::Leader(Leader { epoch, next: self.checkpoint.next, ..current });
         let voters = self.planned_voters.take().unwrap_or_else(|| self.term.voters.clone());
-        // Clear `is_rebuild`, which marks a record that restarts the log. This record continues the log.
+        // `self.term` may have begun by restarting the log (`is_rebuild`), but this record continues the log.
         let term = Term { voters, is_rebuild: false, ..self.term.clone() };
         let message = self.encoder.record(&record);
         self.send_with_term(message, Content::Epoch(record), Some(&term)).await;
     }
 
-    /// Handles the result of a probe, with which an idle leader checks that the log is intact.
+    /// Handles the result of a probe, which checks that the log is intact after JetStream has been silent.
     pub(super) fn finish_probe(&mut self, is_intact: Result<bool, Error>) {
         self.probe = None;
         let is_idle = self.have_all_records_arrived();
         match is_intact {
             Ok(false) => self.must_read_log_back = true,
-            // The response counts as contact with JetStream only while the leader is still idle.
+            // The response counts as contact with JetStream only if no sent record is still unconfirmed.
             Ok(true) if is_idle => self.note_contact(),
             Ok(true) => {}
             Err(error) => self.last_error = Some(error.to_string()),

@@ -117,9 +117,11 @@ impl Leading<'_> {
     async fn handle_next(&mut self, inboxes: &mut Inboxes, may_send: bool) -> Result<Option<Next>, Error> {
         let next_tick = self.next_tick();
         let may_send_chunk = !self.unsent_chunks.is_empty() && self.may_send_record();
-        // At the end of a step-down, commands stay queued until this node is a standby.
+        // A step-down is almost over once the stream is exhausted. From then on, leave commands queued, so
+        // that this node handles them as a standby.
         let is_step_down_ending = self.is_stepping_down() && self.is_stream_exhausted;
         tokio::select! {
+            // JetStream has responded to a record that was in flight.
             response = first_response(&mut self.flights), if !self.must_read_log_back => {
                 return Ok(self.handle_publish_ack(response).await);
             }
@@ -160,12 +162,13 @@ impl Leading<'_> {
         if must_step_down { Some(self.next_after_step_down()) } else { None }
     }
 
-    /// Handles a leader's heartbeat. If it comes from a later term, this node must step down, and the result
-    /// says what it does next. An idle leader has no other way to notice that another node has taken over.
+    /// Handles a leader's heartbeat. If the heartbeat has a later term, this node must step down, and the
+    /// result says what it does next. Without heartbeats, an idle leader wouldn't notice a takeover.
     fn handle_beat(&mut self, message: &async_nats::Message) -> Option<Next> {
         let Heartbeat { beat, term, .. } = self.node.rpc.read_beat(message)?;
         let Some(term) = term else {
-            // A leader that runs an earlier release sends no term, so only the log can show who leads.
+            // The sender runs an earlier release, which sends no term. A later epoch suggests that it has
+            // taken over, but only the log can confirm that.
             if beat.epoch > self.checkpoint.epoch() {
                 self.must_read_log_back = true;
             }
@@ -178,10 +181,11 @@ impl Leading<'_> {
     /// `None` if the channel is closed.
     fn handle_command(&mut self, command: Option<Command>) -> Option<Next> {
         let Some(command) = command else { return Some(Next::Stop) };
-        // No command names the leader that takes over.
+        // None of these commands chooses the next leader.
         let successor = None;
         match command {
-            // This node already leads. A scrub could check only the checkpoint, which is rewritten anyway.
+            // `Promote` is pointless on the leader. `Scrub` could look for damage only in the checkpoint,
+            // which the leader rewrites anyway.
             Command::Promote(_) | Command::Scrub => {}
             Command::Stop(limit) | Command::Restart(limit) => {
                 self.begin_step_down(successor, limit, Next::Stop);
@@ -211,9 +215,8 @@ impl Leading<'_> {
         }
     }
 
-    /// JetStream replicates the log among the NATS servers, and one of them leads it. If that is the local
-    /// NATS server, this moves the leadership to another. Otherwise, one machine failure would take down both
-    /// the pipeline's leader and the log's leader.
+    /// Keeps the local NATS server from leading JetStream's replicas of the log. Otherwise one machine's
+    /// failure would take down two leaders at once: the pipeline's, which is this node, and the log's.
     async fn keep_log_leader_away(&mut self) {
         let timeout = self.beat_interval();
         self.next_log_leader_check = Instant::now() + LOG_LEADER_CHECK_INTERVAL;

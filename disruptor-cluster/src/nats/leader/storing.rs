@@ -30,9 +30,8 @@ impl Leading<'_> {
     pub(super) fn store_checkpoint_if_due(&mut self) {
         let is_due_by_time =
             self.last_background_store_at.elapsed() >= CHECKPOINT_INTERVAL && self.unstored_bytes > 0;
-        // JetStream retains only the last `keep` bytes of the log. After a crash, it must still have all
-        // records since the stored checkpoint. So don't wait for the interval once a quarter of `keep` has
-        // been sent.
+        // A restart after a crash needs all records since the stored checkpoint, but JetStream retains only
+        // the last `keep` bytes. So store early once a quarter of `keep` has been sent.
         if is_due_by_time || self.unstored_bytes > self.node.cluster.settings().keep / 4 {
             self.begin_storing_checkpoint();
         }

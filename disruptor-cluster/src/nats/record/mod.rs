@@ -105,13 +105,13 @@ impl Record {
         }
     }
 
-    /// Whether a client may be waiting for this record to be replicated, although the record has no events.
-    /// That is so for the removal of a consumer, and for the last chunk of a saved state. For example, a
-    /// consumer group's acks and a service's skips are stored as saved states, and the client gets its answer
-    /// only once the state is replicated.
+    /// Whether a client may be waiting for this record to be replicated. Records with events don't count.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
+            // Some requests are stored as a saved state, such as a consumer group's acks and a service's
+            // skips. The client gets its answer only once the state's last part is replicated.
             Self::State(part) => part.is_last(),
+            // A client may have asked to remove this consumer.
             Self::Extension(extension) => matches!(extension, Extension::Removed(_)),
             _ => false,
         }
@@ -130,9 +130,9 @@ impl Record {
             };
         }
         if let Self::Events { first, lengths, bytes } = &mut record {
-            // The events' sequences must not be negative or overflow. `trailing` has the events' bytes, so
-            // their lengths must add up to its length.
+            // The events' sequences must not be negative or overflow.
             let sequences_fit = *first >= 0 && first.checked_add(lengths.len() as Sequence + 1).is_some();
+            // `trailing` holds the events' bytes, back to back, so `lengths` must add up to its size.
             let total_length = || lengths.iter().map(|length| *length as usize).sum::<usize>();
             if !sequences_fit || total_length() != trailing.len() {
                 return Err(damaged());
@@ -204,8 +204,7 @@ impl Encoder {
     /// if it is large enough and compression makes it smaller.
     fn encode(&mut self, record: &Record, trailing: &[u8]) -> Bytes {
         let Self { plain, compressed } = self;
-        // Older nodes know only `FORMAT`. Use the newer `WITH_STATES` only for a `State`, so that they can
-        // read all other records.
+        // Older nodes can't read the format `WITH_STATES`, so use it only for the records that need it.
         let format = if matches!(record, Record::State(_)) { WITH_STATES } else { FORMAT };
         plain.clear();
         *plain = postcard::to_extend(record, std::mem::take(plain)).expect("memory is the only limit");
@@ -226,15 +225,13 @@ impl Encoder {
     }
 }
 
-/// Splits an encoded `Record::Events` that is too large for one record of the log into
+/// Splits `message`, an encoded `Record::Events` that is too large for one record of the log, into
 /// [chunks](Extension::Events) of `size` bytes. `end` is the sequence after the message's last event.
-///
-/// The last record returned is an empty `Record::Events` at `end`. It makes a replica join the chunks and
-/// apply their events.
 pub(crate) fn split_events(message: Vec<u8>, end: Sequence, size: usize) -> VecDeque<Record> {
     // `StatePart` can split a consumer's saved state into chunks. To reuse that code, wrap `message` as the
     // state of a consumer without a name.
     let all = StatePart::whole(SavedState { consumer: String::new(), next: end, bytes: message });
+    // This empty record follows the chunks. It makes a replica join them and apply their events.
     let last = Record::Events { first: end, lengths: Vec::new(), bytes: Default::default() };
     all.split(size).map(|part| Record::Extension(Extension::Events(part))).chain([last]).collect()
 }

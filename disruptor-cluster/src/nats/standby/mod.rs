@@ -191,7 +191,7 @@ impl Node {
             copy,
         };
         let result = standby.run().await;
-        // Store the checkpoint however the run has ended. An error of the run takes precedence.
+        // Store the checkpoint even if `run` has failed. If both fail, return the error of `run`.
         let stored = standby.store();
         // When stopping, ignore a failure to store the checkpoint. Otherwise a full disk would prevent the
         // node from stopping.
@@ -236,9 +236,8 @@ impl Standby<'_> {
 
     /// Reads the next records or takes a step of catching up, and handles the errors that a standby survives.
     async fn attempt_read(&mut self) -> Result<AfterRead, Error> {
-        // Publish the status before the read, so that a slow disk shows as lag. After the read, this replica
-        // may have every event that the last heartbeat has announced. The lag would then be 0, however long
-        // the disk took.
+        // Publish the status before the read too, so that a slow disk shows as lag. Right after a read, the
+        // replica may have every event that the last heartbeat announced. The lag is then 0 on any disk.
         self.publish_status();
         match self.read_next().await {
             Ok(None) => Ok(AfterRead::Report),
@@ -257,16 +256,16 @@ impl Standby<'_> {
         }
     }
 
-    /// Decides whether to reopen the stream, because a full disk has room again, or because a repair is due.
-    /// Both wait until this replica has caught up with a leader that serves.
+    /// Decides whether to reopen the stream: to repair damage, or because a full disk has room again.
     fn decide_to_reopen(&mut self) -> bool {
+        // Reopen only once this replica has caught up with a leader that accepts events.
         let has_caught_up =
             !self.has_more_to_read() && self.beat_of_accepted_term().is_some_and(|beat| beat.is_serving);
         if !has_caught_up {
             return false;
         }
-        // With a full disk, the node may write into its reserve, the space that it normally leaves free.
-        // The open stream keeps that permission, so it must be reopened once there is room again.
+        // A stream that was opened on a full disk may write into the reserve, the space that normally stays
+        // free. Only reopening the stream takes that permission away.
         let has_room_again = self.node.stop_using_reserve_if_room();
         has_room_again || self.node.healing.is_due_on_standby()
     }
@@ -275,12 +274,12 @@ impl Standby<'_> {
     /// this node has won an election, `Next::Stop` if it must stop, and `None` if it remains a standby.
     async fn handle_next_input(&mut self, beats: &mut Subscriber) -> Result<Option<Next>, Error> {
         let election_at = self.next_election_at();
-        // Even if nothing happens, return after this time, so that `run` repeats its checks and the status.
+        // Return by this time even if nothing happens, so that `run` repeats its checks and reports.
         let next_check = Instant::now() + self.node.lease() / 5;
         tokio::select! {
-            // Check commands first, because heartbeats from a busy leader arrive constantly and would starve
-            // them. Check heartbeats before the election timeout, so that a heartbeat that was read late
-            // doesn't trigger an election.
+            // The order of the branches matters:
+            // - Commands come before heartbeats, because a busy leader's heartbeats would starve them.
+            // - Heartbeats come before `election_at`, so that reading one late doesn't trigger an election.
             biased;
             command = self.node.commands.recv() => {
                 let must_stop = self.node.handle_command(command);
@@ -316,10 +315,10 @@ impl Standby<'_> {
         }
     }
 
-    /// Watches the current leader's process, for a fast failover when it exits. This is done only with
-    /// `quorum` consistency. With `async`, a false alarm would lose acknowledged events, so the standby
-    /// always waits for the lease to expire.
+    /// Watches the current leader's process, for a fast failover when it exits.
     fn watch_leader(&mut self) {
+        // Watch only with `quorum` consistency. With `async`, a failover after a false alarm would lose
+        // acknowledged events, so the standby waits for the lease to expire.
         let node_to_watch = match &self.copy.checkpoint.leader {
             Some(leader) if self.copy.is_quorum && leader.node != self.node.own_name() => {
                 Some(leader.node.as_str())
@@ -337,24 +336,24 @@ impl Standby<'_> {
         self.leader_exit.as_ref().filter(|watch| watch.has_exited()).map(|watch| watch.node.as_str())
     }
 
-    /// Whether this node was told to leave the cluster, and may stop now. One of several voters must wait
-    /// until the leader has removed it from the voters, but no longer than until `deadline`.
+    /// Whether this node was told to leave the cluster, and may stop now.
     fn may_leave(&self) -> bool {
         let Some(deadline) = self.node.leave_deadline else { return false };
+        // A voter waits for the leader to remove it from the voters, but only until `deadline`.
         !self.may_be_needed_as_voter() || Instant::now() >= deadline
     }
 
-    /// Whether this node is one of several voters, or doesn't know the current voters.
+    /// Whether this node is one of several voters, or might be one without knowing it.
     fn may_be_needed_as_voter(&self) -> bool {
         let voters = self.copy.checkpoint.voters();
         let is_one_of_several = voters.len() > 1 && voters.has_name(self.node.own_name());
-        // If `voters` is outdated, this node may be a voter without knowing it. Its vote may even date from
-        // an earlier disk.
+        // An outdated `voters` can lack this node, for example if the node became a voter before its disk was
+        // emptied.
         is_one_of_several || !self.knows_current_voters
     }
 
-    /// Fails if the host reports a problem although the stream has been open for two leases. The stream is
-    /// then reopened, and offered to the host again. A node that is leaving skips this check.
+    /// Fails if the host, the application that uses the stream, still reports a problem two leases after the
+    /// stream was opened. The failure makes the node reopen the stream, and give it to the host again.
     fn fail_if_host_stays_unfit(&self) -> Result<(), Error> {
         if self.node.leave_deadline.is_some() {
             return Ok(());
@@ -410,11 +409,11 @@ impl Standby<'_> {
         is_accepted_term || is_later_term
     }
 
-    /// After a heartbeat, lets this replica try again to catch up from that leader. It must not try if the
-    /// leader's acknowledged events are known to differ from its own, or if the last attempt has just failed.
+    /// Sets `may_catch_up` after a heartbeat, if an attempt to catch up from its sender could succeed.
     fn allow_catch_up(&mut self, term_beat: Option<TermBeat>) {
         // Earlier versions send no term, which counts as term 0.
         let leaders_term = term_beat.map_or(0, |beat| beat.term);
+        // `diverged` names a term whose leader has acknowledged other events than this replica has.
         let differs_from_leader = self.diverged.is_some_and(|diverged| diverged.term == leaders_term);
         if differs_from_leader {
             return;
@@ -434,15 +433,14 @@ impl Standby<'_> {
         if !self.is_detached {
             return true;
         }
-        // A detached replica can't follow the log. It may have to reject the sender's term, and stand for
-        // election itself. So only a term that is already accepted delays the election.
+        // This replica is detached: it can't follow the log. It may have to reject the sender's term, and
+        // stand for election itself. So the heartbeat delays that election only in these two cases.
         let is_accepted_by_majority = beat.is_established;
         let is_accepted_by_this_replica = beat.term == self.copy.checkpoint.term_id();
         is_accepted_by_majority || is_accepted_by_this_replica
     }
 
-    /// Records that the leader was heard, and how far its log has got. Unless the replica is detached, this
-    /// also clears its last problem, and requests a check of the log if the log seems to be rebuilt.
+    /// Records that the leader was heard, and how far its log has got.
     fn record_beat(&mut self, beat: Beat, term: Option<TermBeat>) {
         // A later record may be known already, for example from asking JetStream directly.
         if beat.last_record >= self.announced_record.number {
@@ -454,8 +452,8 @@ impl Standby<'_> {
         if self.is_detached {
             return;
         }
-        // Within one log, a leader of a later epoch never has fewer records than this replica. If this leader
-        // has fewer, the log may have been lost, and rebuilt from the leader's replica.
+        // A leader of a later epoch normally has at least as many records as this replica. If it has fewer,
+        // the log in JetStream may have been lost, and rebuilt from the leader's replica.
         let checkpoint = &self.copy.checkpoint;
         let log_seems_rebuilt = beat.epoch > checkpoint.epoch() && beat.last_record < checkpoint.last_record;
         self.must_check_log |= log_seems_rebuilt;
@@ -484,7 +482,7 @@ impl Standby<'_> {
         self.record_cache = None;
         // Catch up from the leader, unless its acknowledged events are known to differ from this replica's.
         self.may_catch_up = self.diverged.is_none();
-        // The log may have named this node as the winner of an election. That no longer counts.
+        // Forget any election that this node has won according to that log.
         self.takeover.has_won = false;
     }
 
@@ -507,13 +505,14 @@ impl Standby<'_> {
         Ok(())
     }
 
-    /// Puts on the disk what the next ack reports to the leader: the events, and the checkpoint's `promises`.
+    /// Syncs to disk everything that the next ack reports to the leader.
     fn prepare_ack(&mut self) -> Result<(), Error> {
         self.copy.sync()?;
         if self.has_caught_up_with_term() {
-            // From now on, elections compare this replica with others by that term.
+            // Elections rank a replica by the last term that it has caught up with.
             self.copy.checkpoint.rank_by_last_term();
         }
+        // `promises` returns the checkpoint's fields that must be on disk before an ack reports them.
         let have_promises_changed = promises(self.copy.checkpoint) != self.stored_promises;
         if self.must_store_before_ack || have_promises_changed {
             self.store()?;
@@ -521,25 +520,26 @@ impl Standby<'_> {
         Ok(())
     }
 
-    /// Whether this replica follows the log, and has every event that its term's leader had when elected.
-    /// A majority must also have accepted that term.
+    /// Whether this replica has caught up with the last term that it has accepted.
     fn has_caught_up_with_term(&self) -> bool {
         let checkpoint = &self.copy.checkpoint;
         let majority_has_accepted = self.beat_of_accepted_term().is_some_and(|beat| beat.is_established);
+        // `basis.end` is the sequence after the events that the term's leader had when it was elected.
         let has_events = checkpoint.term.as_ref().is_some_and(|term| checkpoint.next >= term.basis.end);
         majority_has_accepted && !self.is_detached && has_events
     }
 
-    /// Tells the other replicas, the readers, the host, the leader and operators how far this replica is.
+    /// Reports how far this replica is to everyone who depends on that.
     async fn report_progress(&mut self) -> Result<(), Error> {
         let is_attached = !self.is_detached;
         let events_end = self.copy.replica.next_sequence();
+        // `standing` is what this replica tells the others in an election.
         let standing = self.node.publish_standing(self.copy.checkpoint, events_end, is_attached);
         self.release_to_readers()?;
         let is_at_end_of_log = is_attached && !self.has_more_to_read();
         if is_at_end_of_log && self.copy.checkpoint.leader.is_some() {
-            // The replica has applied every announced record, so it has the current voters, and the notes and
-            // saved states that belong to its events.
+            // The replica has applied every record that the leader has announced. So its voters are current,
+            // and it is restored: it has the notes and saved states that belong to its events.
             self.knows_current_voters = true;
             self.node.tell_host_restored();
         }
@@ -548,11 +548,11 @@ impl Standby<'_> {
         Ok(())
     }
 
-    /// Sends an ack if its content has changed. An unchanged ack is repeated only after a heartbeat, and at
-    /// most ten times in a lease.
+    /// Sends the leader an ack with this replica's progress, if the ack has changed or is due again.
     async fn acknowledge(&mut self, can_lead: bool) {
         let checkpoint = &self.copy.checkpoint;
-        // The ack has `next` only if this replica has caught up with its term, and still follows the log.
+        // Report `next` only if this replica still follows the log, and has every event that the leader had
+        // when elected. `is_ranked_by_last_term` implies the latter.
         let has_caught_up = checkpoint.is_ranked_by_last_term() && !self.is_detached;
         let ack = Ack {
             node: self.node.own_name().to_owned(),
@@ -568,6 +568,7 @@ impl Standby<'_> {
             divergence: checkpoint.divergence.clone(),
             uses_reserve: self.node.room.uses_reserve,
         };
+        // Repeat an unchanged ack only after a heartbeat, and at most ten times per lease.
         let is_repeat_due = self.has_unacked_beat && self.acked_at.elapsed() >= self.node.lease() / 10;
         if ack != self.last_ack || is_repeat_due {
             self.node.rpc.ack(&ack).await;
@@ -583,8 +584,8 @@ impl Standby<'_> {
         if self.is_detached {
             return Ok(());
         }
-        // The readable end can move back, for example when a new term begins. But acknowledged events must
-        // stay visible.
+        // `readable_end` can move back, for example when a new term begins. The `max` keeps the acknowledged
+        // events visible.
         let acknowledged_end = self.copy.acknowledged_end();
         let end = self.readable_end().max(acknowledged_end);
         Ok(self.copy.source.confirm(end)?)
@@ -609,12 +610,12 @@ impl Standby<'_> {
         announced.min(checkpoint.next)
     }
 
-    /// Whether this replica and the leader are two voters of `term` that suffice for a majority.
+    /// Whether this replica and the leader alone are a majority of the voters of `term`.
     fn forms_majority_with_leader(&self, term: &Term) -> bool {
         let checkpoint = &self.copy.checkpoint;
         let Some(leader) = &checkpoint.leader else { return false };
-        // An `instance` identifies a replica's directory. A node with an emptied disk has a voter's name, but
-        // another instance, and so no vote.
+        // A vote belongs to a node's name and its `instance`, the id of its directory. So a node whose disk
+        // was emptied has no vote.
         let both_vote = term.voters.gives_vote_to(&leader.node, Some(leader.instance))
             && term.voters.gives_vote_to(self.node.own_name(), Some(checkpoint.instance));
         let two_suffice = majority(term.voters.len()) <= 2;
@@ -667,9 +668,9 @@ impl Standby<'_> {
             return Some(problem.clone());
         }
         let term = checkpoint.term.as_ref()?;
-        // After this node's disk was emptied, the node has a new replica with a new `instance`, but its vote
-        // still belongs to the old replica. Report that, so that a rolling restart waits until the new
-        // replica votes. Restarting the next node any sooner could leave no majority.
+        // If this node's disk was emptied, its replica has a new `instance`, but the vote still belongs to
+        // the old one. Report that as a problem, so that a rolling restart waits until this replica votes.
+        // Restarting the next node any sooner could leave no majority.
         if self.copy.is_quorum
             && term.voters.has_other_instance_for(self.node.own_name(), checkpoint.instance)
         {
@@ -678,8 +679,8 @@ impl Standby<'_> {
         None
     }
 
-    /// Returns when the last heartbeat arrived. Returns `None` if that was more than a lease ago, or if its
-    /// sender doesn't accept events in the term that this replica has accepted.
+    /// Returns when the last heartbeat arrived, if it is recent and comes from a leader that serves. A leader
+    /// serves if it accepts events.
     fn serving_leader_heard_at(&self) -> Option<Instant> {
         let Heard { at, term_beat } = self.last_beat?;
         let is_recent = at.elapsed() <= self.node.lease();
@@ -691,14 +692,14 @@ impl Standby<'_> {
         if is_recent && is_serving { Some(at) } else { None }
     }
 
-    /// Publishes this standby's leader, lag and problem. It counts as available only if it has no problem,
-    /// and has heard within a lease from a leader that serves and still runs.
+    /// Publishes this standby's status: its leader, its lag, any problem, and whether it is available.
     fn publish_status(&mut self) {
         let events_end = self.events_end_for_status();
         let mut problem = self.describe_problem();
+        // `heard_at` is `None` unless a leader that accepts events was heard within the last lease.
         let heard_at = self.serving_leader_heard_at();
         if let Some(at) = heard_at {
-            // Even a heartbeat that has just arrived may be old, so the lag may be larger than it seems.
+            // If NATS delivers late, even the newest heartbeat is old. Then `lag` below may be too small.
             if self.are_messages_late() && problem.is_none() {
                 problem = Some(LATE_MESSAGES.to_owned());
             }

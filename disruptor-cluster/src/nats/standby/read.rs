@@ -29,14 +29,17 @@ pub(super) const MAX_CONCURRENT_READS: usize = 8;
 const RECORDS_PER_ROUND: u64 = 64;
 
 impl<'a> Standby<'a> {
-    /// Applies the next records, or takes the next step of catching up with the leader. Returns `Some` if the
-    /// stream must be truncated or reset first, or if the log shows that this node has won its election.
-    /// [`Error::Log`] means that the log doesn't continue this replica's history.
+    /// Applies the next records, or takes the next step of catching up with the leader.
+    ///
+    /// - `Some` means that the stream must be truncated or reset first, or that this node has won its
+    ///   election.
+    /// - [`Error::Log`] means that the log doesn't continue this replica's history.
     pub(super) async fn read_next(&mut self) -> Result<Option<Next>, Error> {
         if self.must_check_log {
             self.check_log().await?;
         }
         if self.is_detached {
+            // The log is of no use to a detached replica, which can only catch up directly from the leader.
             return if self.may_catch_up { self.catch_up().await } else { Ok(None) };
         }
         if let Some(next) = self.read_records().await? {
@@ -71,34 +74,33 @@ impl<'a> Standby<'a> {
     /// replica has read every announced record.
     fn log_lacks_acknowledged_events(&self) -> bool {
         let checkpoint = &self.copy.checkpoint;
-        // The log covers the events that the term's leader had when elected, and the events in the records
-        // that this replica has read.
+        // The log accounts for two ranges of events: those that the leader had when it was elected, and those
+        // in the records that this replica has read. `covered_end` is the later of the two ends.
         let leader_end_at_election = checkpoint.term.as_ref().map_or(0, |term| term.basis.end);
         let covered_end = leader_end_at_election.max(checkpoint.next);
         covered_end < self.copy.acknowledged_end()
     }
 
-    /// Looks up the log's last record, up to which the replica then reads. [`Error::Log`] means that the
-    /// replica must catch up from the leader.
+    /// Looks up the log's last record, and makes the replica read up to it. [`Error::Log`] means that the log
+    /// may have lost records, so the replica must catch up from the leader.
     async fn check_log(&mut self) -> Result<(), Error> {
         let end = self.find_log_end().await?;
         // Proceed as if a heartbeat had announced that record, except that its checksum is unknown.
         self.announced_record = Mark { number: end.last, checksum: None };
         self.must_check_log = false;
-        // A detached replica already waits to catch up from the leader, so it needs no second error.
+        // If `is_detached`, the replica already knows that it must catch up, and needs no error.
         if !end.is_intact && !self.is_detached {
             return Err(Error::Log);
         }
-        // JetStream has responded, so an earlier `problem` is over. But if this node's last attempt to take
-        // over was blocked, `problem` has the reason, and must stay.
+        // JetStream has responded, so clear any earlier `problem`. But keep a `problem` that says why this
+        // node's last attempt to take over has failed.
         if !self.takeover.was_attempt_blocked {
             self.problem = None;
         }
         Ok(())
     }
 
-    /// Asks JetStream where the log ends. If JetStream doesn't know, but the pipeline's leader still sends
-    /// heartbeats, this assumes that the log ends with this replica's last record.
+    /// Asks JetStream where the log ends, and whether it still has the records that this replica has read.
     async fn find_log_end(&mut self) -> Result<LogEnd, Error> {
         // The flag applies only to the first check after a catch-up, so clear it before any return.
         let has_just_caught_up = std::mem::take(&mut self.has_just_caught_up);
@@ -106,17 +108,19 @@ impl<'a> Standby<'a> {
         if let Some(end) = self.log.check(self.copy.checkpoint).await? {
             return Ok(end);
         }
+        // The NATS server that responded knows no leader of the JetStream log, so it can't tell where the log
+        // ends. Go on only if the pipeline's leader still sends heartbeats.
         if !hears_leader {
             return Err(leaderless());
         }
-        // The NATS server that responded doesn't know which server leads the log. It may just be stalled,
-        // while the other servers accept records. The log can't be checked, so it counts as intact only if
-        // this replica has just caught up from the pipeline's leader.
+        // That NATS server may just be stalled, while the others accept records. Assume that the log ends
+        // with this replica's last record. The log can't be checked, so it counts as intact only if this
+        // replica has just caught up from the pipeline's leader.
         Ok(LogEnd { last: self.copy.checkpoint.last_record, is_intact: has_just_caught_up })
     }
 
-    /// Takes this replica's next `count` records from the cache of recent records. They end with the last
-    /// announced record. Returns `None` if `count` is 0, or if the cache can't supply them all.
+    /// Takes the `count` unread records, up to the last announced one, from `record_cache`. Returns `None` if
+    /// `count` is 0, or if the cache can't supply them all.
     fn take_cached_records(&self, count: u64) -> Option<Vec<Stored>> {
         if count == 0 {
             return None;
@@ -176,9 +180,10 @@ impl<'a> Standby<'a> {
         Ok(None)
     }
 
-    /// Applies the log's next record, or skips it if it is invalid, such as a late record of a former leader.
-    /// A skip also returns `Accepted`. `Rejected` means that the replica can't follow the log, and must catch
-    /// up from the leader.
+    /// Applies the log's next record, or skips an invalid one, such as a late record of a former leader.
+    ///
+    /// Returns `Accepted` after a skip too. `Rejected` means that the replica can't follow the log, and must
+    /// catch up from the leader.
     fn apply_or_skip(&mut self, stored: &Stored) -> Result<Outcome, Error> {
         let record = stored.decode()?;
         self.has_unstored_changes = true;
@@ -187,7 +192,7 @@ impl<'a> Standby<'a> {
             let is_from_later_epoch =
                 stored.stamp.epoch.is_some_and(|epoch| epoch > self.copy.checkpoint.epoch());
             if is_from_later_epoch {
-                // This replica has missed the start of that epoch, so it can't tell whether to skip.
+                // This replica has missed the start of the record's epoch, so it can't judge the record.
                 return Ok(Outcome::Rejected);
             }
             self.copy.checkpoint.skip();
@@ -195,9 +200,9 @@ impl<'a> Standby<'a> {
         }
         let outcome = self.copy.apply(&record, &stored.stamp)?;
         if outcome == Outcome::Accepted {
-            // `is_awaited` means that a client may be waiting until this record is replicated. Elections
-            // compare checkpoints, so the stored checkpoint must cover such a record before an ack confirms
-            // the record to the leader.
+            // If `is_awaited`, a client may be waiting for this record to be replicated. An ack confirms the
+            // record to the leader, and an election must then take the record into account. Elections compare
+            // checkpoints, so store the checkpoint before the ack.
             self.must_store_before_ack |= self.copy.is_quorum && record.is_awaited();
             // A record may name a new leader or a handover, which changes this node's part in elections.
             self.takeover.note_record(&record, self.copy.checkpoint, self.node.own_name());
@@ -211,8 +216,7 @@ impl<'a> Standby<'a> {
         self.has_unstored_changes = true;
         match self.copy.take_catch_up_step(&self.node.rpc, self.node.own_name()).await {
             Ok(Step::Unfinished) => {
-                // The catch-up isn't finished. But its first step has accepted the leader's term, which lists
-                // the current voters.
+                // The first step of a catch-up gets the leader's term, which lists the current voters.
                 self.knows_current_voters = true;
                 self.problem = None;
             }

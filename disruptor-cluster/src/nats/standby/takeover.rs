@@ -118,14 +118,14 @@ impl Takeover {
     /// Updates the election state from a record that names `leader`. The record was already applied to
     /// `checkpoint`, so the checkpoint's term is that leader's.
     fn note_leader(&mut self, leader: &Leader, checkpoint: &mut NatsCheckpoint, own_name: &str) {
-        // The response to this node's bid may have been lost. The node has still won if the record's term is
-        // the one that it has bid for.
+        // This node can win a bid without learning of it, if NATS's response is lost. It then finds its own
+        // record here, and recognizes it by the term's id.
         self.has_won = self.last_bid_term == Some(checkpoint.term_id());
         if self.has_won {
             checkpoint.last_won_term = checkpoint.term_id();
         }
-        // Unlike `has_won`, `is_leader` also covers a win from before a restart. But `is_leader` is true on a
-        // clone of the leader's disk as well, so compare the names too.
+        // A restart forgets `last_bid_term`, so ask the stored `checkpoint` whether this node is the leader.
+        // A clone of the leader's disk would say yes too, so also compare the names.
         let is_this_node = checkpoint.is_leader() && leader.node == own_name;
         self.is_designated_leader = is_this_node;
         if !is_this_node {
@@ -228,8 +228,8 @@ impl Standby<'_> {
         self.bid(poll.next_term(), poll.last_record.number).await
     }
 
-    /// Bids to rebuild the log from this replica, which an operator has chosen. Neither a divergence, nor an
-    /// empty replica, nor the other replicas' responses prevent that. Returns whether this node has won.
+    /// Bids to rebuild the log from this replica, which an operator has chosen. Returns whether this node has
+    /// won. It bids even if the replicas have diverged, this replica is empty, or the others object.
     async fn take_over_by_force(&mut self) -> Result<bool, Error> {
         if !self.node.can_lead() {
             self.postpone_election(Obstacle::Ineligible);
@@ -237,8 +237,7 @@ impl Standby<'_> {
         }
         let is_rebuild = true;
         let poll = self.poll_replicas(is_rebuild).await?;
-        // The responses can't prevent the bid. They are needed to choose an epoch later than any that they
-        // know.
+        // `forced_term` uses the responses only to pick an epoch later than any that the replicas know.
         self.bid(poll.forced_term(), poll.last_record.number).await
     }
 
@@ -264,9 +263,10 @@ impl Standby<'_> {
         None
     }
 
-    /// Whether this replica is empty, although another node is known to have events. This replica must then
-    /// not start a new history. A poll isn't enough to prevent that, because the other node may still be
-    /// opening its replica.
+    /// Whether this replica is empty, although another node is known to have events.
+    ///
+    /// As the leader, this replica would start the stream again from nothing. Polling the other replicas
+    /// doesn't rule that out, because the node with the events may still be opening its replica.
     fn lacks_expected_events(&self) -> bool {
         let is_blank = self.copy.checkpoint.leader.is_none() && self.copy.replica.next_sequence() == 0;
         is_blank && self.node.host.expects_events()
@@ -281,11 +281,11 @@ impl Standby<'_> {
             && !self.node.is_ready()
     }
 
-    /// Whether the log seems to be lost, but this node hasn't looked a second time yet. The first response
-    /// may have come from a NATS server that was still catching up.
+    /// Whether the log seems to be lost, but `recheck_log` has yet to confirm the loss. A NATS server that is
+    /// still catching up can make an intact log look lost.
     fn doubts_loss_of_log(&self) -> bool {
-        // `is_detached` means that the log doesn't continue this replica's history, so NATS may have lost the
-        // log. But a replica that needs a snapshot is detached even if the log is intact.
+        // A replica is detached if the log doesn't continue its history. That suggests a lost log, unless the
+        // replica needs a snapshot, which detaches it even from an intact log.
         let seems_lost = self.is_detached && !self.copy.checkpoint.needs_snapshot;
         seems_lost && !self.takeover.has_rechecked_log
     }
@@ -352,17 +352,17 @@ impl Standby<'_> {
         // Store the checkpoint as a test of the disk. If that fails, this node couldn't store events either,
         // and must not lead.
         self.store()?;
-        // Find the end of the log before polling, so that the bid fails if another node takes over after the
-        // poll.
+        // This node's bid for leadership will succeed only if the log still ends with `last_record`.
+        // Determine that record before the poll, so that the bid fails if another node takes over later.
         let last_record = if is_rebuild {
             self.read_last_record().await?
         } else {
-            // An ordinary bid must follow the last record that this replica has applied.
+            // Without a rebuild, the bid must follow the last record that this replica has applied.
             LastRecord { number: self.copy.checkpoint.last_record, stamp: None }
         };
         let candidate = self.announce_candidate(is_rebuild);
         let lease = self.node.lease();
-        // Wait longer if the candidate needs the votes of a majority, or of all voters, as a rebuild may.
+        // Wait longer if many replicas must respond: a majority, or for a rebuild possibly all voters.
         let needs_many_votes = candidate.commits_by_majority() || is_rebuild;
         let timeout = if needs_many_votes { lease / 3 } else { lease / 15 };
         let responses = candidate.poll(&self.node.rpc, timeout).await;
@@ -388,8 +388,8 @@ impl Standby<'_> {
     /// Updates the response that this replica gives to the others' polls, and returns the replica as a
     /// candidate.
     fn announce_candidate(&mut self, is_rebuild: bool) -> Candidate {
-        // `new_term` later recognizes a rebuild of the log by `is_attached` being false. So `is_attached`
-        // must be false for every rebuild, even if the log is intact and an operator forces the rebuild.
+        // `new_term` derives its `is_rebuild` from `is_attached`. So report every rebuild as detached from
+        // the log, even one that an operator forces while the log is intact.
         let is_attached = !is_rebuild;
         let events_end = self.copy.replica.next_sequence();
         Candidate {
@@ -402,25 +402,26 @@ impl Standby<'_> {
         }
     }
 
-    /// Whether this node still lets a replica with more events take over first.
+    /// Whether this node lets a replica with more events take over first. It does so only for
+    /// `DEFERRING_LEASES` leases after the leader's last heartbeat.
     fn defers_to_better_rival(&self, is_rebuild: bool) -> bool {
-        // The designated leader goes first, unless it has to rebuild the log.
+        // A designated leader, such as the successor in a handover, defers only if it must rebuild the log.
         if self.takeover.is_designated_leader && !is_rebuild {
             return false;
         }
         self.takeover.leader_heard_at.elapsed() < self.node.lease() * DEFERRING_LEASES
     }
 
-    /// Remembers a divergence that the responses report, and schedules a check of the log. A divergence means
-    /// that replicas have acknowledged different events. It keeps this node from standing until an operator
-    /// resolves it.
+    /// Updates this node's state after it has polled the other replicas.
     fn end_poll(&mut self, responses: &[Standing]) {
+        // A response may report a divergence: replicas have acknowledged different events. This node then
+        // doesn't stand for election until an operator resolves the divergence.
         for response in responses {
             self.note_divergence(response.divergence.as_ref());
         }
         // Whether or not this node wins, read the log afterwards to find out who leads.
         self.must_check_log = true;
-        // If the log still seems lost, the next poll needs its own second look.
+        // If the log still seems lost at the next attempt, `recheck_log` must confirm the loss again.
         self.takeover.has_rechecked_log = false;
     }
 
@@ -433,13 +434,14 @@ impl Standby<'_> {
             return Decision::Withdraw { problem: None };
         }
         let problem = match verdict {
-            // Another replica goes first. That is reported as a problem only if this replica is detached, and
-            // so can't follow the log meanwhile.
+            // `Defer` means that another replica should lead. That is a problem only if the log doesn't
+            // continue this replica's history (`is_detached`), so that this replica can't follow the log.
             Verdict::Defer if self.is_detached => Some(Error::Log),
             Verdict::Defer => None,
-            // The log shows that events may have been acknowledged without this replica. Whatever the votes
-            // are, a rebuild from this replica could lose them.
+            // Events may have been acknowledged without this replica. Rebuilding the log from this replica
+            // could lose them, so withdraw even with enough votes.
             _ if has_missed_progress => Some(Error::Gap { next: self.copy.checkpoint.next }),
+            // Too few votes: the nodes in `missing` haven't supported this one.
             Verdict::Missing(missing) => Some(Error::NoQuorum { pipeline: self.node.name.clone(), missing }),
             Verdict::Stand => return Decision::Bid,
         };
@@ -454,20 +456,19 @@ impl Standby<'_> {
         poll.candidate.may_have_missed_progress(&poll.responses, stamp, is_unread)
     }
 
-    /// Whether this replica has yet to read the log's record with this `stamp` and this `number`. Records are
-    /// ordered by epoch first, and then by number. A record that this node has written itself never counts as
-    /// unread.
+    /// Whether this replica has yet to read the log's record with this `stamp` (headers) and this `number`.
     fn is_unread(&self, stamp: &Stamp, number: u64) -> bool {
+        // A record that this node has written itself, such as its bid for leadership, counts as read.
         let is_own_bid = stamp.term().is_some_and(|term| Some(term.id) == self.takeover.last_bid_term);
         if is_own_bid {
             return false;
         }
         let Some(record_epoch) = stamp.epoch else { return false };
         let checkpoint = &self.copy.checkpoint;
+        // `checkpoint` says how far this replica has read. Records are ordered by epoch, and then by number.
         match record_epoch.cmp(&checkpoint.epoch()) {
             Ordering::Less => false,
-            // The record is from the checkpoint's epoch. If this node is that epoch's leader, it has written
-            // the record itself.
+            // If this node is the epoch's leader, it has written the record itself.
             Ordering::Equal => number > checkpoint.last_record && !checkpoint.is_leader(),
             Ordering::Greater => true,
         }
@@ -480,13 +481,13 @@ impl Standby<'_> {
         self.takeover.not_before = Instant::now() + REJECTED_BID_DELAY.mul_f64(1.0 + fastrand::f64());
     }
 
-    /// Writes this node's claim to leadership, which succeeds only if the log still ends with the record
-    /// `after`. Returns whether this node has won.
+    /// Bids for leadership: appends a record that names this node as the leader of `term`. Returns whether
+    /// this node has won, which requires that the log still ends with the record number `after`.
     async fn bid(&mut self, term: Term, after: u64) -> Result<bool, Error> {
         // A designated leader, such as the successor named in a handover, has priority for only one bid.
         self.takeover.is_designated_leader = false;
-        // With `quorum` consistency, the record's `stamp` (headers) says where the acknowledged events end.
-        // `has_majority` is false, because no majority can have caught up with the new term yet.
+        // With `quorum` consistency, `commit` goes into the record's headers, and says where the acknowledged
+        // events end. The term is new, so no majority has caught up with it yet.
         let commit =
             self.copy.is_quorum.then(|| Commit { next: self.copy.acknowledged_end(), has_majority: false });
         let record = self.leader_record(&term)?;
@@ -502,24 +503,25 @@ impl Standby<'_> {
         if has_won {
             self.begin_own_term(&term, after, &record, &stamp);
         } else {
-            // Wait and read the log, to see whether the former leader or a new one has written to it.
+            // Another record got there first. Delay the next bid, so that this node can read who wrote it.
             let delay = if term.is_rebuild { RETRY_DELAY } else { REJECTED_BID_DELAY };
             self.takeover.not_before = Instant::now() + delay;
         }
         Ok(has_won)
     }
 
-    /// Returns the record that names this node as the leader of `term`.
+    /// Returns the record that names this node as the leader of `term`. Its `next` is the term's first
+    /// sequence.
     fn leader_record(&self, term: &Term) -> Result<Record, Error> {
         let settings = self.node.cluster.settings();
         let checkpoint = &self.copy.checkpoint;
         let oldest_retained_event = self.copy.stream.first_sequence()?;
         let next = if term.is_rebuild {
-            // The rebuilt log continues after this replica's last event.
+            // The log starts again from this replica, whose events end at `basis.end`.
             term.basis.end
         } else {
-            // The log continues after its own last event. If retention has already removed the events that
-            // would come next, they are skipped.
+            // The log's events end at `checkpoint.next`. If this replica's retention has already removed
+            // events beyond that sequence, skip them.
             checkpoint.next.max(oldest_retained_event)
         };
         Ok(Record::Leader(Leader {
@@ -549,12 +551,12 @@ impl Standby<'_> {
     /// precedes the bid.
     fn begin_own_term(&mut self, term: &Term, after: u64, record: &Record, stamp: &Stamp) {
         let checkpoint = &mut *self.copy.checkpoint;
-        // Keep the old leader for now. `advance_past` sets the new one below.
+        // Only the term changes here. `advance_past` below sets the new leader.
         let old_leader = checkpoint.leader.clone();
-        // Call `accept` before changing `last_record`. `accept` may save that number for comparing replicas
-        // in later elections, so it must be the last record that this replica has really applied.
+        // `accept` may save `last_record`, for later elections to see how far this replica had got. So call
+        // `accept` while `last_record` is still the last record that this replica has really applied.
         checkpoint.accept(old_leader, Some(term.clone()));
-        // In a rebuild, the replica hasn't read the log up to `after`, so jump there.
+        // If this node is rebuilding the log, it hasn't read the records up to `after`. Skip them.
         checkpoint.last_record = after;
         checkpoint.last_won_term = term.id;
         // Snapshots come from the leader, so the leader itself doesn't wait for one.
@@ -576,26 +578,27 @@ impl PollResult {
         self.new_term(ballot, self.candidate.next_voters(&self.responses))
     }
 
-    /// Returns the term for a candidate that an operator has chosen. The term has a new `generation`, and so
-    /// outranks the earlier terms. The candidate is the only voter.
+    /// Returns the term for a candidate that an operator has chosen. The candidate is the only voter.
     fn forced_term(&self) -> Term {
         let own = &self.candidate.own;
         let epoch = self.next_epoch();
         let voters = Roster::default().with(&own.node, own.instance);
+        // Terms are ranked by `generation` first. The new `epoch` exceeds every known generation, so as the
+        // `generation` it makes this term outrank the earlier ones.
         self.new_term(Ballot { generation: epoch, epoch }, voters)
     }
 
-    /// Returns a term with a new id. Its `basis` and `basis_record` say how far the candidate's replica had
-    /// got at the time of the election.
+    /// Returns a term with a new id, for the candidate to lead.
     fn new_term(&self, ballot: Ballot, voters: Roster) -> Term {
         let own = &self.candidate.own;
         Term {
             ballot,
             id: random_id(),
+            // These two fields say how far the candidate's replica has got at the time of the election.
             basis: own.history,
             basis_record: own.ranked_record,
             voters,
-            // A candidate that means to rebuild the log always reports itself as detached.
+            // `announce_candidate` has set `is_attached` to false exactly if the candidate rebuilds the log.
             is_rebuild: !own.is_attached,
         }
     }

@@ -27,10 +27,12 @@ pub(crate) enum Step<'a> {
     Stuck,
 }
 
-/// Returns the next step of the replica `own`, given the `others` that have responded to its survey.
+/// Returns the next step of the replica `own` in the Raft group `key`. `others` are the replicas that have
+/// reported their state.
 ///
-/// `cluster` is the id of this node's cluster, to which a pipeline's leader must belong. A replica that
-/// `ignores_other_candidates` stands even if it isn't the best candidate, or another one stands already.
+/// - `cluster` is the id of this node's cluster, to which a pipeline's leader must belong.
+/// - With `ignores_other_candidates`, `own` starts an election even if another replica is a better candidate,
+///   or has already started one.
 pub(crate) fn decide<'a>(
     key: &Key,
     own: &Standing,
@@ -40,6 +42,7 @@ pub(crate) fn decide<'a>(
     ignores_other_candidates: bool,
 ) -> Step<'a> {
     let cluster_leader = latest_leader_of_cluster(key, others, cluster);
+    // A `history` is the id of a Raft log. A replica has none until it joins the group.
     let Some(history) = own.history else { return decide_without_history(cluster_leader, others) };
     // An operator has chosen another replica's history to replace this one.
     if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
@@ -48,8 +51,8 @@ pub(crate) fn decide<'a>(
     if let Some(leader) = latest_leader_of_history(others, history) {
         return Step::Follow(leader);
     }
-    // Nobody leads this replica's history. If the replica has applied no entry, that history has never really
-    // begun, so the replica gives it up in favour of a history that has a leader.
+    // Nobody leads this replica's history. If the replica has applied no entry yet, it gives that history up
+    // in favour of one that has a leader.
     let has_leader_in_other_history = cluster_leader.is_some();
     if !own.has_applied && has_leader_in_other_history {
         return Step::Forget;
@@ -57,17 +60,18 @@ pub(crate) fn decide<'a>(
     decide_election(key, own, history, members, others, ignores_other_candidates)
 }
 
-/// Returns the leader of the group `key`. If several of the `others` claim to lead, the latest history wins,
-/// and then the latest vote. A pipeline's leader must belong to `cluster`. The leader of `Key::REGISTRY`, the
-/// group that replicates the list of pipelines, may belong to any cluster.
+/// Returns the latest leader of the Raft group `key` among the `others`.
 fn latest_leader_of_cluster<'a>(
     key: &Key,
     others: &'a [Standing],
     cluster: Option<u64>,
 ) -> Option<&'a Standing> {
+    // A pipeline's leader must belong to `cluster`. The group `Key::REGISTRY`, which replicates the list of
+    // pipelines, accepts a leader from any cluster.
     let is_registry = *key == Key::REGISTRY;
     let is_acceptable = |history: History| is_registry || cluster == Some(history.cluster);
     let leaders = others.iter().filter(|other| other.is_leader && other.history.is_some_and(is_acceptable));
+    // Several replicas can claim to lead. Prefer the latest Raft log (`history`), then the latest vote.
     leaders.max_by_key(|leader| (leader.history, leader.vote))
 }
 
@@ -101,8 +105,8 @@ fn decide_election(
     if !are_majority(members, eligible.clone()) {
         return Step::Stuck;
     }
-    // A candidate votes for itself. So it must be a voter, and its disk must not be *in doubt*, that is, a
-    // copy that may have forgotten votes.
+    // A candidate votes for itself, so it must be allowed to vote. `is_in_doubt` forbids voting: the
+    // replica's disk may be an outdated copy that has forgotten votes.
     if !own.is_voter || own.is_in_doubt {
         return Step::Wait;
     }
@@ -146,10 +150,10 @@ fn is_candidate(other: &Standing, own: &Standing) -> bool {
         return false;
     }
     match other.vote.cmp(&own.vote) {
-        // `own` hasn't seen this vote yet. `other` counts as a candidate even if it has won, because a winner
-        // must sync to its disk before it tells the other replicas.
+        // `own` hasn't seen this vote yet. `other` may even have won already, and still be syncing to its
+        // disk before it tells the other replicas. So it counts as a candidate either way.
         Ordering::Greater => true,
-        // If `own` already knows that the vote was won, the election is over: `other` is a former leader.
+        // Both know the same vote. If it was won, that election is over, and `other` is a former leader.
         Ordering::Equal => !other.vote.is_won,
         Ordering::Less => false,
     }

@@ -41,13 +41,13 @@ pub(crate) enum Step {
     Undecidable,
 }
 
-/// Returns what the replica `own` does next to begin its group's log. `others` are the replicas that have
-/// responded to it, and none has a log.
+/// Returns what the replica `own` does next to begin its group's Raft log. `others` are the replicas that
+/// have responded to `own`. None of them has a log yet.
 pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Census) -> Step {
     let responded = others.len() + 1;
     let best = best_replica(key, own, others);
-    // The pipeline is known to have had events, but no replica that has responded can show that it has them.
-    // So wait for the other nodes. If none is missing, the caller reports the events as lost.
+    // The stream is known to have had events, but even `best` has no record of them (`past`). So wait for the
+    // remaining nodes. `LacksResponses(0)` means that none remain, and that the events count as lost.
     if census.expects_events && best.past == Past::Nothing {
         return Step::LacksResponses(census.all_nodes.saturating_sub(responded));
     }
@@ -55,6 +55,7 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
     if responded < needed {
         return Step::LacksResponses(needed - responded);
     }
+    // This check matters only if `best` was replicated through NATS, and then `needed` counts all nodes.
     if may_lack_events_from_nats(best, own, others, needed) {
         return Step::Undecidable;
     }
@@ -62,11 +63,12 @@ pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Cen
     if best.replica != own.replica {
         return Step::Wait;
     }
-    // This replica is the best. If its stream has contents, it is the only founder, and the others copy them.
+    // `own` is the best. If its stream has contents, it begins alone, and the other replicas copy the stream.
     if best.has_contents() {
         return Step::Alone;
     }
-    // All are empty. Connected nodes get some time to open their replicas, so that they begin as voters too.
+    // All replicas are empty. A node may be connected, but not have opened its replica yet. Give such a node
+    // some time to respond, so that it begins as a voter too.
     let awaits_connected_nodes = responded < census.connected && census.waited < PATIENCE;
     if awaits_connected_nodes { Step::Wait } else { Step::Together }
 }
@@ -79,19 +81,20 @@ fn best_replica<'a>(key: &Key, own: &'a Standing, others: &'a [Standing]) -> &'a
 }
 
 /// Whether `best` may lack events that another replica acknowledged while the stream was replicated through
-/// NATS. Each replica has a *rank* from the elections on NATS, and `best` has the highest. `nodes` counts all
-/// nodes, whether or not they have responded.
+/// NATS. `nodes` counts all nodes, whether or not they have responded.
 fn may_lack_events_from_nats(best: &Standing, own: &Standing, others: &[Standing], nodes: usize) -> bool {
     let replicas = || others.iter().chain([own]);
-    // A rank is reliable if it comes from a term in which the replica had caught up with the leader.
+    // A replica's `rank` says how up to date it is, and `best` has the highest. A rank is reliable only if
+    // the replica had caught up with the leader of some term.
     let has_reliable_rank =
         |replica: &&Standing| matches!(replica.past, Past::Nats(rank) if rank.is_from_term());
     if replicas().filter(has_reliable_rank).count() >= majority(nodes) {
-        // Each acknowledged event is on some replica of this majority, and none of them outranks `best`.
+        // Each acknowledged event is on some replica of this majority. `best` ranks at least as high as that
+        // replica, and so has the event too.
         return false;
     }
-    // A replica whose rank is unreliable may have events that `best` lacks. For example, if its
-    // `replica.json` is lost, its rank is gone but its events aren't.
+    // A replica whose rank is unreliable may have events that `best` lacks. For example, a replica that loses
+    // the file `replica.json` loses its rank, but keeps its events.
     replicas().any(|replica| replica.may_exceed_on_nats(best))
 }
 
@@ -102,7 +105,7 @@ fn needed_responses(best: &Standing, census: Census) -> usize {
         // The stream wasn't replicated, so no other node has its events.
         Past::Local => 1,
         // If the stream was replicated, any node may have the only copy of an acknowledged event, so all must
-        // respond. If it was replicated through NATS, that includes every node that the settings name.
+        // respond. For NATS, the settings may name more nodes than `all_nodes` counts.
         Past::Nats(_) => census.all_nodes.max(census.named_in_settings),
         Past::Raft(_) => census.all_nodes,
         // The replica has events, but has lost the checkpoint that said where they come from.
@@ -112,16 +115,15 @@ fn needed_responses(best: &Standing, census: Census) -> usize {
     }
 }
 
-/// Returns the generation with which a pipeline's group is founded, which is usually 0.
-///
-/// The exception is a group that an operator's recovery has begun, with a generation above 0. The list of
-/// pipelines records no founding for that group, so the group is founded anew if all its replicas lose their
-/// logs. A lost server may still come back with the recovery's log. The new log must supersede the
-/// recovery's log, and so takes the next generation.
+/// Returns the generation of the Raft log that a pipeline's group is about to begin, which is usually 0. A
+/// log with a higher generation supersedes one with a lower generation.
 pub(crate) fn founding_generation(own: &Standing, others: &[Standing]) -> u64 {
     let latest = others.iter().chain([own]).filter_map(Standing::generation).max();
     match latest {
         None | Some(0) => 0,
+        // An operator's recovery began a log with this generation. The list of pipelines doesn't record that
+        // log, so the group begins anew once all its replicas have lost their logs. But a lost server may
+        // still come back with the recovery's log, and the new log must supersede it.
         Some(recovered) => recovered + 1,
     }
 }

@@ -48,12 +48,13 @@ pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -
     }
 }
 
-/// Returns what would repair a gap in the journal of events. If Raft's log can bring the lost events back,
-/// the journal is `Cut` off at the gap. Otherwise `Patch(end)` fills the gap up to `end` from another
-/// replica.
+/// Returns what would repair a gap in the journal of events:
+///
+/// - `Cut` ends the journal at the gap. Raft's log then brings the lost events back.
+/// - `Patch(end)` fills the gap up to `end` from another replica.
 fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
-    // Before the first entry is applied, the stream may have events that were never in the log, such as those
-    // from before it was replicated. The log couldn't bring them back, so don't cut.
+    // If no log entry was applied yet, the stream's events may never have been in Raft's log. For example,
+    // they may date from before the stream was replicated. So don't cut.
     if checkpoint.applied.last.is_none() {
         return Need::Patch(lost.events.end);
     }
@@ -77,15 +78,19 @@ fn need_for_dead_letters(lost: &Lost) -> Need {
     let has_lost_last_letters = lost.is_at_end && !lost_letters.is_empty();
     if has_lost_last_letters {
         // Each replica numbers its own letters, so a patch must come from a replica with the same numbers.
-        // Such a replica is found by comparing the letter after the gap, and here no letter follows the gap.
+        // Finding one takes a comparison of the letter after the gap. Here there is no such letter.
         return Need::LastResort;
     }
     Need::Patch(lost_letters.end)
 }
 
-/// Whether a damaged replica with the history `own` may give up its data and its vote. It may if the `others`
-/// can go on without it: one of them is a leader that is ready to serve, that has this history or a later
-/// one, and that has a majority of its voters among the `others`.
+/// Whether the `others` can go on without a damaged replica, so that it may give up its data and its vote.
+/// `own` is that replica's history (the id of its Raft log).
+///
+/// The `others` must include a leader that:
+/// - is ready to serve
+/// - has the history `own`, or a later one
+/// - has a majority of its voters among the `others`
 pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool {
     let mut ready_leaders = others.iter().filter(|it| it.is_leader && it.is_ready);
     ready_leaders.any(|leader| continues_history(leader, own) && has_majority(leader, others))

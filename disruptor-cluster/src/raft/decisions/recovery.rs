@@ -16,9 +16,10 @@ pub(crate) fn is_led(all: &[Standing]) -> bool {
     led.len() == 1
 }
 
-/// Whether exactly one history of the group has a leader, and a majority of that leader's voters is among
-/// `all`. `is_led` alone isn't enough, because a leader that has lost its majority still claims to lead for a
-/// few seconds.
+/// Whether the group has a leader (see `is_led`), and a majority of that leader's voters is among `all`.
+///
+/// A leader that has lost its majority still claims to lead for a few seconds, so `is_led` alone can be true
+/// without a majority.
 pub(crate) fn is_led_with_majority(all: &[Standing]) -> bool {
     is_led(all) && all.iter().any(|it| it.is_leader && has_majority(it, all))
 }
@@ -30,8 +31,8 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     if replica.generation() == latest {
         return true;
     }
-    // A replica can forget its generation by losing its checkpoint. Such a replica still counts if the latest
-    // generation is 0, because there is no earlier generation to which it could belong.
+    // A replica that has lost its checkpoint doesn't know its generation. If the latest generation is 0, the
+    // replica must belong to that one, because there is no other.
     let has_forgotten_generation = replica.past == Past::Nothing;
     let is_first_generation = latest == Some(0);
     has_forgotten_generation && is_first_generation
@@ -46,7 +47,8 @@ pub(crate) fn is_migrating(all: &[Standing]) -> bool {
     all.iter().any(is_from_nats) && !has_log && !has_other_events
 }
 
-/// Returns the replica that has lost the least, among those of the latest generation.
+/// Returns the replica that should continue a group that has lost its majority: the one that has lost the
+/// least.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     if is_migrating(all) {
         // The group is moving from NATS, so `past` holds each replica's rank in the elections on NATS. The
@@ -54,6 +56,7 @@ pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
         // can't decide: a deposed leader may have extra events that were never committed.
         return all.iter().max_by_key(|it| it.past);
     }
+    // Leave out the replicas whose events an operator may have replaced, by starting a later generation.
     let candidates = || all.iter().filter(|it| is_of_latest_generation(it, all));
     let max_committed = candidates().map(|it| it.committed).max()?;
     candidates().max_by_key(|it| {
@@ -72,9 +75,11 @@ pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     })
 }
 
-/// Returns a replica that has more events than the `best` survivor, but that `best_survivor` has left out
-/// because the replica's generation is unknown. Its extra events may have been acknowledged, or a later
-/// generation may have replaced them. Only an operator can tell which.
+/// Looks for a replica that has more events than `best`, but whose generation is unknown, so that
+/// `best_survivor` has left it out.
+///
+/// Its extra events may have been acknowledged, or a later generation may have replaced them. Only an
+/// operator can tell which.
 pub(crate) fn longer_of_unknown_generation<'a>(all: &'a [Standing], best: &Standing) -> Option<&'a Standing> {
     let is_left_out = |it: &Standing| it.generation().is_none() && !is_of_latest_generation(it, all);
     all.iter().find(|it| is_left_out(it) && it.end > best.end)

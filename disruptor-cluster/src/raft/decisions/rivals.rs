@@ -18,9 +18,8 @@ pub(crate) struct Rival {
     pub(crate) prevails: bool,
 }
 
-/// Looks among `others` for a *rival*: a replica whose Raft log competes with that of this replica, `own`.
-/// The rival belongs to another cluster, or leads another history of the same generation. If there are
-/// several, this returns the one whose group has the most voters.
+/// Looks among `others` for a *rival*: a replica whose Raft log competes with that of this replica, `own`
+/// (see `is_rival`). Of several rivals, this picks the one with the most voters.
 pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
     // `is_in_doubt` says that a replica's disk may be an outdated copy. Such a replica doesn't count.
@@ -29,18 +28,19 @@ pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Opti
     Some(Rival { alert: alert_about(largest, key, history), prevails: prevails_over(largest, own) })
 }
 
-/// Whether the Raft log of `rival` wins over that of `own`. The log with more voters wins. If `own` loses,
-/// its side must accept no events.
+/// Whether the Raft log of `rival` wins, so that the replicas on the side of `own` must accept no events. The
+/// log with more voters wins.
 fn prevails_over(rival: &Standing, own: &Standing) -> bool {
     if rival.voters == own.voters {
-        // In a tie, this side stops only if it is too small to survive the loss of a server. Otherwise a
-        // stray cluster of the same size could stop a healthy one.
+        // A stray cluster of the same size must not stop a healthy one. So in a tie, `own` loses only if it
+        // has too few voters to survive the loss of a server.
         return own.voters < MIN_VOTERS;
     }
     rival.voters > own.voters
 }
 
-/// Tells the operator what to do about a rival of the history `own` in the group `key`.
+/// Returns the alert that tells the operator what to do about `rival`. `key` names the replicated stream, and
+/// `own` identifies this replica's Raft log.
 fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
     let name = &rival.member.name;
     if rival.history.is_some_and(|theirs| theirs.cluster != own.cluster) {
@@ -49,7 +49,7 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
              and move their data directories away, or give one cluster another `server.cluster.name`"
         )
     } else if *key == Key::REGISTRY {
-        // This group holds the cluster's list of pipelines, and not a pipeline's events.
+        // The registry holds the cluster's list of pipelines, and not a pipeline's events.
         format!("`{name}` was recovered separately; run `disruptor cluster recover` again")
     } else {
         format!(
@@ -59,16 +59,16 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
     }
 }
 
-/// Whether `other` competes with the history `own`. It does if it belongs to another cluster and has applied
-/// entries, or if it leads a fork of `own`.
+/// Whether the Raft log of `other` competes with this replica's log, which `own` identifies.
 fn is_rival(other: &Standing, own: History) -> bool {
     let Some(theirs) = other.history else { return false };
     if theirs.cluster != own.cluster {
-        // The other cluster is a rival even if `other` doesn't lead. That cluster has its own pipelines, so
-        // it may have no leader for this group.
+        // `other` is a rival once it has applied entries, even if it isn't a leader. Its cluster has its own
+        // pipelines, and so may have no leader for this stream.
         return other.has_applied;
     }
-    // Each recovery begins the next generation, so two recoveries at once fork the history.
+    // Each recovery by an operator begins a log of the next `generation`. So two recoveries at once create
+    // two different logs of the same generation.
     let is_fork = theirs.generation == own.generation && theirs != own;
     other.is_leader && is_fork
 }

@@ -67,14 +67,14 @@ impl Facts<'_> {
         self.present.iter().filter(|(_, it)| !it.leaves).map(|(id, it)| (*id, it))
     }
 
-    /// Returns the next change of the group's members, if one is needed. In this order, a leader finishes a
-    /// half-done change, adds new replicas as learners, changes the voters, and removes useless learners.
+    /// Returns the next change of the Raft group's members, if one is needed.
     pub(crate) fn plan(&self) -> Option<ChangeMembers<ReplicaId, Member>> {
         let [voters] = &self.members.voters[..] else {
             // There are two sets of voters, the old and the new, so an earlier leader has left its change
             // half done. Finish it, by keeping only the new set.
             return self.members.voters.last().cloned().map(ChangeMembers::ReplaceAllVoters);
         };
+        // New replicas join as *learners*, which get the entries but don't vote.
         let unrecorded = self.unrecorded_replicas();
         if !unrecorded.is_empty() {
             return Some(ChangeMembers::SetNodes(unrecorded));
@@ -101,8 +101,8 @@ impl Facts<'_> {
         let asks_to_leave = |id: &ReplicaId| self.present.get(id).is_some_and(|it| it.leaves);
         let mut wanted = voters.clone();
         wanted.retain(|id| !asks_to_leave(id));
-        // Add before removing. Whether an absent voter may go depends on the number of voters, so this order
-        // lets a single change replace an absent server with a new one.
+        // Whether an absent voter may go depends on the number of voters. So promote first: a single change
+        // can then replace an absent server with a new one.
         self.promote_one_learner(&mut wanted);
         self.remove_absent(&mut wanted);
         assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
@@ -119,13 +119,14 @@ impl Facts<'_> {
         learners.filter(|id| self.is_useless(*id)).collect()
     }
 
-    /// Whether a learner should be removed. A present learner is removed if it has asked to leave. An absent
-    /// one is removed if another replica runs on its server now, or after `MAX_ABSENCE` (it is then `gone`).
+    /// Whether a learner (a member without a vote) should be removed from the group.
     fn is_useless(&self, learner: ReplicaId) -> bool {
         if let Some(present) = self.present.get(&learner) {
             return present.leaves;
         }
         let server = &self.members.all[&learner];
+        // The learner is absent. Remove it if another replica runs on its server, or if it is `gone`, which
+        // means absent for `MAX_ABSENCE`.
         let is_replaced = self.staying().any(|(_, it)| it.member.is_same_server(server));
         is_replaced || self.gone.contains(&learner)
     }
@@ -155,8 +156,8 @@ impl Facts<'_> {
             // The number of voters stays the same.
             return true;
         }
-        // The list of pipelines removes an absent server only while its number of voters is even. If such a
-        // removal is pending, an additional voter would block it.
+        // An absent voter can be removed only while the number of voters is even. If such a removal is
+        // pending, another voter would make the number odd, and block the removal.
         !self.has_absent_voter_to_remove(voters)
     }
 
@@ -165,8 +166,8 @@ impl Facts<'_> {
         voters.iter().filter_map(|id| self.present.get(id)).any(|voter| voter.member.is_same_server(server))
     }
 
-    /// Whether a voter is absent, and will be removed unless it returns. That requires a spare voter, which
-    /// only the group that replicates the list of pipelines can have.
+    /// Whether one of `voters` is absent, and will be removed unless it returns, because the group can spare
+    /// a voter.
     fn has_absent_voter_to_remove(&self, voters: &BTreeSet<ReplicaId>) -> bool {
         self.has_spare_voter(voters) && voters.iter().any(|id| !self.present.contains_key(id))
     }
@@ -182,17 +183,17 @@ impl Facts<'_> {
 
     /// Whether the absent voter on this server may be removed from `voters`.
     fn may_remove_absent(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
-        // If the server also has a present voter, it has two votes, so the absent voter can always go. Only
-        // an earlier release could have given a server two votes.
+        // An older release may have given a server two voters. If the other one is present, the absent one
+        // can always go.
         if self.has_present_voter_on(server, voters) {
             return true;
         }
         match self.role {
-            // The *list group*, which replicates the list of pipelines, decides for the whole cluster.
+            // This group replicates the cluster's list of pipelines, and decides for all other groups.
             GroupRole::List => self.has_spare_voter(voters),
-            // The list group is changing its members, or isn't open on this node, so wait.
+            // The list's group is changing its members, or isn't open on this node, so wait.
             GroupRole::Pipeline(None) => false,
-            // A pipeline's group drops a server only after the list group has dropped that server.
+            // A pipeline's group drops a server only after the list's group has dropped that server.
             GroupRole::Pipeline(Some(list)) => {
                 let is_dropped_by_list = !list.has_voter_on(server);
                 // Keep at least three voters, or as many as the list has if that is fewer.

@@ -25,8 +25,8 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Returns the id (`History`) of the replica's Raft log. If the replica hasn't joined a log, this returns
-    /// the id of the earlier log from which its events come, if that is known.
+    /// Returns the id of the Raft log that the replica has joined, or else of the log from which its stored
+    /// events come. Returns `None` if neither is known.
     pub(crate) fn known_history(&self) -> Option<History> {
         self.history.or(self.past.history())
     }

@@ -188,8 +188,8 @@ impl Standing {
         self.known_history().map(|history| history.generation)
     }
 
-    /// Whether this replica may have acknowledged events that `best` lacks. `best` is the replica that ranks
-    /// highest. This is false unless both replicas were replicated through NATS before.
+    /// Whether this replica, while it was replicated through NATS, may have acknowledged events that `best`
+    /// lacks. `best` is the replica that ranks highest.
     pub(crate) fn may_exceed_on_nats(&self, best: &Self) -> bool {
         match (self.past, best.past) {
             (Past::Nats(own_rank), Past::Nats(best_rank)) => {
@@ -199,9 +199,10 @@ impl Standing {
         }
     }
 
-    /// Whether the stream has contents that a new Raft log must begin with. `past` alone can't tell: a
-    /// replica that has lost its checkpoint has `Past::Nothing`, but still has its events.
+    /// Whether the stream has contents that a new Raft log must begin with.
     pub(crate) fn has_contents(&self) -> bool {
+        // `past` says where the contents come from. It is `Nothing` for a new stream, but also for a replica
+        // that has lost its checkpoint and still has its events. So check `committed` too.
         self.past != Past::Nothing || self.committed > 0
     }
 }

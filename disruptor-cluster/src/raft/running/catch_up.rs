@@ -18,19 +18,20 @@ use crate::raft::transport::origin::Origin;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
-    /// Finishes a *catch-up*, a copy of the leader's stream, that was interrupted. The leader usually
-    /// restarts the copy by sending a snapshot. If no snapshot comes, this function makes the copy. Returns
-    /// once the catch-up has ended, or the replica has been ordered to reopen with an empty stream.
+    /// Finishes an interrupted catch-up, in which this replica copies the leader's stream.
+    ///
+    /// Returns once the catch-up has ended, or the replica has been ordered to reopen with an empty stream.
     pub(crate) async fn finish_catch_up(self: Arc<Self>) {
         while self.machine.state().is_mid_catch_up {
+            // The leader usually restarts the catch-up by sending a snapshot, so give it time for that.
             tokio::time::sleep(SNAPSHOT_TIMEOUT).await;
             // After any failure, the next pass of the loop tries again.
             let Ok(leader) = self.leader() else { continue };
             let Ok(origin) = self.connect_for_copy(leader.member.disk, self.history()).await else {
                 continue;
             };
-            // A snapshot may have arrived during the waits above. Then don't copy, but keep looping until the
-            // snapshot has ended the catch-up.
+            // Copy here only if no snapshot has arrived during the waits above. Otherwise keep looping until
+            // the snapshot has ended the catch-up.
             if self.has_got_snapshot() {
                 continue;
             }
@@ -44,8 +45,8 @@ impl Replica {
     /// replica's stream can't be continued, and the replica has been ordered to reopen with an empty one.
     async fn install_copy(&self, origin: &Origin) -> ControlFlow<()> {
         tracing::debug!(group = self.key.name, "finishing a catch-up without a snapshot");
-        // While `copying_up_to` is set, the replica refuses snapshots. The value is only a placeholder, until
-        // `copy_to` learns where the leader's events end.
+        // Set `copying_up_to`, so that the replica refuses snapshots during the copy. The value is a
+        // placeholder: `copy_to` replaces it with the end of the leader's events.
         self.machine.state().copying_up_to = Some(self.machine.stream.committed());
         let is_copied = origin.copy_to(&self.machine).await.is_ok();
         if is_copied {
@@ -55,8 +56,8 @@ impl Replica {
         }
         let mut state = self.machine.state();
         state.copying_up_to = None;
-        // The copy may have found that the leader's events begin after the end of this stream. That gap can't
-        // be filled, so this stream is moved aside, and an empty one begins.
+        // `copy_to` sets `must_replace_stream_at` if the leader's events begin after this replica's stream
+        // ends. That gap can't be filled, so the replica needs an empty stream that begins there.
         let Some(first_sequence) = state.must_replace_stream_at else { return ControlFlow::Continue(()) };
         self.order(Order::Reopen(Repair::ReplaceStream(first_sequence)));
         ControlFlow::Break(())

@@ -14,12 +14,8 @@ use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::transport::peers::Peer;
 
 impl Node {
-    /// Decides whether this node keeps its votes, after its data directory has turned out to be a copy. A
-    /// copy may be outdated, and so may have forgotten votes or entries.
-    ///
-    /// If the other nodes have a leader, this node loses its votes. If they have none, it keeps its votes
-    /// once every voter *vouches* for its disk, as happens when all disks were moved at once. A voter vouches
-    /// as soon as it connects, unless it remembers a later state of this node's disk.
+    /// Decides whether this node may keep voting, after its data directory (its `disk`) has turned out to be
+    /// a copy. A copy may be outdated, and so may have forgotten votes or entries.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
         let Endpoint { identity, peers, .. } = &*self.endpoint;
         let disk = identity.id();
@@ -30,11 +26,14 @@ impl Node {
             let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
             let has_other_leader = registry.survey().await.iter().any(|it| it.is_leader);
             if has_other_leader {
-                // The cluster works without this node, so give up the votes: a disk with a new id is no voter
-                // in any group.
+                // The cluster works without this node, so give up voting. Votes belong to the disk's id, so
+                // a new id makes this node a non-voter in every Raft group.
                 identity.replace_disk_id(disk);
                 return;
             }
+            // No other node leads, perhaps because all disks were moved at once. This node may keep voting if
+            // every voter vouches for its disk. A voter vouches when it connects, unless it remembers a later
+            // state of this disk.
             let connected = peers.all();
             let is_vouched = self.has_all_peers(&connected)
                 && registry.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
@@ -53,8 +52,8 @@ impl Node {
 
     /// Whether every configured peer is connected, or an operator has said that the absent ones are lost.
     ///
-    /// It isn't enough to wait for the voters that the disk lists: an outdated copy may lack the newest
-    /// voters.
+    /// This relies on `settings.peers`, because the list of voters on this node's disk may be outdated, and
+    /// lack the newest voters.
     fn has_all_peers(&self, connected: &[Arc<Peer>]) -> bool {
         let Endpoint { identity, settings, .. } = &*self.endpoint;
         let is_connected =

@@ -41,7 +41,8 @@ impl Replica {
     /// does.
     pub(crate) async fn keep_following(self: Arc<Self>, node: Arc<Node>) {
         // When openraft starts, it renews the last leader's lease, and grants no votes until that lease ends.
-        // This protects reads that rely on the lease alone. No read here does, so end the lease at once.
+        // The delay protects applications that serve reads based on a lease alone. This crate has no such
+        // reads, so end the lease at once.
         self.end_lease().await;
         loop {
             self.wait_until(|| self.leading().is_none()).await;
@@ -93,12 +94,13 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Begins a search. The delay between surveys grows to `MAX_SEARCH_DELAY`, or to `idle_interval` if that
-    /// is longer. `idle_interval` rises with the node's number of groups, to limit the node's wake-ups.
+    /// Begins a search for the leader of `replica`.
     fn new(node: &'a Node, replica: &'a Replica) -> Self {
         Self {
             node,
             replica,
+            // The delay between attempts grows to the larger of two limits. On a node with many Raft groups,
+            // `idle_interval` is the larger one, so that the node doesn't wake too often.
             survey_backoff: Backoff::new(SEARCH_DELAY, MAX_SEARCH_DELAY.max(node.turns.idle_interval())),
             election_backoff: ELECTION_BACKOFF,
             electable_since: Instant::now(),
@@ -108,15 +110,15 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Surveys the other replicas again and again, and takes the step that each survey suggests. Returns once
-    /// the replica leads, or has had a leader and lost it.
+    /// Searches for a leader. Each round *surveys* the other replicas, which means to ask for their state,
+    /// and then takes one step. Returns once this replica leads, or has followed a leader and lost it.
     async fn run(&mut self) {
         let replica = self.replica;
-        // The first survey also prompts the other replicas to look for a leader.
+        // With `is_first`, a survey also prompts the other replicas to look for a leader.
         let mut is_first = true;
         loop {
-            // This survey covers the peers that are connected now, so only a later change of the peers should
-            // end the wait for the next survey.
+            // A change of the peers ends the wait between surveys. Forget the changes so far, because the
+            // survey below covers them.
             self.connected_peers.mark_unchanged();
             let vote = replica.vote();
             let asked_at = Instant::now();
@@ -146,8 +148,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Carries out the step that was chosen after a survey. `Stand` and `Wait` do nothing here, because
-    /// `stand_or_wait` carries them out.
+    /// Carries out one step of the search for a leader. `Stand` (start an election) and `Wait` are left to
+    /// `stand_or_wait`. `own` and `others` are the states of this replica and of those that have responded.
     async fn take_step(
         &mut self,
         step: &Step<'_>,
@@ -156,22 +158,22 @@ impl<'a> Search<'a> {
         others: &[Standing],
     ) -> StepResult {
         let replica = self.replica;
-        // A replica whose disk may be a copy must stay out of Raft, whatever the step is. The caller still
-        // calls `stand_or_wait`, but `decide` never suggests `Stand` for such a replica.
+        // This replica's disk may be an outdated copy, so the replica must stay out of Raft. It won't start
+        // an election in `stand_or_wait` either, because `decide` never returns `Stand` for it.
         if own.is_in_doubt {
             return StepResult::NoLeader { problem: Some(IN_DOUBT.to_owned()) };
         }
         match *step {
-            // This lasts for as long as the replica follows that leader. `false` means that the replica
-            // wasn't following it at the end, for example because the leader never replied.
+            // `follow` returns only when the replica stops following `leader`. `false` means that `leader`
+            // never replied, for example, or turned out to be a former leader.
             Step::Follow(leader) => match Box::pin(replica.follow(leader)).await {
                 Ok(true) => StepResult::HadLeader,
                 Ok(false) => StepResult::NoLeader { problem: None },
                 Err(error) => StepResult::NoLeader { problem: Some(error.to_string()) },
             },
             Step::Forget => {
-                // The replica's history has been replaced, or has never begun. This order reopens it with an
-                // empty log, which cancels this task.
+                // This replica's Raft log must give way to another one. `SUPERSEDED` reopens the replica with
+                // an empty log. That cancels this task, so just wait.
                 replica.order(SUPERSEDED);
                 std::future::pending().await
             }
@@ -183,8 +185,8 @@ impl<'a> Search<'a> {
                 StepResult::NoLeader { problem: founded.err().map(|error| error.to_string()) }
             }
             Step::Stuck => {
-                // Too few voters respond, so no leader can be elected. Restart the time after which an
-                // election counts as overdue.
+                // Too few voters respond, so no leader can be elected yet. Restart `electable_since`, so that
+                // `choose_step` doesn't count the election as overdue.
                 self.electable_since = Instant::now();
                 StepResult::NoLeader { problem: Some(replica.describe_unavailability(members, others)) }
             }
@@ -192,15 +194,15 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Starts an election if `step` is `Stand`. In any case, then waits until the next survey of the other
-    /// replicas is due. `own` is this replica's state at the last survey.
+    /// Starts an election if `step` is `Stand`, and waits for its result. Otherwise waits until it is time to
+    /// ask the other replicas again. `own` is this replica's state at the time when `step` was chosen.
     async fn stand_or_wait(&mut self, step: Step<'_>, own: &Standing, election_time: Duration) {
         let replica = self.replica;
-        // openraft grants no votes while the last leader's lease lasts, so end that lease if the survey has
-        // found no leader. That includes `Stuck`: this replica reaches too few voters to be elected, but
-        // another candidate may need its vote.
+        // openraft grants no votes while the last leader's lease lasts, so end that lease if there is no
+        // leader. Do so even if this replica is `Stuck` with too few voters in reach, because another
+        // candidate may need its vote.
         let has_found_no_leader = matches!(step, Step::Stand | Step::Wait | Step::Stuck);
-        // If the vote has changed since the survey, the lease may belong to a new leader, so leave it alone.
+        // If the vote has changed meanwhile, the lease may belong to a new leader, so leave it alone.
         if has_found_no_leader && replica.vote() == own.vote {
             replica.end_lease().await;
         }
@@ -212,10 +214,10 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Updates the estimate `round_trip` with the time that a survey took. The estimate rises at once, but
-    /// falls by at most half per survey.
+    /// Updates the estimate `round_trip`. `survey_time` is how long it took to ask the other replicas for
+    /// their state. The estimate rises at once, but falls by at most half per call.
     fn update_round_trip(&mut self, survey_time: Duration) {
-        // A survey waits one lease for a silent node. That time says nothing about the nodes that respond.
+        // A survey gives up on a silent node after `lease`. A timeout says nothing about the other nodes.
         let has_timed_out = survey_time >= self.node.endpoint.settings.lease;
         if !has_timed_out {
             self.round_trip = survey_time.max(self.round_trip / 2);
@@ -228,9 +230,7 @@ impl<'a> Search<'a> {
         WRITES_PER_ELECTION * (slowest + self.round_trip)
     }
 
-    /// Returns the step that `decide` suggests, except that starting an election (`Stand`) becomes `Wait` in
-    /// two cases: this replica's last election may still be running, or another replica is expected to resume
-    /// its leadership.
+    /// Chooses the next step of the search for a leader. `election_time` is an election's estimated duration.
     fn choose_step<'s>(
         &self,
         own: &Standing,
@@ -240,12 +240,14 @@ impl<'a> Search<'a> {
     ) -> Step<'s> {
         let Self { node, replica, .. } = *self;
         let returning = self.returning_leader(own);
-        // Normally only the best candidate stands. But this replica ignores the other candidates if it is
-        // expected to resume its own leadership, or if the election is overdue.
+        // Normally only the best candidate *stands*, which means to start an election. This replica may stand
+        // anyway if it is expected to resume its own leadership, or if the election is overdue.
         let ignores_other_candidates = returning == ReturningLeader::ThisReplica
             || self.electable_since.elapsed() >= node.endpoint.settings.lease + election_time;
         match decide(&replica.key, own, members, others, node.cluster_id(), ignores_other_candidates) {
+            // Don't interrupt this replica's own last election.
             Step::Stand if self.is_still_electing(election_time) => Step::Wait,
+            // Leave the election to the replica that is expected to resume its leadership.
             Step::Stand if returning == ReturningLeader::Another => Step::Wait,
             step => step,
         }
@@ -263,8 +265,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether the last election in which this replica stood may still be running. `election_time` is the
-    /// latest estimate of an election's duration, which may have grown since the replica stood.
+    /// Whether the last election that this replica has started may still be running. `election_time` is the
+    /// latest estimate of an election's duration. The estimate may have grown since that election began.
     fn is_still_electing(&self, election_time: Duration) -> bool {
         self.stood_at.is_some_and(|at| at.elapsed() < election_time)
     }
@@ -279,9 +281,8 @@ impl<'a> Search<'a> {
         let _ = timeout(self.election_backoff.next_delay() + election_time, elected).await;
     }
 
-    /// Waits until the next survey is due: a leader is elected, a survey is requested, the connected peers
-    /// change, this replica becomes ready, or the backoff has passed. `own` is the replica's standing at the
-    /// last survey.
+    /// Waits until something has changed that makes it worth asking the other replicas again, or until the
+    /// backoff has passed. `own` is this replica's state when it last asked them.
     async fn await_news(&mut self, own: &Standing) {
         let replica = self.replica;
         let vote = own.vote;
@@ -291,12 +292,13 @@ impl<'a> Search<'a> {
             () = replica.wait_until(|| replica.has_leader_since(vote)) => {}
             () = replica.survey_request.notified() => {}
             _ = self.connected_peers.changed() => self.survey_backoff.reset(),
-            // Once ready, this replica may be the best candidate, and the others would wait for it to stand.
+            // This replica becomes ready to serve as the leader. It may then be the best candidate, and the
+            // others would wait for it to start the election.
             _ = reports.wait_for(|report| report.is_ready), if !own.is_ready => {}
             () = sleep(self.survey_backoff.next_delay()) => {}
         }
-        // If the replica has voted meanwhile, the candidate that got its vote may be about to win. Give that
-        // candidate time: an election counts as overdue only some time after `electable_since`.
+        // If the replica has voted meanwhile, the candidate that got its vote may be about to win. Restart
+        // `electable_since`, so that `choose_step` gives that candidate time.
         if replica.vote() != vote {
             self.electable_since = Instant::now();
         }

@@ -184,9 +184,9 @@ impl Embedded {
         self.node().note_reconciled(list.generation);
     }
 
-    /// Stores `listing` under `name` in the list of pipelines. `slot` is the entry for `name` as the caller
-    /// has read it, and nothing is stored if that entry has changed since. Returns whether the entry holds
-    /// `listing` afterwards.
+    /// Stores `listing` under `name` in the cluster's list of pipelines, as a compare-and-swap. `slot` is the
+    /// entry for `name` that the caller has read. If the entry has changed since, nothing is stored. Returns
+    /// whether the entry holds `listing` afterwards.
     pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
         self.block_on(self.node().put_listing(name, listing, slot))
             .map_err(unavailable("declare the pipeline"))
@@ -205,7 +205,8 @@ impl Embedded {
     /// Returns the problems that an operator must fix.
     pub(crate) fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        // Warn if a second, conflicting Raft log (a *rival*) exists for the list of pipelines.
+        // The group `REGISTRY` replicates the list of pipelines. Warn if another node has a conflicting Raft
+        // log for that group, a `rival`.
         let rival = match self.node().replica(&Key::REGISTRY) {
             Ok(list) => lock(&list.rival).clone(),
             Err(_) => None,
@@ -217,6 +218,7 @@ impl Embedded {
         if let Some(obstacle) = self.node().endpoint.world.obstacle() {
             warnings.push(obstacle);
         }
+        // Warn if two nodes have the same name.
         warnings.extend(self.node().describe_namesakes());
         // Warn about each peer that has another protocol or cluster, or whose host name doesn't resolve.
         warnings.extend(self.node().endpoint.peers.refusals());
@@ -227,12 +229,11 @@ impl Embedded {
         lock(&self.list_replica).as_ref().map(Replication::details)
     }
 
-    /// Prepares a check of the list of pipelines for damage, in two parts. The list's replica checks its own
-    /// files, such as its checkpoint, in the background. The returned `Scrub` lets the caller check the
-    /// list's stream. Returns `None` while the replica is closed.
+    /// Begins to check this node's replica of the list of pipelines for damage. Returns a `Scrub` with which
+    /// the caller checks the replica's stream, or `None` while the replica is closed.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
         if let Some(list) = &*lock(&self.list_replica) {
-            // This only asks the replica for its part of the check, and returns at once.
+            // The replica checks its other files, such as its checkpoint, by itself in the background.
             list.scrub();
         }
         self.node().registry.scrub()
@@ -243,8 +244,10 @@ impl Embedded {
         self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
     }
 
-    /// Marks this node as leaving, so that other nodes that want to leave don't count on its vote. Fails, and
-    /// takes the mark back, if this node is still joining or if a group would have no majority without it.
+    /// Marks this node as leaving, so that other nodes that want to leave don't count on its vote.
+    ///
+    /// Fails if this node is still joining, or if a Raft group would have no majority without it. The node
+    /// then isn't marked.
     pub(crate) fn begin_leave(&self) -> Result<(), Error> {
         self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
     }
@@ -325,8 +328,8 @@ impl Embedded {
         self.block_on(self.node().recover(lost)).map_err(unavailable("recover the cluster"))
     }
 
-    /// Gives up the vote on the list of pipelines. Returns false if that takes longer than `limit`. Only the
-    /// first call does this, and later calls return true at once.
+    /// Gives up this node's vote in the Raft group that replicates the list of pipelines. Returns false if
+    /// that takes longer than `limit`. Any later call does nothing, and returns true.
     pub(crate) fn leave(&self, limit: Duration) -> bool {
         let list = lock(&self.list_replica).take();
         let Some(list) = list else { return true };

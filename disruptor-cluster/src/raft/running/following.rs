@@ -49,8 +49,8 @@ impl Replica {
         Ok(self.watch_leader(&peer, leader).await)
     }
 
-    /// Adopts the leader's history if this replica has none. But if the leader's events don't continue this
-    /// replica's events, the replica reopens with an empty stream, and this call never returns.
+    /// Adopts the leader's history (the id of its Raft log) if this replica has none. If the replica can't
+    /// keep its own events, it reopens with an empty stream instead, and this call never returns.
     async fn join_history(&self, peer: &Peer, leader: &Standing) -> io::Result<()> {
         let Some(history) = leader.history else { return Ok(()) };
         if self.history().is_some() {
@@ -67,15 +67,15 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether this replica can keep its events when it joins the leader's `history`. It can if it has none,
-    /// or if the leader's events continue them.
+    /// Whether this replica can keep its events when it joins the leader's `history`. True if the replica has
+    /// no events, or if the leader's events continue them.
     async fn can_keep_events(&self, leader: &Peer, history: History) -> io::Result<bool> {
-        // *Salvaged* events are those that this replica has only in a former Raft log, and not in its stream.
-        // They matter only if an operator's recovery has begun `history` after that log. The recovery may
-        // have dropped them, although this replica has acknowledged them and the application may have stored
-        // their results. Without a recovery, the leader has them too, or they were never committed.
+        // An operator's recovery begins a new history, with a `generation` above 0.
         let is_from_same_history = self.past.history() == Some(history);
         let crosses_recovery = history.generation > 0 && !is_from_same_history;
+        // Salvaged events are in this replica's former Raft log, but not in its stream. Normally the leader
+        // has them too, or they were never committed. But a recovery can drop acknowledged events, whose
+        // results the application may have stored. So compare the salvaged events only across a recovery.
         let salvaged_to_compare = if crosses_recovery { self.salvaged_end } else { None };
         // The stream's events are always compared, because they can differ from the leader's even without a
         // recovery. For example, this replica may have been restored from a copy of the group's only voter,
@@ -91,8 +91,7 @@ impl Replica {
     /// Asks the leader for each change of its `View`, and stores the replies in `self.following`. The watch
     /// ends when the leader is gone or replaced, or this replica leads.
     ///
-    /// Returns whether this replica was following the leader when the watch ended. That requires a current
-    /// reply (`known_view`), from a leader that wasn't known to be replaced when it replied.
+    /// Returns whether this replica was following the leader when the watch ended.
     async fn watch_leader(&self, peer: &Peer, leader: &Standing) -> bool {
         let mut reports = self.report.subscribe();
         // `end_tracking` keeps asking where the leader's events end. It is created outside the loop, so that
@@ -135,9 +134,8 @@ impl Replica {
         was_following
     }
 
-    /// Sends this replica's report to the leader, which replies once its view differs from `known_view`.
-    /// Returns that reply, or whatever else ends the wait first. `end_tracking` never completes, and is
-    /// polled here only to keep it running.
+    /// Sends this replica's report to the leader, and waits. The leader replies once its view differs from
+    /// `known_view`. Returns that reply, or whatever else ends the wait first.
     async fn watch_once(
         &self,
         peer: &Peer,
@@ -148,8 +146,8 @@ impl Replica {
     ) -> WatchEvent {
         let report = reports.borrow_and_update().clone();
         let has_replied = known_view.is_some();
-        // Stop waiting if this replica learns that the leader has been replaced. But always wait for the
-        // leader's first reply, after which `watch_leader` makes the same check.
+        // A known successor ends the wait only if the leader has replied before. Otherwise wait for the first
+        // reply, after which `watch_leader` checks for a successor.
         let is_replaced = || self.knows_successor_of(leader) && has_replied;
         let has_ended = || is_replaced() || self.leading().is_some();
         tokio::select! {
@@ -160,6 +158,7 @@ impl Replica {
             },
             () = self.wait_until(has_ended) => WatchEvent::Ended,
             _ = reports.changed() => WatchEvent::ReportChanged,
+            // `end_tracking` never completes. It is polled only to keep it running.
             never = end_tracking => match never {},
             () = self.wait_for_overdue_commit(), if has_replied => WatchEvent::CommitOverdue,
         }
@@ -180,15 +179,14 @@ impl Replica {
         });
     }
 
-    /// Ends the last leader's lease, during which openraft grants no votes. The trick is to tell the local
-    /// openraft that the leader is handing over, with that same leader as the target. This only ends the
-    /// lease. If the leader is alive after all, its next append renews the lease.
+    /// Ends the last leader's lease, during which openraft grants no votes. If the leader is alive after all,
+    /// its next append renews the lease.
     pub(super) async fn end_lease(&self) {
         let vote = self.vote();
         // There is a lease to end only if another replica has won the election.
         if vote.is_won && vote.leader != self.id {
-            // The target of a handover waits until it has the entry `last_log_id`. This replica isn't the
-            // target, so the request needn't name an entry.
+            // Tell the local openraft that the leader is handing over to itself. The only effect is that the
+            // lease ends. `last_log_id` matters only to a handover's target, which isn't this replica.
             let last_log_id = None;
             let request = TransferLeaderRequest::new(vote.into(), vote.leader, last_log_id);
             // This fails only if openraft has stopped, which ends this replica's run anyway.
@@ -224,8 +222,8 @@ impl Replica {
         has_uncommitted_entries || lacks_events
     }
 
-    /// Keeps asking the leader where its events end, and stores that in `self.following`. The leader replies
-    /// only when this replica lags. Never returns.
+    /// Keeps asking the leader where its events end, and stores each answer in `self.following`. The leader
+    /// holds each call open until this replica lags. Never returns.
     async fn track_leaders_end(&self, leader: &Peer) -> Infallible {
         while let Ok(Reply::Sequence(latest)) = self.call(leader, Call::WatchLag(self.id)).await {
             self.following.send_modify(|following| {
@@ -234,8 +232,8 @@ impl Replica {
                 }
             });
         }
-        // A failed call must not end the watch of the leader, because a leader of an earlier release fails
-        // every `WatchLag`. So only the updates of `end` stop.
+        // The call has failed, but the leader may be fine: an earlier release fails every `WatchLag`. So stop
+        // updating `end`, but let `watch_leader` go on.
         std::future::pending().await
     }
 }

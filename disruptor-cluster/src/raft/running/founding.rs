@@ -34,14 +34,14 @@ pub(super) fn undecidable(key: &Key) -> io::Error {
     ))
 }
 
-/// Returns the history with which this node founds the list of pipelines.
+/// Returns the history (the id of the Raft log) with which this node founds the list of pipelines.
 ///
-/// A list that is founded again after damage keeps its cluster id, if that is known. The existing pipelines
-/// need that, because a new replica follows a pipeline's leader only if their cluster ids match.
+/// After damage, the list is founded again, and keeps its cluster id if that is known. With another id, new
+/// replicas would refuse to follow the leaders of the existing pipelines.
 async fn history_of_list(node: &Node, own: &Standing) -> io::Result<History> {
     if let Some(former) = own.known_history() {
-        // Keep the generation too, because a higher one would supersede the list on any server that is absent
-        // now. The history is still a new one, since `History::begin` adds a random number.
+        // Keep the generation too. With a higher one, this list would replace the list of any server that is
+        // absent now. `History::begin` adds a random number, so the history is still a new one.
         return Ok(History::begin(former.cluster, former.generation));
     }
     // The former history is unknown, but the list's own records may still name the cluster.
@@ -107,8 +107,7 @@ impl Replica {
     }
 
     /// Begins the Raft log of a pipeline's group, if that is up to this replica. The group's first voters,
-    /// its *founders*, are recorded in the cluster's list of pipelines. If the list has no founders for the
-    /// group yet, this first chooses and records them.
+    /// its *founders*, are recorded in the cluster's list of pipelines.
     async fn found_pipeline(
         &self,
         node: &Node,
@@ -130,8 +129,9 @@ impl Replica {
         if let Some(founding) = node.registry.founding(&self.key) {
             return self.begin_log_if_chosen(&founding, own, others).await;
         }
+        // The list has no founders for this group yet, so choose and record them.
         let list_voters = node.replica(&Key::REGISTRY)?.members().voting().count();
-        // If all replicas are empty, a majority of the list's voters is enough to found the group.
+        // If all replicas are empty, the group needs at least `majority` founders.
         let majority = list_voters / 2 + 1;
         let census = self.census(list_voters, majority, waited);
         let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
@@ -214,9 +214,8 @@ impl Replica {
         names.filter(|&name| !has_responded(name)).collect()
     }
 
-    /// Begins the log, if this replica is chosen to do so. Among the *founders* (`founding.voters`) that have
-    /// responded, the one with the highest tie-breaker is chosen. Fails if neither this replica nor any of
-    /// `others` is a founder.
+    /// Begins the Raft log, if this replica is chosen to do so. The candidates are the *founders*, the first
+    /// voters, which `founding.voters` lists. Fails if neither this replica nor any of `others` is a founder.
     async fn begin_log_if_chosen(
         &self,
         founding: &Founding,
@@ -229,7 +228,8 @@ impl Replica {
         if !is_founder && !has_other_founder {
             return Err(io::Error::other(self.describe_unavailability(&self.members(), others)));
         }
-        // Only one founder begins the log, so that the votes of the first election aren't split.
+        // Of the founders that have responded, only the one with the highest tie-breaker begins the log.
+        // Otherwise the votes of the first election could be split.
         let loses_tie =
             highest_of_others.is_some_and(|theirs| theirs > self.key.tie_breaker(own.member.disk));
         if !is_founder || loses_tie {

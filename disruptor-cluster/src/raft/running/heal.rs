@@ -109,8 +109,8 @@ impl Healer {
             Cure::Nothing => return Ok(None),
             Cure::Cut(gap) => {
                 let start = gap.events().start;
-                // Remove all events from `start` on. Raft's log later brings them back. `patch` fetches
-                // nothing here, because it fills the gap only up to `start`.
+                // Remove all events from `start` on: extend the gap to the journal's end, and fill none of
+                // it. Raft's log later brings the events back.
                 self.patch(&diagnosis, gap.extended_to_end(), start, &[]).await?;
                 format!("gets the events from {start} on again; it keeps the old ones as *.cut")
             }
@@ -127,18 +127,18 @@ impl Healer {
         Ok(Some(format!("{} was damaged, so this replica {done}", unhealed.damage.path.display())))
     }
 
-    /// Waits, while a damaged replica is open, until a repair is possible. Then orders the replica to close
-    /// and open again. The repair happens in between, while the replica is closed.
+    /// Waits until the damage of an open replica can be repaired, and then orders the replica to reopen.
     pub(crate) async fn await_cure(self, unhealed: Unhealed, replica: Arc<Replica>) {
         let mut attempts = Attempts { replica: &replica, backoff: SEARCH_BACKOFF, started: Instant::now() };
-        // `None` means that the checkpoint is gone. There is then no repair to wait for, because reopening
-        // creates a new checkpoint.
+        // If the checkpoint is gone, `await_diagnosis` returns `None`. Then reopen at once, which creates a
+        // new checkpoint.
         if let Some(diagnosis) = self.await_diagnosis(&unhealed, &mut attempts).await {
             while self.find_cure(&unhealed, &diagnosis).await.is_none() {
                 attempts.wait().await;
             }
         }
-        // The order needn't name the repair: `heal` runs before the replica opens, and finds it again.
+        // `heal` runs while the replica is closed, and finds the cure again by itself. So the order names no
+        // repair.
         replica.order(Order::Reopen(Repair::Nothing));
     }
 
@@ -168,15 +168,15 @@ impl Healer {
         if let Some(cure) = self.find_lossless_cure(unhealed, diagnosis, need).await {
             return Some(cure);
         }
-        // The last resort drops the damaged data, so first give the peers time to write the missing data to
-        // their files. They can then supply it.
+        // Only the last resort is left, which drops the damaged data. But a peer may not have written the
+        // missing data to its files yet, and can supply it once it has. So wait for `PATIENCE` first.
         let is_new_replica = diagnosis.checkpoint.is_blank();
         let is_worth_waiting = may_have_lossless_cure && !is_new_replica;
         if is_worth_waiting && unhealed.found_at.elapsed() < PATIENCE {
             return None;
         }
-        // With `may_be_torn`, the damaged file is one of two copies, and the stream uses the other one. So
-        // the last resort isn't needed.
+        // `may_be_torn` means that the file is stored twice, and the stream uses the other copy. Then nothing
+        // needs to be dropped.
         if unhealed.damage.may_be_torn {
             return None;
         }
@@ -223,13 +223,14 @@ impl Healer {
         // Ask the other replicas for their state, without making them search for a leader.
         let prompts_leader_search = false;
         let others = self.endpoint.survey(&self.site.key, checkpoint.history, prompts_leader_search).await;
-        // Two kinds of replica may give up without permission: a new one, which has applied nothing, and a
-        // *dispensable* one, without which the `others` still have a ready leader and a majority.
+        // Two kinds of replica may drop data without an operator's permission:
+        // - a new replica, which has applied nothing
+        // - a dispensable replica: the `others` have a ready leader and a majority without it
         let is_new_replica = checkpoint.is_blank();
         if is_new_replica || is_dispensable(checkpoint.known_history(), &others) {
             return Some(Cure::GiveUp { is_recovery: false });
         }
-        // Any other replica needs an operator's permission, which a recovery or `cluster resolve` gives.
+        // Any other replica needs the permission. An operator gives it by a recovery or by `cluster resolve`.
         if !self.site.may_drop_damage() {
             return None;
         }
@@ -278,11 +279,11 @@ impl Healer {
         None
     }
 
-    /// Fetches a consumer's files from the first peer that isn't behind this replica. The request names the
-    /// last log entry that this replica has applied, and a peer sends the files only if it has applied that
-    /// entry too. Returns `None` if no peer sends the files, or if this replica has applied no entry.
+    /// Fetches a consumer's files from the first peer that isn't behind this replica. Returns `None` if no
+    /// peer sends the files, or if this replica has applied no log entry.
     async fn fetch_files(&self, checkpoint: &Checkpoint, consumer: &str) -> Option<ConsumerFiles> {
         let last_applied = checkpoint.applied.last?;
+        // A peer sends the files only if it has applied the entry `last_applied` too.
         let wanted = Wanted::Consumer(consumer.to_owned(), last_applied);
         for peer in self.endpoint.peers.all() {
             if let Ok(Reply::Files(files)) = self.ask(&peer, checkpoint, wanted.clone()).await {
@@ -300,22 +301,22 @@ impl Healer {
         self.site.unblock(move |site| ConsumerFiles::read(&site.directory, &consumer).is_ok()).await
     }
 
-    /// Returns the peers to ask for the `missing` events. Returns `None` unless some peer has the first of
-    /// these events, and some peer has the last. The list may include peers that have none of them, because
-    /// `patch` tries each peer in turn.
+    /// Returns the peers to ask for the `missing` events, or `None` if no peer has the first event or no peer
+    /// has the last.
     async fn find_donors(&self, diagnosis: &Diagnosis, missing: Range<Sequence>) -> Option<Vec<Arc<Peer>>> {
         let Range { start, end } = missing;
         let mut donors = Vec::new();
         let mut has_first = false;
         let mut has_last = false;
         for peer in self.endpoint.peers.all() {
-            // The gap may be in the journal of dead letters, which each replica numbers by itself. Then trust
-            // a peer's numbers only if it has the same letter as this replica at `end`, right after the gap.
+            // Each replica numbers its dead letters by itself. So use a peer's letters only if both replicas
+            // have the same letter at `end`, right after the missing ones.
             if diagnosis.part == Part::DeadLetters && !self.has_same_letter(&peer, diagnosis, end).await {
                 continue;
             }
             has_first = has_first || self.fetch_events(&peer, diagnosis, start).await.is_some();
             has_last = has_last || self.fetch_events(&peer, diagnosis, end - 1).await.is_some();
+            // Keep even a peer that has neither event: `patch` tries each donor in turn.
             donors.push(peer);
         }
         if has_first && has_last { Some(donors) } else { None }
@@ -335,8 +336,8 @@ impl Healer {
         diagnosis.part.journal(&self.site.directory).expect("only a journal has a gap")
     }
 
-    /// Fills a gap up to `end` with what the donors have. Returns what was done, as the rest of a log message
-    /// after "this replica".
+    /// Fills the journal's `gap` up to `end` with events from the peers in `donors`. Returns what was done,
+    /// as the rest of a log message after "this replica".
     async fn patch(
         &self,
         diagnosis: &Diagnosis,
@@ -349,7 +350,8 @@ impl Healer {
         let mut patch = self.site.unblock(move |_| repair::begin_patch(&journal, gap)).await?;
         while patch.next_sequence() < end {
             let fetched = self.fetch_from_any(donors, diagnosis, patch.next_sequence()).await;
-            // If no donor has the next event, an empty batch makes `add_events` fail, and name that event.
+            // If no donor has the next event, pass on an empty batch. `add_events` then fails with an error
+            // that names the event.
             let batch = fetched.unwrap_or_default();
             // The blocking job takes the patch, and hands it back.
             let add = move |_: &Site| repair::add_events(&mut patch, &batch, end).map(|()| patch);

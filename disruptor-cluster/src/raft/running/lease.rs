@@ -13,14 +13,14 @@ use tokio::time::{Instant, timeout};
 use super::replica::{LEADER_TIMEOUT, Replica};
 
 impl Replica {
-    /// Extends `lease_end`, and returns it. Until then, the pipeline's stages on this leader may cause
-    /// outside effects, such as calling a webhook. A majority must have accepted a message that this leader
-    /// sent at the time `sent`.
+    /// Extends `lease_end`, and returns it. Until that time, this leader's stages may cause outside effects,
+    /// such as calling a webhook.
     ///
-    /// Followers elect another leader after `settings.lease` of silence. This grants only half of that time,
-    /// so that a stage has the other half to finish its next step.
+    /// `sent` is when this leader sent a message that a majority has since accepted.
     pub(crate) fn renew_lease(&self, sent: Instant) -> Instant {
         let mut end = lock(&self.lease_end);
+        // Followers elect another leader after `settings.lease` of silence. Grant only half of that time, so
+        // that a stage has the other half to finish its next step.
         *end = (*end).max(sent + self.endpoint.settings.lease / 2);
         *end
     }
@@ -31,13 +31,14 @@ impl Replica {
         *lock(&self.lease_end) = Instant::now();
     }
 
-    /// Returns `lease_end`, the time until which this replica may act as the leader. If that time has passed,
-    /// this renews it by asking a majority, and fails if no majority confirms the leadership. Each commit of
-    /// events renews `lease_end` too, so only an idle or a former leader has to ask.
+    /// Returns `lease_end`, the time until which this replica may act as the leader.
+    ///
+    /// If that time has passed, this asks a majority to renew it, and fails if no majority confirms. Each
+    /// commit of events renews it too, so only an idle or a former leader has to ask.
     pub(crate) async fn confirm_lead(&self) -> io::Result<Instant> {
         let mut lease_end = *lock(&self.lease_end);
-        // If the process is paused right after the majority's reply, even the renewed `lease_end` can be in
-        // the past. So check it again, and ask a second time if necessary. There is no third check.
+        // Ask at most twice. If the process is paused after the first request, even the renewed `lease_end`
+        // can be in the past. The second renewal is returned unchecked.
         for _ in 0..2 {
             if self.leading().is_none() {
                 return Err(io::Error::other("this server no longer leads the pipeline"));
@@ -47,7 +48,7 @@ impl Replica {
                 break;
             }
             self.ask_majority().await?;
-            // Count from `now`, which was read before the request: the followers got the request after that.
+            // Count from before the request, because the followers can't have received it any earlier.
             lease_end = self.renew_lease(now);
         }
         Ok(lease_end)

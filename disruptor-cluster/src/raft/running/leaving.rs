@@ -60,13 +60,14 @@ impl OtherVoters<'_> {
 }
 
 impl Replica {
-    /// Whether this replica is a member, and no earlier replica of its server is still a voter. A server gets
-    /// a new replica when it has lost its data, for example. Returns false while this replica is *in doubt*,
-    /// which means that its disk may be an outdated copy.
+    /// Whether this replica has finished joining its Raft group.
     fn has_joined(&self) -> bool {
         let members = self.members();
         let own = self.endpoint.member();
+        // A server gets a new replica when it has lost its data, for example. The join is complete only once
+        // the server's earlier replica has lost its vote.
         let has_predecessor = members.voting().any(|(id, voter)| id != self.id && voter.is_same_server(&own));
+        // A replica is in doubt while its disk may be an outdated copy.
         members.all.contains_key(&self.id) && !has_predecessor && !self.is_in_doubt()
     }
 
@@ -86,7 +87,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Sorts the other voters into absent, leaving and staying ones. `standings` are the replies to a survey.
+    /// Sorts the other voters into absent, leaving and staying ones. `standings` has an entry for each open
+    /// replica that has replied to `survey`.
     fn other_voters<'a>(
         &self,
         members: &'a Members,
@@ -95,8 +97,8 @@ impl Replica {
     ) -> OtherVoters<'a> {
         let mut others = OtherVoters::default();
         for (id, voter) in members.voting().filter(|(id, _)| *id != self.id) {
-            // Being connected isn't enough. The server's replica must be open, must still have the voter's
-            // `id`, and must not be in doubt, which means that its disk may be an outdated copy.
+            // The reply must come from the replica `id` itself, not from a newer one on the same server. A
+            // replica that `is_in_doubt` doesn't vote, because its disk may be an outdated copy.
             let can_vote = standings.iter().any(|it| it.replica == id && !it.is_in_doubt);
             if !can_vote {
                 others.absent.push(voter.name.as_str());
@@ -123,11 +125,11 @@ impl Node {
         checked
     }
 
-    /// Waits until this node's replica of the list of pipelines has joined its group. The wait also ends if
-    /// this node has left, and so has no such replica.
+    /// Waits until this node has joined the Raft group `Key::REGISTRY`, which holds the list of pipelines.
+    /// Also returns if this node has left the cluster.
     async fn wait_until_joined(&self) {
-        // A pipeline's group needn't be checked. Once the list's group has removed this server's earlier
-        // replica from its voters, each pipeline's group does the same.
+        // When this node joins, any earlier replica of this server loses its vote. Once that has happened in
+        // the list's group, each pipeline's group follows, so only the list's group is checked.
         let has_joined = || self.replica(&Key::REGISTRY).is_ok_and(|list| list.has_joined());
         // `site` fails if this node has no replica of the list, not even a closed one.
         let has_left = || self.site(&Key::REGISTRY).is_err();
@@ -136,10 +138,10 @@ impl Node {
         }
     }
 
-    /// Fails if this node is still joining, or if a group would have no majority without it.
+    /// Fails if this node is still joining, or if a Raft group would have no majority without this node.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
-        // Until this node has joined, a replica on its former disk may still be a voter. Leaving removes only
-        // the current replica, so the former one would stay a voter. Therefore wait for the join.
+        // If this server has had another disk, the replica on that disk may be a voter until this node has
+        // joined. Leaving removes only the current replica, so wait for the join first.
         timeout(LEADER_TIMEOUT, self.wait_until_joined()).await.map_err(|_| io::Error::other(NOT_JOINED))?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {

@@ -110,15 +110,16 @@ impl Node {
         self.call_and_read(|| Call::ReadIndex, |_| ()).await
     }
 
-    /// Returns the cluster's id according to this node's list of pipelines. This needs no leader. The list
-    /// has the id only in `foundings`, which record how each pipeline's Raft group began. So the result is
-    /// `None` until the first such record exists.
+    /// Returns the cluster's id according to this node's list of pipelines, or `None` if the list doesn't
+    /// have the id yet. This needs no leader.
     pub(crate) async fn listed_cluster_id(&self) -> io::Result<Option<u64>> {
         // Ignore an error of the update, because the copy still has the edits before the unreadable one.
         let is_closed = matches!(self.update_list_copy().await, Ok(None));
         if is_closed {
             return Err(io::Error::other("this server's replica of the list isn't open yet"));
         }
+        // A founding records how a Raft group began. Each one has the cluster's id, and nothing else in the
+        // list does.
         Ok(lock(&self.registry.copy).foundings.values().next().map(|founding| founding.history.cluster))
     }
 
@@ -129,14 +130,14 @@ impl Node {
         loop {
             let generation_before = self.list_generation();
             let mut list = self.call_and_read(|| Call::ReadIndex, read).await?;
-            // The generation counts the list's recoveries. Accept `list` only if the generation was the same
-            // before and after the read. Otherwise it is unclear which generation was read, so read again.
+            // Each recovery of the list begins a new generation. If the generation has changed during the
+            // read, or is unknown, `list` could be of either generation. Then read again.
             if let Some(generation) = generation_before
                 && self.list_generation() == Some(generation)
             {
                 list.generation = generation;
                 // The application stores its own copy of the list. After a recovery, `list` overrides that
-                // copy, until the application reports that its copy agrees with the new generation.
+                // copy, until the application has adopted the new generation and calls `note_reconciled`.
                 list.is_authoritative = generation > self.reconciled.generation();
                 return Ok(list);
             }
@@ -147,29 +148,29 @@ impl Node {
     /// closed. Each recovery of the list begins a new generation.
     fn list_generation(&self) -> Option<u64> {
         let replica = self.replica(&Key::REGISTRY).ok()?;
-        // The generation is part of the `history`, the id of a Raft log. A replica that has started over with
-        // an empty log has no such id. But it keeps its edits, so use the id of the log that they came from.
+        // A `history` is the id of a Raft log, and includes the generation. A replica that has started over
+        // with an empty log has no history, but still has the list from its `past` log.
         let history = replica.history().or(replica.past.history());
         Some(history.map_or(0, |history| history.generation))
     }
 
-    /// Records that the application's own copy of the list of pipelines agrees with the replicated list of
-    /// this generation. This waits for the disk.
+    /// Records that the application has brought its own copy of the list of pipelines in line with this
+    /// generation of the replicated list. This waits for the disk.
     pub(crate) fn note_reconciled(&self, generation: u64) {
-        // An error is only logged. The replicated list then keeps overriding the application's copy, and the
-        // application tries again.
+        // After an error, `list` keeps returning `is_authoritative`, so the application tries again.
         if let Err(error) = self.reconciled.advance_to(generation) {
             tracing::warn!(%error, "cannot store the generation of the list of pipelines");
         }
     }
 
-    /// Stores a pipeline's `listing` under `name`. `slot` is the list's entry for `name` as the caller has
-    /// read it. If that entry has changed since, the edit is ignored.
+    /// Stores a pipeline's `listing` under `name`, and returns whether the list has that listing afterwards.
     ///
-    /// Returns whether the list has `listing` under `name` afterwards, and not whether the edit was applied.
-    /// A retry may publish the edit twice, and the second one is ignored although the first has succeeded.
+    /// `slot` is the list's entry for `name` as the caller has read it. If that entry has changed since, the
+    /// edit is ignored.
     pub(crate) async fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> io::Result<bool> {
         let edit = Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: slot.revision };
+        // A retry may publish the edit twice. The second edit is then ignored, although the first has
+        // succeeded. So look at the list, rather than at whether the edit was applied.
         let has_listing = |list: &List| list.slots.get(name).and_then(Slot::listing) == Some(listing);
         self.edit_and_read(&edit, |copy| has_listing(&copy.list)).await
     }

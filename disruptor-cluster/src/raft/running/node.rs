@@ -68,10 +68,10 @@ impl Replicas {
         }
     }
 
-    /// Whether the node with this disk may belong to the cluster, which means to the group of the list of
-    /// pipelines. Also returns true while that is unknown, because this node's replica of the list is closed
-    /// or has no members yet.
+    /// Whether the node with this disk belongs to the cluster. Also returns true while that is unknown.
     fn may_be_member(&self, disk: DiskId) -> bool {
+        // The cluster's members are those of the Raft group that replicates the list of pipelines. They are
+        // unknown while this node's replica of the list is closed, or has no members yet.
         let Some(list) = self.get(&Key::REGISTRY) else { return true };
         let members = list.members().all;
         members.is_empty() || members.values().any(|member| member.disk == disk)
@@ -124,18 +124,18 @@ impl Node {
 
     /// Returns the id of the cluster, once this node has joined one.
     pub(crate) fn cluster_id(&self) -> Option<u64> {
-        // `history` is the id of the group's log, and that id includes the cluster's.
+        // `history` returns the id of the registry's Raft log, which includes the cluster's id.
         Some(self.replica(&Key::REGISTRY).ok()?.history()?.cluster)
     }
 
-    /// Returns the groups of this node, except those that its copy of the list of pipelines shows as deleted.
-    /// A deleted group can still be open: while the list has no leader, the application doesn't hear of the
-    /// deletion.
+    /// Returns this node's Raft groups, except those of deleted pipelines.
     pub(crate) async fn undeleted_groups(&self) -> Vec<Key> {
-        // If the list is closed or unreadable, the copy merely stays behind.
+        // Update this node's copy of the list of pipelines. If that fails, use the copy as it is.
         drop(self.update_list_copy().await);
         let mut groups: Vec<_> = lock(&self.sites).keys().cloned().collect();
         let copy = lock(&self.registry.copy);
+        // A deleted pipeline's group can still be open, because the application doesn't hear of a deletion
+        // while the list has no leader.
         groups.retain(|key| !copy.list.tombstones.contains(&(key.name.clone(), key.id)));
         groups
     }

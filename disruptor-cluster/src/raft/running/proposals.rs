@@ -202,19 +202,16 @@ impl Replica {
         }
     }
 
-    /// After a batch's commit, renews the lease: the time in which this leader may act without asking a
-    /// majority. Then waits for the journal, if too many committed events are only in memory.
+    /// Renews this leader's lease after a batch's commit. Then waits for the journal, if too many committed
+    /// events are only in memory.
     async fn finish_batch(&self, proposed_at: Instant) {
         // The commit shows that a majority still followed this leader when it proposed the batch.
         self.renew_lease(proposed_at);
         self.machine.wait_if_journal_lags().await;
     }
 
-    /// Proposes the consumers' changes in rounds. When `events_ended` fires, this makes one last round and
-    /// returns.
-    ///
-    /// The changes include *notes*, the small values from `Stream::save_note`. After a round's commit,
-    /// `notes.confirm` wakes the callers that wait for their notes to be replicated.
+    /// Proposes the consumers' changes and the stream's notes, in rounds. When `events_ended` fires, this
+    /// makes one last round and returns.
     async fn propose_consumers(
         &self,
         vote: Ballot,
@@ -234,13 +231,14 @@ impl Replica {
             if has_changes {
                 backlog = self.propose_backlog(vote, backlog).await?;
                 assert!(backlog.is_empty(), "a note is confirmed only after its commit");
+                // Wake the callers that wait for their notes to be replicated.
                 notes.confirm(current.saved_notes);
             }
             if round == Round::Last {
                 return Ok(());
             }
-            // Rounds become rarer while nothing happens. New events don't count for `has_changes`, but they
-            // do count here, because the consumers will soon handle them.
+            // Rounds become rarer while nothing happens. Unlike `has_changes`, this comparison also notices
+            // new events, which the consumers will soon handle.
             let is_idle = previous == Some(current);
             interval = if is_idle { self.lengthen_interval(interval) } else { PROGRESS_INTERVAL };
             round = self.wait_for_round(interval, &notes, current.saved_notes, events_ended).await;
@@ -300,15 +298,16 @@ impl Replica {
         Ok(backlog)
     }
 
-    /// Fills the queue of changes to propose. An empty backlog gets the consumers' new changes. Any other
-    /// gets the next page of dead letters. This reads on another thread, because the disk may block.
+    /// Reads the next changes to propose into `backlog`, and returns it. The read runs on another thread,
+    /// because the disk may block.
     async fn fill_backlog(&self, mut backlog: Backlog) -> io::Result<Backlog> {
         let filling = self.machine.unblock(|machine| {
-            // `gather` can leave out a consumer's state that exceeds this limit. Only replication by NATS
-            // needs that. Raft takes states of any size.
+            // No limit. `gather` uses this value to leave out large saved states, which only replication by
+            // NATS needs.
             let log_retention_bytes = u64::MAX;
             let filled = machine.read(|source| match backlog.is_empty() {
                 true => backlog.gather(source, PART_BYTES, log_retention_bytes),
+                // An earlier `gather` has left dead letters unread, so read their next page.
                 false => backlog.refill_dead_letters(source, PART_BYTES),
             });
             filled.map(|()| backlog)
@@ -316,7 +315,7 @@ impl Replica {
         filling.await
     }
 
-    /// Proposes the updates that are queued in the backlog, and adds each to `flights`, the proposals that
+    /// Proposes the changes that are queued in `backlog`, and adds each to `flights`, the proposals that
     /// await their commit. Whenever `flights` holds too many bytes, this first waits for the oldest commits.
     async fn propose_queued(
         &self,
@@ -324,7 +323,7 @@ impl Replica {
         backlog: &mut Backlog,
         flights: &mut VecDeque<ChangeFlight>,
     ) -> io::Result<()> {
-        // The updates refer only to committed events, so none has to wait for its events to reach the log.
+        // Each change can be proposed at once, because the events that it refers to are already committed.
         while let Some(change) = backlog.take_first().map(into_change) {
             make_room(flights).await?;
             // Count a tiny change as `MIN_CHANGE_BYTES`, which also limits the number of `flights`.

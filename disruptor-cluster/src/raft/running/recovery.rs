@@ -109,9 +109,9 @@ fn check_choice_is_safe(key: &Key, standings: &[Standing], best: &Standing) -> i
     if is_migrating(standings) && standings.iter().any(|it| it.may_exceed_on_nats(best)) {
         return Err(undecidable(key));
     }
-    // A replica that has lost its checkpoint may not know its generation, that is, which recoveries its
-    // events have been through. If it has more events than `best`, the extra events may be acknowledged ones,
-    // or ones that an earlier recovery has dropped. Only the operator can tell.
+    // A replica that has lost its checkpoint may not know which earlier recoveries it has been through. If it
+    // has more events than `best`, the extra ones may be acknowledged events, or events that such a recovery
+    // has dropped. Only the operator can tell.
     let Some(longer) = longer_of_unknown_generation(standings, best) else { return Ok(()) };
     Err(io::Error::other(format!(
         "{key} ends at {} on `{}`, and at {} on `{}`, whose replica doesn't know which history it belongs \
@@ -128,8 +128,8 @@ fn is_list_behind(lists: &[Standing], node: &str) -> bool {
     lists.iter().any(|it| it.member.name == node && it.committed < max_committed)
 }
 
-/// If the group has a leader with a majority, makes `best_survivor` rank that leader like a replica without a
-/// log. Only the leader's report in `standings` changes.
+/// If the group has a leader with a majority, erases that leader's last log entry from its report in
+/// `standings`. `best_survivor` then ranks the leader like a replica without a log.
 fn disregard_leaders_log(standings: &mut [Standing]) {
     if is_led_with_majority(standings) {
         for leader in standings.iter_mut().filter(|it| it.is_leader) {
@@ -142,18 +142,18 @@ fn disregard_leaders_log(standings: &mut [Standing]) {
 type Survivors = BTreeSet<String>;
 
 impl Node {
-    /// Whether a group has a leader that serves, or is about to. Raft may elect a replica that can't serve:
-    /// for example, one of its consumers is damaged, and no other survivor has a current copy. `standings`
-    /// are the reports of the group's open replicas.
+    /// Whether a group has a leader that accepts events, or is about to. `standings` are the reports of the
+    /// group's open replicas.
     fn is_served(&self, key: &Key, standings: &[Standing]) -> bool {
-        // `is_ready` means that the replica could serve now.
+        // Being elected isn't enough. For example, one of the leader's consumers may be damaged, while no
+        // other survivor has a current copy. `is_ready` means that the replica could accept events now.
         let is_leader_ready = standings.iter().any(|it| it.is_leader && it.is_ready);
         let knows_serving_leader = self.replica(key).is_ok_and(|it| it.knows_serving_leader());
         is_led_with_majority(standings) && (is_leader_ready || knows_serving_leader)
     }
 
-    /// Whether a group has a leader that serves, and no node has another history. A silent node might have
-    /// one, so all must respond. This waits up to [`ELECTION_TIME`].
+    /// Whether a group has a leader that accepts events, and all its replicas have the same history (Raft
+    /// log). Waits up to [`ELECTION_TIME`] for that.
     pub(crate) async fn has_undisputed_leader(&self, key: &Key) -> bool {
         let deadline = Instant::now() + ELECTION_TIME;
         loop {
@@ -163,6 +163,7 @@ impl Node {
                 standings.push(own.standing());
             }
             let histories: BTreeSet<_> = standings.iter().filter_map(|it| it.history).collect();
+            // A silent node might have another history, so all nodes must respond.
             let has_responded = |name: &String| standings.iter().any(|it| it.member.name == *name);
             let have_all_responded = self.other_node_names().iter().all(has_responded);
             if have_all_responded && histories.len() == 1 && self.is_served(key, &standings) {
@@ -213,10 +214,10 @@ impl Node {
         Ok(decode_reply(&reply).ok().map(|reply| (name.to_owned(), reply)))
     }
 
-    /// Returns the standings of a group's open replicas, on the survivors and on this node. Replicas of
-    /// another cluster are left out.
+    /// Asks each open replica of a group for its report (`Standing`), on the survivors and on this node.
+    /// Replicas of another cluster are left out.
     async fn survey_group(&self, key: &Key, survivors: &Survivors) -> io::Result<Vec<Standing>> {
-        // Replicas of any history answer a survey, so the request names none.
+        // A history identifies a Raft log. The request needs none, because a replica of any log answers it.
         let history = None;
         let request = Request::Group(key.clone(), history, Call::Survey { is_first: false });
         let mut standings = Vec::new();
@@ -243,7 +244,8 @@ impl Node {
         for name in lost {
             // An error only means that the node doesn't respond.
             let found = self.survey_group(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
-            // `found` may include this node's replica. A replica without a history hasn't joined the group.
+            // `found` may include this node's replica, so compare the name. `history` is `None` if the
+            // replica hasn't joined the group.
             if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
                 return Err(io::Error::other(format!(
                     "`{name}` responds, and has a replica of {key}; don't count it as lost, or stop it"
@@ -306,7 +308,8 @@ impl Node {
             Some(named) => named.to_vec(),
             None => self.find_silent_nodes().await,
         };
-        // A recovery asks each name only once, and so would overlook the events of one of them.
+        // A recovery asks each name only once. If two nodes had the same name, it would overlook the events
+        // of one of them.
         if let Some(namesakes) = self.describe_namesakes() {
             return Err(io::Error::other(namesakes));
         }
@@ -317,11 +320,13 @@ impl Node {
         Ok((lost, survivors))
     }
 
-    /// Returns the groups that will exist once the list of pipelines is recovered.
+    /// Returns the Raft groups that will exist once the list of pipelines is recovered. Each pipeline has a
+    /// group, and so has the list itself (`Key::REGISTRY`).
     async fn surviving_groups(&self, survivors: &Survivors) -> io::Result<BTreeSet<Key>> {
         let list_standings = self.survey_group(&Key::REGISTRY, survivors).await?;
         let own_groups = BTreeSet::from_iter(self.undeleted_groups().await);
-        // If the list has a leader, or nobody has it open, return only this node's groups.
+        // If the list has a leader, it needs no recovery. If nobody has it open, the nodes' lists can't be
+        // compared. In both cases, go by this node's groups.
         if list_standings.is_empty() || is_led_with_majority(&list_standings) {
             return Ok(own_groups);
         }
@@ -349,9 +354,11 @@ impl Node {
         members.is_empty() || members.values().any(|member| member.is_same_server(&peer.member))
     }
 
-    /// Tells this node and the survivors to open their replicas of a group, and returns the standings once
-    /// they have had time for an election. Fails if, after `HEALING_TIME`, a replica is still closed or the
-    /// elected one can't serve. If the group has a leader that serves, closed replicas don't matter.
+    /// Tells this node and the survivors to open their replicas of a group. Returns the replicas' reports
+    /// once they have had time for an election.
+    ///
+    /// Fails if `describe_obstacle` still finds an obstacle after `HEALING_TIME`, such as a closed replica,
+    /// or an elected leader that can't accept events.
     async fn open_all_replicas(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<Standing>> {
         let awaited_nodes = self.request_opening(site, survivors).await?;
         let deadline = Instant::now() + HEALING_TIME;
@@ -368,17 +375,17 @@ impl Node {
         }
     }
 
-    /// Tells this node and the survivors to open their replicas even if they must drop damaged parts, because
-    /// a damaged replica may still have the most events. Returns the names of the nodes whose replicas the
-    /// recovery must wait for.
+    /// Tells this node and the survivors to open their replicas, even damaged ones. Returns the names of the
+    /// nodes whose replicas the recovery must wait for.
     async fn request_opening(&self, site: &Site, survivors: &Survivors) -> io::Result<Vec<String>> {
+        // A damaged replica may still have the most events, so let it open without its damaged parts.
         site.allow_dropping_damage();
         // `GiveUp` allows the same on each survivor.
         let accepted = self.ask_all(survivors, &Request::GiveUp(site.key.clone())).await?;
         let mut awaited_nodes: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
         awaited_nodes.push(self.endpoint.settings.node.clone());
-        // A survivor refuses the request while it doesn't run the group. If it may be a member of the group,
-        // add it anyway, because its replica can still open later:
+        // A survivor that doesn't run the group refuses the request. If it may be a member, wait for it
+        // anyway, because its replica can still open later:
         // - The replica may not have started yet, as after a disk error.
         // - A member that has lost its replica opens an empty one, once the list of pipelines has a leader.
         let possible_members = survivors.iter().filter(|name| self.may_have_replica(&site.key, name));
@@ -446,7 +453,7 @@ impl Node {
         let best = best_survivor(standings).expect("this replica is one");
         check_choice_is_safe(key, standings, best)?;
         tracing::debug!(group = key.name, node = best.member.name, end = best.end, "chose a survivor");
-        // Both branches only order the replica to reopen as the sole voter. Neither waits for the reopening.
+        // To "resolve" is to reopen the replica as the sole voter. Neither branch waits for the reopening.
         if best.replica == own.id {
             own.resolve(self).await?;
         } else {
@@ -456,14 +463,14 @@ impl Node {
     }
 
     /// Waits up to `LEADING_TIMEOUT` for the leader that a recovery creates, and returns whether it has
-    /// appeared. `before` has the replicas' standings from before the recovery. A recovery begins a new
-    /// generation, so the new leader's generation is later than all of theirs.
+    /// appeared. `before` has the replicas' reports from before the recovery.
     async fn wait_for_new_leader(
         &self,
         key: &Key,
         survivors: &Survivors,
         before: &[Standing],
     ) -> io::Result<bool> {
+        // Each recovery raises the generation, so the new leader's is above all those in `before`.
         let replaced_generation = before.iter().filter_map(Standing::generation).max();
         let deadline = Instant::now() + LEADING_TIMEOUT;
         loop {
@@ -509,9 +516,9 @@ impl Node {
             plan.has_closed = true;
             return Ok(());
         };
-        // In a migration from NATS, the cluster has no id until the list of pipelines is recovered. Skip the
-        // check until then. A failed check would prevent the list's recovery, and its error might advise
-        // `cluster resolve`, which needs the id.
+        // In a migration from NATS, the cluster has no id until the list of pipelines is recovered. If the
+        // check failed before then, it would prevent that recovery. Its error might also advise `cluster
+        // resolve`, which needs the id. So skip the check until then.
         let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&standings);
         if !must_recover_list_first {
             check_choice_is_safe(key, &standings, best)?;
@@ -525,9 +532,11 @@ impl Node {
         Ok(())
     }
 
-    /// Recovers each of this node's groups that survives, and returns those that needed a new history. If a
-    /// group fails, the others still finish, and the first error is returned. Without `named_lost`, the
-    /// nodes that stay silent count as lost.
+    /// Recovers this node's groups, apart from those of deleted pipelines. Returns the groups that had to
+    /// begin a new history (Raft log).
+    ///
+    /// `named_lost` has the lost nodes. If it is `None`, the nodes that stay silent count as lost. If a group
+    /// fails, the others still finish, and the first error is returned.
     pub(crate) async fn recover(&self, named_lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
         let (lost, survivors) = self.lost_and_survivors(named_lost).await?;
         let groups = self.surviving_groups(&survivors).await?;

@@ -20,9 +20,11 @@ use crate::replication::Host;
 /// A definition has at most 2 MiB, and escaping it can make it several times as long.
 pub(super) const MAX_EDIT_BYTES: usize = 16 << 20;
 
-/// Returns the options of the stream that holds the list of pipelines. That stream keeps no recent events in
-/// memory (`window`), remembers no event ids (`id_window`), and keeps writing even if the disk is nearly full
-/// (`leave_free`).
+/// Returns the options of the stream that holds the list of pipelines.
+///
+/// - `window(0)`: the stream keeps no recent events in memory.
+/// - `id_window(0)`: it remembers no event ids.
+/// - `leave_free(0)`: it keeps writing even if the disk is nearly full.
 pub(crate) fn options() -> Options {
     Options::new().ring(256).window(0).id_window(0).max_event(MAX_EDIT_BYTES).leave_free(0)
 }
@@ -58,9 +60,9 @@ impl LocalCopy {
         }
     }
 
-    /// Stores `listing` under `name`, if the list's entry for `name` still has `expected_revision`. A missing
-    /// entry has revision 0. If the revisions differ, another edit has come first, and this edit is ignored.
+    /// Stores `listing` under `name`, unless another edit has changed that entry since `expected_revision`.
     fn put(&mut self, name: String, listing: Listing, expected_revision: u64, metadata: EditMetadata) {
+        // A name that isn't in the list has revision 0.
         let revision = self.list.slots.get(&name).map_or(0, |slot| slot.revision);
         if revision == expected_revision {
             self.list.slots.insert(name, metadata.into_slot(Content::Declared(listing)));
@@ -68,9 +70,9 @@ impl LocalCopy {
         self.has_changed = true;
     }
 
-    /// Records that the pipeline with this id is deleted. If the list's entry for `name` still holds that
-    /// pipeline, the entry is marked as deleted.
+    /// Records that the pipeline with this `name` and `id` is deleted.
     fn delete(&mut self, name: String, id: u64, metadata: EditMetadata) {
+        // The name may belong to another pipeline by now, so compare the id.
         if let Some(slot) = self.list.slots.get_mut(&name)
             && slot.listing().is_some_and(|listing| listing.id == id)
         {
@@ -114,10 +116,11 @@ impl Host for Arc<Registry> {
     fn lead(&mut self) {}
 
     fn release(&mut self) {
-        // Every handle of the stream must be dropped. A running update of the copy has one, so wait for it.
+        // Every handle of the stream must be dropped. `update_copy` holds a handle while it runs, so wait
+        // until it has finished.
         let _updating = lock(&self.updating);
         *lock(&self.stream) = None;
-        // Empty the copy too, because the stream that replaces this one may have different events.
+        // Also empty this node's copy of the list, because the next stream may have different events.
         *lock(&self.copy) = LocalCopy::default();
     }
 }

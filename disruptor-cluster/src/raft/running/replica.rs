@@ -140,11 +140,10 @@ impl Replica {
     }
 
     /// Whether the stream may end with events that were never committed, although it shows them as committed.
-    ///
-    /// That can happen after a migration from NATS, where a journal gets its events before their commit. The
-    /// doubt ends once the replica has a `history`, that is, belongs to a Raft group: the group's founder
-    /// commits its own events, and any other replica joins only if the leader has the same events.
     pub(crate) fn may_have_uncommitted_events(&self) -> bool {
+        // Under NATS, a journal gets its events before their commit. Such events are settled once the replica
+        // belongs to a Raft group, and so has a `history`. The group's founder commits its own events, and
+        // any other replica joins only if the leader has the same events.
         matches!(self.past, Past::Nats(_)) && self.history().is_none()
     }
 
@@ -194,22 +193,21 @@ impl Replica {
         self.endpoint.identity.is_in_doubt() && !self.is_surely_sole_voter()
     }
 
-    /// Whether this replica is the only voter, and has no peers: the settings name none, or an operator has
-    /// declared them lost.
+    /// Whether this replica is the only voter, and no other voter can have joined unnoticed.
     fn is_surely_sole_voter(&self) -> bool {
-        // The stored members alone don't prove it: if the disk is a copy, peers may have joined since.
+        // If the disk is an old copy, `members` lacks the peers that have joined since. So also require that
+        // the settings name no peer, or that an operator has declared the peers lost.
         let settings_name_only_this_node = self.endpoint.settings.peers.len() == 1;
         let has_no_peers = settings_name_only_this_node || self.endpoint.identity.has_lost_peers();
         has_no_peers && self.members().is_majority(|id| id == self.id)
     }
 
-    /// Whether a write to the disk has been running for too long. Two writes are watched: that of Raft's log,
-    /// and that of the node's stamp, a rising number that lets peers recognise an outdated copy of the disk.
+    /// Whether a write of Raft's log, or of the node's identity, has been running for `MAX_WRITE_TIME`.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        let (log_write_start, stamp_write_start) =
+        let (log_write_start, identity_write_start) =
             (self.machine.log.state().writing_since, *lock(&self.endpoint.identity.writing_since));
         let is_too_long_ago = |start: Instant| start.elapsed() >= MAX_WRITE_TIME;
-        log_write_start.is_some_and(is_too_long_ago) || stamp_write_start.is_some_and(is_too_long_ago)
+        log_write_start.is_some_and(is_too_long_ago) || identity_write_start.is_some_and(is_too_long_ago)
     }
 
     /// Returns what this replica tells another one that asks about its state in a `survey`.
@@ -217,8 +215,8 @@ impl Replica {
         let log = self.summarize_log();
         let committed = self.machine.stream.committed();
         let has_applied = self.machine.state().applied.last.is_some();
-        // A replica counts as a voter until its removal is committed, because it may be the only one that can
-        // win an election.
+        // A voter that is being removed may be the only replica that can win an election. So it counts as a
+        // voter until its removal is committed.
         let is_committed_voter = self.committed_members().is_voter(self.id);
         let is_ready = self.report.borrow().is_ready;
         let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
@@ -249,9 +247,9 @@ impl Replica {
         let log = self.machine.log.state();
         let mut last = log.last();
         let mut end = log.events_end();
-        // A log without a `history` hasn't joined a group yet, as after the replica has started over. Events
-        // may then have been salvaged from the replica's earlier logs. A recovery can use those events, so
-        // report where they end if the current log has none.
+        // A replica that starts over gets a new log, which has no `history` until it joins a group. The
+        // replica may have salvaged events from its earlier logs, and a recovery can use them. So if the new
+        // log has no end of its own, report the end of the salvaged events.
         if log.history.is_none()
             && let Some(salvaged) = self.salvaged_end
         {

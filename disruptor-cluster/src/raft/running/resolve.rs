@@ -21,13 +21,13 @@ use crate::raft::transport::link::not_connected;
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Replica {
-    /// Makes this replica the only voter of a history that replaces all others.
+    /// Starts a new history (Raft log) that replaces all others, with this replica as its only voter.
     pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
-        // The operator's request implies that the absent peers are lost. A node whose directory may be an
-        // outdated copy would otherwise wait for them before it votes.
+        // If this node's directory may be an outdated copy, the node waits for its peers before it votes.
+        // Stop that wait, because the operator's request implies that the absent peers are lost.
         self.endpoint.identity.declare_absent_peers_lost();
-        // The new history begins when the replica reopens, and is abandoned if that happens after the
-        // deadline. Set the deadline before `resolve_list`, so that a disk read that hangs there counts too.
+        // The replica must reopen to begin the new history, and gives it up if `deadline` has passed by then.
+        // The time runs from here, because `resolve_list` can already hang in a disk read.
         let deadline = Some(Instant::now() + REOPEN_TIMEOUT);
         // `REGISTRY` is the Raft group that replicates the list of pipelines.
         if self.key == Key::REGISTRY {
@@ -37,22 +37,21 @@ impl Replica {
         }
     }
 
-    /// Begins a new history for the list of pipelines. The cluster's id comes from a replica of the list that
-    /// remembers it, or else from the list's contents, or else from this node's pipelines. If none of them
-    /// has it, a new id is drawn.
+    /// Begins a new history (Raft log) for the list of pipelines. It keeps the cluster's id, if that can
+    /// still be found, and gets a higher generation than the histories that it replaces.
     async fn resolve_list(&self, node: &Node, deadline: Option<Instant>) -> io::Result<()> {
-        // Read the list only if this replica has forgotten the cluster's id, as by losing its checkpoint.
+        // A replica can forget the cluster's id, as by losing its checkpoint. Only then look for the id in
+        // the list's contents.
         let has_forgotten_id = self.standing().known_history().is_none();
         let listed_id = if has_forgotten_id { node.listed_cluster_id().await? } else { None };
         let standings = Standings::gather(self).await;
-        // Find the list's latest generation, which the new history must exceed. The replicas may have
-        // forgotten it, so also consult `node.reconciled`, which is stored separately.
+        // The replicas may also have forgotten the generation. `node.reconciled` stores it separately.
         let mut latest_generation = standings.latest_generation().max(node.reconciled.generation());
         let cluster = if let Some(cluster) = standings.cluster_id().or(listed_id) {
             cluster
         } else if let Some(history) = latest_history_of_pipelines(node) {
-            // Nothing is left of the list, so estimate its generation from the pipelines too. A recovery
-            // usually raises the generations of both the list and the pipelines.
+            // Nothing is left of the list, so take the id from this node's pipelines. Their generation is
+            // also an estimate of the list's, because a recovery usually raises both.
             latest_generation = latest_generation.max(history.generation);
             history.cluster
         } else {
@@ -80,7 +79,7 @@ impl Replica {
         deadline: Option<Instant>,
     ) {
         let generation = latest_generation + 1;
-        // The new history's first term must be later than every term in `standings`.
+        // The new history's first term comes after `term`, and so after every term in `standings`.
         let term = standings.latest_term();
         tracing::debug!(group = self.key.name, generation, "this replica becomes authoritative");
         let seed = Seed { history: History::begin(cluster, generation), term, deadline };
@@ -122,9 +121,9 @@ impl Standings {
         self.all().filter_map(Standing::generation).max().unwrap_or(0)
     }
 
-    /// Returns the highest term. A replica that has migrated from NATS also has an *epoch*, by which NATS
-    /// replication numbers its leaders. Raft's terms continue after that epoch, so it counts too.
+    /// Returns the highest term that any of the replicas has reached.
     fn latest_term(&self) -> u64 {
+        // After a migration from NATS, Raft's terms continue from the last NATS epoch, so count that too.
         self.all().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0)
     }
 }

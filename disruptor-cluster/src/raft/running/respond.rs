@@ -31,14 +31,14 @@ fn refusal(error: impl ToString) -> Reply {
     Reply::Refused(error.to_string())
 }
 
-/// Decodes a request from another node, carries it out, and sends the reply. Errors are sent as refusals.
-/// A request that may block is passed to a job, which sends the reply itself. The reply carries the request's
-/// `number`, by which the caller matches the two.
+/// Decodes a request from another node, carries it out, and sends the reply under the request's `number`.
+/// Errors are sent as refusals.
 pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, request }: Incoming) {
     let world = &*node.endpoint.world;
     let Ok(decoded) = link.decode(request, world).await else {
         return link.send(number, &refusal("the request is unknown; run the same version on all servers"));
     };
+    // The arms that `return` pass work that may block to a job, which sends the reply itself.
     let reply = match decoded {
         // A request for the application. `relay` is the function that it has registered to respond.
         Request::Relay(request) => match lock(&node.relay).clone() {
@@ -55,8 +55,8 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             Err(error) => refusal(error),
         },
         Request::GiveUp(key) => allow_dropping_damage(&node, &key).unwrap_or_else(refusal),
-        // The caller was the leader in `term`, and is reopening its replica. Give the caller a short time to
-        // win the next election.
+        // The caller was the leader in `term`, and is reopening its replica. Record that, so that the caller
+        // gets a short time to win the next election.
         Request::Returning(key, term) => {
             node.returning_leaders.record(key, caller.disk, term);
             Reply::Done
@@ -116,8 +116,9 @@ fn respond_from_disk(
 }
 
 impl Replica {
-    /// Decides whether this replica takes a call. The error is the reply that refuses it. `theirs` is the
-    /// caller's history, which names the Raft log that the caller belongs to.
+    /// Decides whether this replica takes a call. The error is the reply that refuses it.
+    ///
+    /// A `History` is the id of a Raft log, and `theirs` is the caller's. Most calls require equal histories.
     fn admit_call(&self, theirs: Option<History>, call: &Call) -> Result<(), Reply> {
         let own = self.history();
         match call {
@@ -127,8 +128,8 @@ impl Replica {
                 self.refuse_if_superseded(own, theirs)?;
                 self.require_own_id(*to)?;
                 self.refuse_if_in_doubt()?;
-                // A replica without a history adopts the caller's. That is safe, because only a group that
-                // has this replica as a member knows its id.
+                // A replica without a history adopts the caller's. That is safe, because the caller has
+                // addressed this replica by its id, `to`. Only a group that has it as a member knows that id.
                 if let (None, Some(callers_history)) = (own, theirs) {
                     let adopted = self.machine.log.adopt(callers_history);
                     return require_same_history(Some(adopted), theirs);
@@ -142,14 +143,14 @@ impl Replica {
         }
     }
 
-    /// Refuses a call if one of the two histories has replaced the other. If it is this replica's history
-    /// that was replaced, the order `SUPERSEDED` also reopens the replica with a new id and an empty log.
+    /// Refuses a call if this replica's Raft log (`own`) has replaced the caller's (`theirs`), or vice versa.
     fn refuse_if_superseded(&self, own: Option<History>, theirs: Option<History>) -> Result<(), Reply> {
         let (Some(own), Some(theirs)) = (own, theirs) else { return Ok(()) };
         if own.supersedes(theirs) {
             return Err(Reply::Superseded);
         }
         if theirs.supersedes(own) {
+            // Make this replica reopen with a new id and an empty log.
             self.order(SUPERSEDED);
             return Err(refusal("the replica is about to join this history"));
         }
@@ -202,9 +203,11 @@ impl Replica {
 
     /// Confirms that this replica leads, and replies with its committed sequence, for a linearizable read.
     async fn respond_to_read_index(&self, node: &Node) -> io::Result<Reply> {
-        // A rival is a replica with a conflicting history, as after two recoveries at once. If the rival's
-        // history prevails, this replica takes no events, and refuses these reads too. Only the list of
-        // pipelines (`REGISTRY`) stays readable, so that the server can tell which pipelines are affected.
+        // Two simultaneous recoveries can begin two conflicting Raft logs. A `rival` is a replica with the
+        // other log. If that log prevails, this replica takes no events, and refuses reads too.
+        //
+        // The list of pipelines (`REGISTRY`) stays readable, so that the server can tell which pipelines are
+        // affected.
         if let Some(rival) = self.rival(node)
             && rival.prevails
             && self.key != Key::REGISTRY
@@ -230,7 +233,7 @@ impl Replica {
     fn unapplied_bytes(&self) -> u64 {
         let applied = self.machine.state().applied.last;
         let log = self.machine.log.state();
-        // Both sizes reach to the end of the log, so their difference is the part between the two entries.
+        // `bytes_from` counts up to the log's end, so the difference covers `applied` to `committed`.
         let after_applied = log.bytes_from(next_index(applied));
         let after_committed = log.bytes_from(next_index(log.committed));
         after_applied.saturating_sub(after_committed)
@@ -240,11 +243,11 @@ impl Replica {
     /// handing over to the candidate.
     fn vote_request(&self, candidate: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
         let own = self.vote();
-        // openraft refuses to vote while the current leader's lease lasts. A handover ends that lease, by
+        // openraft refuses to vote while the current leader's lease lasts. For a handover, end that lease by
         // putting this replica's current vote in `leadership_transfer_from`.
         //
-        // The leader that hands over has a lower term than the candidate. So if `own.term` isn't lower, this
-        // replica already follows a newer leader, whose lease must not be ended.
+        // But keep the lease if this replica has already reached the candidate's term. It then follows a
+        // newer leader than the one that is handing over.
         let ends_lease = is_transfer && own.term < candidate.term;
         VoteRequest {
             vote: candidate.into(),
@@ -298,10 +301,9 @@ impl Replica {
         }
         Ok(match message {
             Protocol::Append { vote, previous, entries, committed, checked } => {
-                // If the stream belongs to a service, its events are calls to that service. `checked` is the
-                // range of calls whose outputs the leader has checked, so this replica needn't check them
-                // again. Those calls are all committed. It is therefore safe to store the range now, before
-                // openraft has verified that the sender still leads.
+                // For a service's stream, `checked` is the range of calls whose outputs the leader has
+                // checked, so that this replica needn't. openraft hasn't yet verified that the sender still
+                // leads. Storing the range is safe anyway, because those calls are all committed.
                 self.machine.stream.set_checked(checked);
                 let prev_log_id = previous.map(Into::into);
                 let leader_commit = committed.map(Into::into);

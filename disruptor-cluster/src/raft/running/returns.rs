@@ -32,8 +32,9 @@ pub(crate) struct Returning {
 pub(crate) struct ReturningLeaders(Mutex<BTreeMap<Key, Returning>>);
 
 impl ReturningLeaders {
-    /// Records that the replica on `disk`, which led the group in `term`, is reopening and will stand again.
-    /// The group leaves the election to that replica for `RETURN_TIME`. This also removes expired records.
+    /// Records that the former leader of the Raft group `key` is reopening its replica. For `RETURN_TIME`,
+    /// the other replicas then let it win the election. `disk` identifies its node, and `term` is when it
+    /// led.
     pub(crate) fn record(&self, key: Key, disk: DiskId, term: u64) {
         let now = Instant::now();
         let mut all = lock(&self.0);
@@ -41,13 +42,13 @@ impl ReturningLeaders {
         all.insert(key, Returning { disk, term, until: now + RETURN_TIME });
     }
 
-    /// Tells all connected nodes, and this one, to leave the group's next election to this node's replica,
-    /// which has led in `term`. Errors are ignored: a replica that misses the message may win instead, which
-    /// costs only a handover.
+    /// Tells this node and all connected nodes to let this node win the next election of the Raft group
+    /// `key`. `term` is the term in which this node has led the group.
     pub(crate) async fn announce(&self, endpoint: &Endpoint, key: &Key, term: u64) {
         self.record(key.clone(), endpoint.identity.id(), term);
         let peers = endpoint.peers.all();
         let request = Request::Returning(key.clone(), term);
+        // Errors are ignored. A peer that misses the request may win instead, which costs only a handover.
         join_all(peers.iter().map(|peer| timeout(endpoint.settings.lease, peer.link.call(&request)))).await;
     }
 

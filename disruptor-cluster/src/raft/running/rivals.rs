@@ -27,8 +27,9 @@ fn prevailing_rival_of_list(node: &Node) -> Option<Rival> {
 impl Replica {
     /// Returns the rival that concerns this replica. A rival is a replica with a conflicting Raft log.
     ///
-    /// If this replica leads a pipeline that has a rival, that rival is returned. Otherwise the result is the
-    /// rival of the list of pipelines, if that rival prevails (which forbids this node to take events).
+    /// The first of these that exists is returned:
+    /// - the rival of this replica's pipeline, if this replica leads the pipeline
+    /// - a rival of the list of pipelines that prevails over this node, so that the node must take no events
     pub(crate) fn rival(&self, node: &Node) -> Option<Rival> {
         self.rival_of_led_pipeline().or_else(|| prevailing_rival_of_list(node))
     }
@@ -40,8 +41,7 @@ impl Replica {
         leads_pipeline.then_some(found)
     }
 
-    /// Keeps `self.rival` up to date. A rival is a replica with a conflicting Raft log. A connected node that
-    /// doesn't follow this replica may have a rival, so keep asking the nodes while there is such a node.
+    /// Keeps `self.rival` up to date. A rival is a replica with a conflicting Raft log.
     ///
     /// Every replica of the list of pipelines runs this. A pipeline's replica runs it only while it leads.
     pub(crate) async fn keep_looking_for_rivals(self: Arc<Self>) {
@@ -59,9 +59,10 @@ impl Replica {
                     _ = followers.changed() => {}
                 }
             } else {
+                // A node that doesn't follow this replica may have a rival, so ask the nodes.
                 self.survey_rivals().await;
             }
-            // Sleep until the next multiple of the interval, so that the node's groups share a wake-up.
+            // Sleep until the next multiple of the interval, so that this node's Raft groups wake together.
             sleep_until(self.turns.next_turn_at(self.survey_interval())).await;
         }
     }
@@ -84,17 +85,17 @@ impl Replica {
         }
     }
 
-    /// Asks the other nodes once about their replicas, and records in `self.rival` whether one of those has a
-    /// conflicting history (Raft log). This replica also gives way to a history that supersedes its own, and
-    /// to a newer leader.
+    /// Asks the other nodes once about their replicas, and acts on the answers.
     async fn survey_rivals(&self) {
         let others = self.survey().await;
         let own = self.standing();
         let mut histories = others.iter().filter_map(|it| it.history);
         if own.history.is_some_and(|ours| histories.any(|theirs| theirs.supersedes(ours))) {
-            // An operator has chosen another replica's history, so reopen this replica with an empty log.
+            // An operator has chosen another replica's history (its Raft log) over ours. So reopen this
+            // replica with an empty log.
             self.order(SUPERSEDED);
         }
+        // Record a replica whose history conflicts with ours, if there is one.
         *lock(&self.rival) = find_rival(&self.key, &own, &others);
         let has_newer_leader = others.iter().any(|other| has_replaced_as_leader(other, &own));
         if has_newer_leader {

@@ -23,14 +23,12 @@ use crate::raft::storage::site::Site;
 use crate::raft::world::World;
 use crate::replication::{Host, Replication};
 
-/// Returns openraft's settings. Its timers are off, because with thousands of groups they would cost a core.
-/// Instead, the connections between the nodes detect a failed leader.
-///
-/// A follower grants no votes during its leader's lease, which lasts for `election_timeout_max`. That is set
-/// to 50 years, so a lease never expires by itself. The module `election` ends the lease of a failed leader.
+/// Returns openraft's settings.
 fn config() -> Config {
     const YEAR_MILLIS: u64 = 365 * 24 * 3_600_000;
     let config = Config {
+        // With thousands of groups, openraft's timers would cost a core. The connections between the nodes
+        // detect a failed leader instead.
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
@@ -39,9 +37,11 @@ fn config() -> Config {
         // `election_timeout_min` how long a vote may take.
         heartbeat_interval: 1_000,
         election_timeout_min: 10_000,
+        // This is the leader's lease, during which a follower grants no votes. It must never expire by
+        // itself. The module `election` ends the lease when the leader fails.
         election_timeout_max: 50 * YEAR_MILLIS,
-        // A restarted leader must win a new term, and doesn't resume its old one, because the stream has to
-        // be opened again after each leadership.
+        // The stream has to be opened again after each leadership. So a restarted leader can't resume its old
+        // term, and must win a new one.
         enable_leader_restore: Some(false),
         // openraft takes no snapshots and purges no log entries by itself. The module `upkeep` decides that.
         snapshot_policy: SnapshotPolicy::Never,
@@ -65,9 +65,8 @@ impl Node {
         let responding = Arc::clone(&node);
         node.endpoint.start(move |incoming| respond(Arc::clone(&responding), incoming));
         let endpoint = Arc::clone(&node.endpoint);
-        // Keep writing a rising number, the stamp, to the disk. By that stamp, peers recognise a restored or
-        // cloned disk as an outdated copy. A copy may have forgotten votes, so it must not vote under the
-        // original's id.
+        // A restored or cloned disk may have forgotten votes, so it must not vote under the original's id.
+        // Keep writing a rising number to the disk. Peers recognise such a copy by its outdated number.
         node.endpoint.spawn(async move { endpoint.identity.keep_stamping(&endpoint.world).await });
         // If the data directory has turned out to be a copy, decide whether this node keeps its votes.
         node.endpoint.spawn(Arc::clone(&node).settle_doubt());

@@ -67,13 +67,15 @@ impl Turns {
         Active(self)
     }
 
-    /// Returns how often an active group polls its `Host`. The interval grows with the number of active
-    /// groups. After a restart, all groups are active, and frequent polling would hold up their elections.
+    /// Returns how often an active Raft group polls its `Host`.
+    ///
+    /// The interval grows with the number of active groups. Otherwise, polling would hold up the elections
+    /// after a restart, when all groups are active.
     pub(crate) fn active_interval(&self) -> Duration {
         // Relaxed: the count guards no other data.
         let active_groups = self.active_groups.load(Ordering::Relaxed);
-        // Two groups may read different counts. With powers of two, the longer interval is a multiple of the
-        // shorter one, so the groups still share wake-ups.
+        // Two groups may read different counts, and so get different intervals. Round up to a power of two:
+        // the longer interval is then a multiple of the shorter one, so both groups wake up together.
         let factor = active_groups.div_ceil(ACTIVE_GROUPS_PER_INTERVAL).next_power_of_two();
         (TURN_INTERVAL * factor).min(MAX_ACTIVE_INTERVAL)
     }

@@ -90,12 +90,12 @@ impl Replica {
     /// Compacts the log while it is busy, and suspends it while it is quiet. Runs for as long as the replica
     /// does.
     pub(crate) async fn keep_log_short(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
-        // A replica that takes a new id begins a new log, and leaves the old one on the disk. Assume that
-        // there are such logs until they have been removed once.
+        // A replica that takes a new id begins a new log, and leaves the old one on the disk. This function
+        // doesn't check for old logs, but assumes that there are some until it has removed them once.
         let mut has_old_logs = true;
         loop {
             self.compact_until_quiet(&mut memory).await;
-            // Until the replica votes again, a recovery may need the events in its old logs.
+            // Keep the old logs until the replica is a voter again, because a recovery may need their events.
             let removes_old_logs = has_old_logs && self.members().is_voter(self.id);
             self.suspend(Arc::clone(&site), removes_old_logs).await;
             if removes_old_logs {
@@ -108,8 +108,7 @@ impl Replica {
     }
 
     /// Repeatedly stores a checkpoint, and purges old entries from the log. Returns once all applied entries
-    /// are purged, and the log hasn't been written for a while. Meanwhile, it keeps the reservation `memory`
-    /// as large as the log's entries.
+    /// are purged, and the log hasn't been written for a while. `memory` accounts for the log's entries.
     async fn compact_until_quiet(&self, memory: &mut Reservation) {
         let machine = &self.machine;
         let mut checkpoint_timer =
@@ -126,17 +125,17 @@ impl Replica {
             };
             quiet_timer.restart_if_written(wal_end);
 
-            // The stored checkpoint ends at the entry `last_checkpointed`. A new one would end at
-            // `last_settled`: the last applied entry, or the one before a large value whose chunks haven't
-            // all arrived yet.
+            // The stored checkpoint ends at the entry `last_checkpointed`. A new checkpoint would end at
+            // `last_settled`, which is usually the last applied entry.
             let (last_settled, last_checkpointed) = {
                 let state = machine.state();
                 (state.applied_for_checkpoint().last, state.checkpointed)
             };
             if checkpoint_timer.is_due(total_bytes) {
                 checkpoint_timer = CheckpointTimer::start(total_bytes);
-                // Purge only up to the previous checkpoint. If this replica becomes the leader, it then still
-                // has entries for followers that lag a little, so they need no snapshot.
+                // Purge only up to the old checkpoint, and not up to the one that is stored below. This
+                // replica may become the leader, and can then still send entries to followers that lag a
+                // little, instead of a snapshot.
                 last_purgeable = last_checkpointed;
                 if last_settled != last_checkpointed {
                     self.store_checkpoint().await;
@@ -163,7 +162,7 @@ impl Replica {
             if removes_old_logs {
                 site.remove_old_logs(id);
             }
-            // After a failure, the next write reports that the log is closed.
+            // Ignore an error. It leaves the log closed, which the next write reports.
             let _ = machine.log.wal().suspend();
         };
         self.machine.unblock(suspend).await;
@@ -172,16 +171,16 @@ impl Replica {
     /// Stores a checkpoint. If that fails, it logs the error and tries to make room on the disk.
     async fn store_checkpoint(&self) {
         let Err(error) = self.machine.unblock(Shared::store_checkpoint).await else { return };
-        // The log keeps the entries, and a later turn tries again.
+        // Nothing is lost: the log keeps its entries, and `compact_until_quiet` tries again later.
         let node = &self.endpoint.settings.node;
         tracing::warn!(node, group = self.key.name, %error, "cannot store a checkpoint");
-        // The disk may be full. A follower normally learns from an entry which events its retention may
-        // remove, but a full disk may have no room for that entry. So ask the leader directly.
+        // The disk may be full, so let retention remove events. A follower normally learns from a log entry
+        // which events it may remove. But a full disk may have no room for that entry, so ask the leader.
         self.release_what_leader_has_removed().await;
     }
 
-    /// On a follower, asks the leader for its oldest event, and lets retention remove the earlier ones. Does
-    /// nothing if no leader answers.
+    /// On a follower, asks the leader for the sequence of its oldest event, and lets the follower's retention
+    /// remove all events before that sequence. Does nothing if no leader answers.
     async fn release_what_leader_has_removed(&self) {
         let Ok(leader) = self.leader() else { return };
         let ask_for_first = async {
@@ -208,16 +207,17 @@ impl Replica {
         }
         tracing::debug!(group = self.key.name, end, is_large = is_log_too_large, "purging the log");
         // openraft purges only what its last snapshot covers, so ask for a snapshot first. If the snapshot
-        // isn't ready in time, the next call repeats the purge. An error means that openraft has stopped,
-        // which ends the replica's run anyway.
+        // isn't ready in time, the next call repeats the purge.
+        //
+        // Ignore errors: they mean that openraft has stopped, and then the replica stops too.
         let _ = self.raft.trigger().snapshot().await;
         let last_to_purge = end - 1;
         let _ = self.raft.trigger().purge_log(last_to_purge).await;
     }
 
-    /// Returns the index of the first entry that some follower may lack. A follower counts only while it is
-    /// in contact with this leader (`is_present`). Returns `None` if none is, or if this replica doesn't
-    /// lead.
+    /// Returns the index of the first entry that some follower may lack. Only the followers that are in
+    /// contact with this leader (`is_present`) count. Returns `None` if no follower is in contact, or if this
+    /// replica doesn't lead.
     fn first_index_that_followers_lack(&self) -> Option<u64> {
         let is_present =
             |id: &ReplicaId| self.watchers.borrow().get(id).is_some_and(|watcher| watcher.is_present());

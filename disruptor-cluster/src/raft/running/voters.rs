@@ -51,8 +51,8 @@ impl Replica {
     pub(crate) async fn keep_updating_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let leading_since = Instant::now();
-        // The previous round's `committed`. It is set only if that round has waited for a learner (a member
-        // without a vote) to catch up.
+        // While the loop waits for a learner (a member without a vote) to catch up, this holds `committed`
+        // from the previous iteration.
         let mut committed_at_last_check: Option<u64> = None;
         loop {
             let members = self.members();
@@ -61,7 +61,7 @@ impl Replica {
                 // This leader has removed itself, so openraft allows it no further change.
                 return;
             }
-            // A pipeline's voters follow those of the list of pipelines, which is a Raft group too.
+            // The cluster's list of pipelines is a Raft group too. Each pipeline copies that group's voters.
             let list_members = settled_list_members(&node);
             let role = self.group_role(list_members.as_ref());
 
@@ -111,9 +111,9 @@ impl Replica {
         }
     }
 
-    /// Returns how long the leader may sleep before it checks the members again. An absent member counts as
-    /// gone after a while, so it needs a timed check. With no member absent, there is no time limit.
+    /// Returns how long the leader may sleep before it checks the members again.
     fn time_to_next_check(&self, members: &Members, leading_since: Instant) -> Duration {
+        // An absent member counts as gone after `MAX_ABSENCE`. Nothing signals that moment, so poll for it.
         let is_any_absent = members.all.keys().any(|id| self.absence(*id, leading_since).is_some());
         if is_any_absent {
             // On a node with many groups, `idle_interval` is longer, so that the node wakes up less often.
@@ -134,8 +134,9 @@ impl Replica {
         let own = Present { member: self.endpoint.member(), may_vote: true, leaves: false };
         let mut present = BTreeMap::from([(self.id, own)]);
         for (id, watcher) in watchers.iter().filter(|(_, it)| it.is_present()) {
-            // The list of pipelines is a Raft group too. In a pipeline's group, a server may vote only if it
-            // is a voter of that list. `list` is `None` while the list is closed or its voters change.
+            // A server may vote in a pipeline's group only if it also votes in the group that stores the list
+            // of pipelines. `list` has that group's members, or is `None` while it is closed or its voters
+            // change.
             let is_allowed_by_list = match role {
                 GroupRole::List => true,
                 GroupRole::Pipeline(list) => list.is_some_and(|list| list.has_voter_on(&watcher.member)),
@@ -150,11 +151,11 @@ impl Replica {
         present
     }
 
-    /// While this follower is behind, keeps asking the other servers for the ids of their replicas (a
-    /// *survey*), and stores the answers in `surveyed_ids`. Runs for as long as the replica does.
+    /// Keeps `surveyed_ids` up to date while this follower is behind its leader. Runs for as long as the
+    /// replica does.
     ///
-    /// A follower that is behind has an outdated list of members. So `voter_names` needs these answers to
-    /// notice a voter that has lost its replica.
+    /// A *survey* asks the other servers for the ids of their replicas. From these ids, `voter_names` can
+    /// tell that a voter has lost its replica, even while this follower's list of members is outdated.
     pub(crate) async fn keep_surveying_while_behind(self: Arc<Self>) {
         let mut following = self.following.subscribe();
         // The sequence after the leader's last event.
@@ -182,8 +183,8 @@ impl Replica {
         *lock(&self.surveyed_ids) = others.iter().map(|it| (it.member.disk, it.replica)).collect();
     }
 
-    /// Returns the names of the servers that are voters by a committed change. Servers that are known to have
-    /// lost their replicas are left out.
+    /// Returns the names of the voters, according to the committed members. Leaves out the servers that are
+    /// known to have lost their replicas.
     pub(crate) fn voter_names(&self) -> Vec<String> {
         let committed = self.committed_members();
         let latest = self.members();
@@ -205,23 +206,25 @@ impl Replica {
         names.into_iter().collect()
     }
 
-    /// Whether the server `voter` is known to have lost the replica `id`, because it now has a different
-    /// replica. `id` is never this replica's own. `own` is this server, and `latest` are the newest members,
-    /// which may not be committed yet.
+    /// Whether the server `voter` is known to have replaced its replica `id` with another replica.
+    ///
+    /// `own` is this server, and `id` is never the id of its current replica. `latest` are the newest
+    /// members, which may not be committed yet.
     fn is_voter_replaced(&self, id: ReplicaId, voter: &Member, own: &Member, latest: &Members) -> bool {
+        // `surveyed_ids` maps each other server's disk to the replica id that the server has last reported.
         let has_reported_other_id =
             lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id);
         let is_name_in_use = self.endpoint.peers.connected_by_name(&voter.name).is_some()
             || learners(latest).any(|learner| learner.name == voter.name);
-        // The server is this one, whose replica has another id.
+        // `voter` is this server, so `id` is one of its earlier replicas.
         if voter.is_same_server(own) {
             return true;
         }
-        // The server has a new replica on the same disk.
+        // `voter` has a new replica on the same disk. A new replica joins as a learner, without a vote.
         if has_reported_other_id || learners(latest).any(|learner| learner.disk == voter.disk) {
             return true;
         }
-        // The server has a new disk: its name is still in use, but no connected peer has the old disk.
+        // `voter` has a new disk: its name is still in use, but no connected peer has the old disk.
         is_name_in_use && self.endpoint.peers.connected_by_disk(voter.disk).is_err()
     }
 

@@ -26,8 +26,8 @@ struct OpenCall<'a> {
 
 impl Drop for OpenCall<'_> {
     fn drop(&mut self) {
-        // The follower's call may have ended because its connection broke. The followers can then elect
-        // another leader at once, so this leader can no longer rely on its lease.
+        // The call may have ended because the follower's connection broke. The followers can then elect
+        // another leader at once. So give up the lease, which lets this leader act without asking them.
         self.leader.give_up_lease();
         self.leader.watchers.send_modify(|all| {
             // The follower isn't gone if a newer call has replaced this one.
@@ -41,8 +41,9 @@ impl Drop for OpenCall<'_> {
 }
 
 impl Replica {
-    /// On a leader, holds a follower's call open, and counts the caller as present meanwhile. Replies with
-    /// the leader's `View` and committed sequence as soon as that view differs from the caller's `last_view`.
+    /// On a leader, holds a follower's call open until there is news, and then replies with a `View` and the
+    /// committed sequence. `last_view` is the view that the follower already has.
+    ///
     /// Fails if this replica doesn't lead, or if a newer call replaces this one.
     pub(super) async fn hold_watch(
         &self,
@@ -55,15 +56,15 @@ impl Replica {
         // The caller counts as present until `this_call` is dropped.
         let this_call = self.add_watcher(caller, report)?;
         if last_view.is_none() {
-            // The follower has only just begun to watch, or has waited too long for a commit. Send it a
-            // heartbeat, whose reply shows whether it has missed or lost entries.
+            // A follower sends no view when it begins to watch, or when it has waited too long for a commit.
+            // Send it a heartbeat, whose reply shows whether it has missed or lost entries.
             self.send_heartbeat_now(id).await?;
         }
         let view = self.wait_for_new_view(caller, &this_call, vote, last_view).await?;
         let was_unreached = last_view.is_some_and(|last| !last.is_reached);
         if was_unreached && view.is_reached {
-            // The leader sends entries on a connection of its own, and has only just got that connection to
-            // the follower. An earlier heartbeat couldn't arrive, so send another.
+            // Heartbeats use the leader's own connection to the follower, which has only just come up. An
+            // earlier heartbeat couldn't arrive, so send another.
             self.send_heartbeat_now(id).await?;
         }
         Ok(Reply::View(view, self.machine.stream.committed()))
@@ -92,7 +93,8 @@ impl Replica {
             }
             let has_majority = !*lacks_majority.borrow_and_update();
             let is_serving = *phase.borrow_and_update() == Phase::Serving && has_majority;
-            // The leader reaches a follower on a connection of its own. The disk's id identifies the node.
+            // The call came on the follower's connection. To send entries, the leader needs its own
+            // connection to that node, which `disk` identifies.
             let is_reached = self.endpoint.peers.connected_by_disk(caller.disk).is_ok();
             let view = View { is_serving, is_member: self.counts_as_member(id), is_reached };
             if Some(view) != last_view {
@@ -112,17 +114,18 @@ impl Replica {
 
     /// Whether a follower is among the latest members, or among the committed ones.
     fn counts_as_member(&self, id: ReplicaId) -> bool {
-        // A follower that leaves must stay until its removal is committed. If that entry were lost, the
-        // others could need its vote.
+        // A follower must keep running until its removal is committed. Until then the removal can be lost,
+        // and the others could need the follower's vote again.
         self.members().all.contains_key(&id) || self.committed_members().all.contains_key(&id)
     }
 
-    /// Counts a calling follower as present until the result is dropped. Replaces any earlier call with the
-    /// same `disk`, the id of a node's data directory. Fails if the replica's id belongs to another disk.
+    /// Counts a calling follower as present until the result is dropped. Replaces any earlier call from the
+    /// same node.
     fn add_watcher(&self, caller: &Member, report: Report) -> io::Result<OpenCall<'_>> {
         let id = report.replica;
         let call_id = fastrand::u64(..);
-        // An id never moves to another disk. A caller with a member's id and another disk is thus a copy.
+        // `disk` identifies a node's data directory, and a replica never moves to another one. So if this id
+        // belongs to a member on another disk, the caller is a copy of that member.
         if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
             return Err(io::Error::other("another server has this replica's id"));
         }
@@ -151,8 +154,7 @@ impl Replica {
         let mut applied = self.machine.applied_end.subscribe();
         let mut phase = self.phase.subscribe();
         while self.leading().is_some() {
-            // `lags_after_interval` covers the entries that are applied so far. Mark them as seen, so that
-            // only a later entry wakes `applied.changed()` below.
+            // The check below covers all entries so far, so only a later one should wake `applied.changed()`.
             applied.mark_unchanged();
             if self.lags_after_interval(follower).await {
                 return Ok(Reply::Sequence(self.machine.stream.committed()));

@@ -72,10 +72,11 @@ impl Shared {
         self.read(|source| source.all_states().map(|all| all.iter().map(fingerprint).collect()))
     }
 
-    /// Commits a page of the leader's events to this stream. `leader_oldest` is the first event that the
-    /// leader still has. If the page begins after this stream's end, this fails, and asks for the stream to
-    /// be replaced with an empty one that begins at the page.
+    /// Commits `batch`, a page of the leader's events, to this stream. `leader_oldest` is the first event
+    /// that the leader still has.
     pub(crate) fn add_page(&self, batch: &Arc<Batch>, leader_oldest: Sequence) -> io::Result<()> {
+        // The page would leave a gap. Fail, and ask for this stream to be replaced with an empty one that
+        // begins at the page.
         if batch.first() > self.stream.committed() {
             tracing::debug!(first = batch.first(), "the leader's events begin after this stream's end");
             self.state().must_replace_stream_at = Some(batch.first());
@@ -97,8 +98,8 @@ impl Shared {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
             // The flush has failed, perhaps because the disk is full. To make room, let retention remove the
-            // events that the leader has removed. Retention then no longer keeps those events for consumer
-            // groups, or for consumers without a saved state.
+            // events that the leader has removed, even if a consumer group, or a consumer without a saved
+            // state, still needs them.
             self.stream.release_before(leader_oldest);
             let retry_pause = ROOM_TIMEOUT / 100;
             std::thread::sleep(retry_pause);
@@ -107,22 +108,22 @@ impl Shared {
     }
 
     /// Overwrites the consumers' positions and saved states with the leader's, and removes the consumers that
-    /// the leader has removed. `names` lists the leader's consumers. It includes the consumer groups and the
-    /// notes (small named values), because those are stored as consumers too.
+    /// the leader has removed. `names` lists the leader's consumers, including groups and notes, which are
+    /// stored as consumers.
     pub(crate) fn replace_consumers(
         &self,
         Consumers { names, progress, states }: Consumers,
     ) -> io::Result<()> {
         // As a former leader, this replica might have created groups or notes that were never replicated.
         self.remove_groups_and_notes_except(&names)?;
-        // Of the other consumers, remove those that were once replicated here, if they have a position or a
-        // state that the leader lacks. The leader has removed such a consumer, and may have a new one with its
-        // name. A consumer that was never replicated stays.
+        // Check only the consumers that were once replicated to this replica. Any others stay.
         let replicated = self.state().applied.positions.clone();
         for name in replicated.keys() {
             let leader_has_position = progress.iter().any(|it| it.consumer == *name);
             let leader_has_state = states.iter().any(|(consumer, _, _)| consumer == name);
             let has_extra_state = !leader_has_state && self.consumers.saved_up_to(name).is_some();
+            // A missing position or state is taken to mean that the leader has removed the consumer. The
+            // leader may have a new consumer with the same name.
             if !leader_has_position || has_extra_state {
                 self.consumers.remove_consumer(name).map_err(io::Error::other)?;
             }

@@ -66,26 +66,27 @@ impl Site {
     /// Moves the damaged timers aside, or the whole stream if the replica can get the timers back only that
     /// way. Returns what was done, for a log message.
     fn give_up_timers(&self, checkpoint: &Checkpoint, is_recovery: bool) -> io::Result<String> {
-        // With a blank checkpoint, the replica has applied no entry, and knows of no events from before its
-        // Raft log. Applying that log then brings all timers back.
+        // A blank checkpoint means that the replica has applied no entry, and knows of no events from before
+        // its Raft log. So applying the log brings all timers back.
         let has_all_timers_in_log = checkpoint.is_blank();
         // In an operator's recovery, this replica might have more events than any other. So it keeps its
         // stream, even if the timers are lost.
         if is_recovery || has_all_timers_in_log {
             return self.move_part_aside(&self.directory.join("timers"), checkpoint);
         }
-        // A catch-up copies the leader's timers only into an empty stream, so the whole stream must go.
+        // Otherwise the timers must come from the leader. The replica copies them only if its stream is empty
+        // when it catches up, so the whole stream must go.
         self.move_stream_aside()
     }
 
     /// Moves one part of the replica aside, and keeps the rest. Returns what was done, for a log message.
     fn move_part_aside(&self, path: &Path, checkpoint: &Checkpoint) -> io::Result<String> {
-        // If no entry was applied yet, applying the Raft log brings the part back. The replica then keeps its
-        // id and its log, which may have entries that a majority needs.
+        // If the replica has applied no entry yet, applying its Raft log brings the part back. So the replica
+        // keeps its id and its log, which may have entries that a majority needs.
         let can_log_restore_part = checkpoint.is_blank();
         if !can_log_restore_part {
-            // A new id takes away the replica's vote. Store it first: once the part is moved aside, only the
-            // new id shows that something is missing.
+            // The replica loses data, so it must lose its vote. A new id does that. Store the id before
+            // moving the part, because afterwards nothing else shows that data is missing.
             self.write_checkpoint(&checkpoint.reset_with_new_id())?;
         }
         // The witness is an empty file beside `path`, which shows that `path` was written. If it stayed,
@@ -113,9 +114,9 @@ impl Site {
                 aside.display()
             ));
         };
-        // A catch-up only appends events. So to get its oldest events back, the replica must start empty. In
-        // an operator's recovery, though, it keeps its remaining events, because it might have more than any
-        // other replica.
+        // A replica that catches up only appends events. So it must start empty to get its oldest events
+        // back. The exception is an operator's recovery: this replica might have more events than any other,
+        // so it keeps those that remain.
         if lacks_oldest_events(&truncation) && !is_recovery {
             return self.move_stream_aside();
         }
@@ -143,9 +144,9 @@ fn plan_truncation(journal: &Path) -> io::Result<Option<Truncation>> {
     }
 }
 
-/// Whether the journal has lost its oldest events. That is so if the damage is a missing segment (a file of
-/// the journal) that is older than the last segment which the truncation keeps.
+/// Whether the journal has lost its oldest events, because a segment file is missing.
 fn lacks_oldest_events(truncation: &Truncation) -> bool {
+    // `last_segment` is the last segment that the truncation keeps.
     let (last_segment, _) = truncation.place();
     let Some(damage) = truncation.damage() else { return false };
     // The names of the segments sort from the oldest to the newest.

@@ -64,11 +64,11 @@ pub(super) fn read(raft: &Path) -> io::Result<Option<History>> {
     Ok(names.iter().filter_map(|name| parse(name)).max_by_key(|history| history.generation))
 }
 
-/// Creates a *mark* for `past`, if it needs one, and removes all other marks from the directory `raft`. A
-/// mark is an empty file that is named after a history (the id of a Raft log).
+/// Records which Raft log (history) the replica's events come from, as given by `past`. The record is a
+/// *mark*: an empty file in the directory `raft`, named after the history. All other marks are removed.
 pub(super) fn write(raft: &Path, past: Past) -> io::Result<()> {
     let wanted = match past.history() {
-        // A history needs a mark only if an operator's recovery has begun it, which raises the generation.
+        // Only a history that an operator's recovery has begun needs a mark. Any other has generation 0.
         Some(history) if history.generation > 0 => Some(name_of(history)),
         _ => None,
     };

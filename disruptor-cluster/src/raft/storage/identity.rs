@@ -69,9 +69,9 @@ impl Lineage {
         self.boots.last().copied().unwrap_or(Stamp { boot: 0, count: 0 })
     }
 
-    /// Returns one more than the highest count in `boots`, which has a stamp for each recent start.
+    /// Returns the count for this disk's next stamp: one more than the highest so far.
     fn next_count(&self) -> u64 {
-        // The last stamp isn't always the highest: its count is 0 while the disk may be a copy.
+        // Search all `boots`, because the latest has the count 0 while the disk is suspected of being a copy.
         let highest_count = self.boots.iter().map(|stamp| stamp.count).max().unwrap_or(0);
         highest_count + 1
     }
@@ -96,11 +96,12 @@ impl Lineage {
         self.is_of_current_boot(seen) || self.has_reached(seen) || self.is_too_old_to_tell(seen)
     }
 
-    /// Whether the stamp `seen` is from the node's current boot, and at most a little ahead of `self`.
+    /// Whether the stamp `seen` is from the same start (`boot`) of the node as this lineage's latest stamp,
+    /// and at most a little ahead of it.
     fn is_of_current_boot(&self, seen: Stamp) -> bool {
         let current = self.stamp();
-        // A node sends its `Lineage` when a connection opens. Its pings carry later stamps, and can overtake
-        // that message, so `seen` may be slightly ahead.
+        // A node sends its `Lineage` when a connection opens. Meanwhile it keeps sending newer stamps in
+        // pings, which can arrive first. So `seen` may be slightly ahead.
         seen.boot == current.boot && seen.count <= current.count + MAX_OVERTAKING_STAMPS
     }
 
@@ -140,14 +141,14 @@ impl Stored {
         let mut next = previous.clone().unwrap_or(new_disk);
         next.lineage.reboot();
         if next.has_other_birth(birth) {
-            // The creation time has changed, so the directory is a copy that still has the original's id.
-            // Peers must not record the copy's count as the original's, and they ignore the count 0.
+            // A changed creation time means that the directory is a copy, with the original's id. Peers must
+            // not mistake its stamps for the original's. So use the count 0, which peers ignore.
             next.lineage.set_count(0);
         }
         match write_file(path, &next) {
             Ok(()) => Ok(next),
-            // Start in spite of the error, so that retention can make room on a full disk. Peers must never
-            // see a count that isn't stored, so go on with `previous`. Without a `previous`, the start fails.
+            // The disk may be full, and retention can make room only if the node starts. So go on with
+            // `previous`, if there is one. `next` won't do, because peers must see only stored counts.
             Err(error) => previous.ok_or(error),
         }
     }
@@ -185,8 +186,8 @@ fn create_private_directory(directory: &Path) -> io::Result<()> {
     if !directory.is_dir() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
-    // The directory exists now, so this call only makes its name durable, and only if it is empty. An empty
-    // directory is either new, or left from an attempt that may have ended before its sync.
+    // The directory exists, but may not be durable: it is new, or an earlier attempt ended before its sync.
+    // In both cases it is empty, and `create_directories` syncs the parent of an empty directory.
     files::create_directories(directory)
 }
 
@@ -283,8 +284,8 @@ impl Identity {
         *lock(&self.has_lost_peers) = true;
     }
 
-    /// Whether the directory is a copy, as its changed birth time shows, and the node hasn't yet decided
-    /// whether it keeps its id or takes a new one.
+    /// Whether the directory is a copy that has yet to decide between keeping its id and taking a new one. A
+    /// copy is recognized by its changed creation time (`birth`).
     pub(crate) fn is_in_doubt(&self) -> bool {
         lock(&self.stored).has_other_birth(self.birth)
     }
@@ -296,10 +297,10 @@ impl Identity {
         self.write_now.notify_one();
     }
 
-    /// Replaces the disk's id `outdated` with a new one. Does nothing if that id has been replaced already.
+    /// Gives this disk a new id, because it has turned out to be a copy. Does nothing unless its current id
+    /// is `outdated`.
     ///
-    /// The new id is stored only with the next stamp. If the node crashes before that, it finds out again
-    /// that its disk is a copy.
+    /// `keep_stamping` stores the new id later. If the node crashes before that, it detects the copy again.
     pub(crate) fn replace_disk_id(&self, outdated: DiskId) {
         if self.id() == outdated {
             let lineage = Lineage::new();
@@ -319,9 +320,9 @@ impl Identity {
             let next = self.copy_with_next_stamp();
             let lineage = next.lineage.clone();
             let written = self.write(next, world).await;
-            // `lineage` has the new stamp. Use it only once it is stored: if a peer saw a stamp that a crash
-            // then lost, the peer would take this disk for an outdated copy.
-            // Also drop the stamp if the disk has taken a new id during the write.
+            // Peers get the stamp from `self.stored`, so put it there only after a successful write. A crash
+            // can lose an unwritten stamp, and a peer that had seen it would then call this disk outdated.
+            // If the disk has taken a new id during the write, `lineage` is obsolete.
             if written.is_ok() && lineage.disk == self.id() {
                 lock(&self.stored).lineage = lineage;
             }

@@ -129,9 +129,10 @@ impl State {
         self.entries.back().map(|held| held.entry.log_id.into()).or(self.purged)
     }
 
-    /// Returns how long the last write took. If no write has finished yet, returns the running write's time
-    /// so far. That first write may be slow, because all groups write at once after a start.
+    /// Returns how long the last write took.
     pub(crate) fn write_time(&self) -> Duration {
+        // The first write may be slow, because all Raft groups write at once after a start. Until it ends,
+        // report how long it has been running.
         self.write_time.or_else(|| self.writing_since.map(|since| since.elapsed())).unwrap_or_default()
     }
 
@@ -140,8 +141,8 @@ impl State {
         self.entries.partition_point(|held| held.entry.log_id.index < index)
     }
 
-    /// Returns the size of the entries from `index` on. The result is the difference of two running totals,
-    /// so it also counts later entries that a truncation has removed since.
+    /// Returns the size of the entry `index`, and of all entries that were appended after it. That includes
+    /// entries that a truncation has removed since.
     pub(crate) fn bytes_from(&self, index: u64) -> u64 {
         self.entries.get(self.offset_of(index)).map_or(0, |held| self.total_bytes - held.bytes_before)
     }
@@ -185,9 +186,9 @@ impl State {
         }
     }
 
-    /// Empties the log, and makes it part of the new `history`, with this `vote`. The new log begins after
-    /// the entry `last`, which counts as committed. This writes nothing: the change reaches the disk with the
-    /// next checkpoint.
+    /// Empties the log, and gives it a new id (`history`) and `vote`. The new log begins after the entry
+    /// `last`, which counts as committed. This writes nothing: the change reaches the disk with the next
+    /// checkpoint.
     pub(crate) fn begin_history(&mut self, history: History, vote: Ballot, last: Id) {
         assert!(self.writing_since.is_none(), "a history begins before anything is written");
         *self = Self {
@@ -208,8 +209,8 @@ impl State {
                 self.writes.push_back(Written { first_record: sequence, highest_index: entry.id.index });
                 self.push(entry.into());
             }
-            // The state starts with the checkpoint's vote and commit, which may be newer than a record. So
-            // both only move forward.
+            // `vote` and `committed` were loaded from the checkpoint, which may be newer than this record. So
+            // neither may move back.
             Record::Vote(vote) => self.vote = self.vote.max(Some(vote)),
             Record::Truncate(last) => self.truncate(next_index(last)),
             Record::Committed(id) => self.committed = self.committed.max(Some(id)),
@@ -252,7 +253,8 @@ impl State {
             Ok(end) => self.end = *end,
             Err(_) => self.is_closed = true,
         }
-        // A restart must read these entries again, until a checkpoint covers them.
+        // Remember where this write's entries are in the `Wal`. A restart must read them, until a checkpoint
+        // covers them.
         if let Some(highest_index) = entries_in(&write.records).map(|entry| entry.id.index).max() {
             self.writes.push_back(Written { first_record: write.first_record, highest_index });
         }
@@ -262,8 +264,8 @@ impl State {
     fn measure_write_time(&mut self) {
         let now = Instant::now();
         self.write_time = self.writing_since.map(|since| now - since);
-        // `run_write_job` may do another write at once, so time that write from now. Otherwise
-        // `run_write_job` clears `writing_since`.
+        // Start timing the next write, which may follow at once. If none does, `run_write_job` clears
+        // `writing_since`.
         self.writing_since = Some(now);
     }
 
@@ -375,9 +377,9 @@ impl Log {
     /// Sets the log's history (its id) on the replica that founds the group. If the log already has a
     /// history, it keeps that one. Returns the history in effect.
     ///
-    /// Unlike [`adopt`](Self::adopt), this starts no write, so the history reaches the disk together with the
-    /// first entry, which names the members. If a crash left a history without members, no replica could
-    /// found the group any more.
+    /// Unlike [`adopt`](Self::adopt), this starts no write. The history must reach the disk together with the
+    /// first entry, which names the members. Otherwise a crash could leave a history without members, and no
+    /// replica could found the group any more.
     pub(crate) fn adopt_with_first_entry(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {
@@ -419,8 +421,7 @@ impl Log {
         state.writing_since = None;
     }
 
-    /// Does one write, and reports the result to the state and the callbacks. The stream learns which of its
-    /// events are now synced.
+    /// Does one write, and reports the result to the state and the callbacks.
     fn write_and_report(&self, write: &NextWrite, callbacks: Vec<Callback>, runtime: &Handle) {
         let events_end = last_events_end(&write.records);
         let written = self.write_to_disk(write, events_end.is_some());
@@ -429,14 +430,17 @@ impl Log {
         // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread would
         // cost a system call. The runtime has one thread, so the callbacks stay in order.
         runtime.spawn(async move { call_back(callbacks, &written) });
+        // Tell the stream that the log has synced its events below `end`.
         if is_synced && let Some(end) = events_end {
             self.0.stream.synced(end);
         }
     }
 
     /// Appends the records with one sync, and returns the new end of the `Wal`. Fails at once if an earlier
-    /// write has failed. `has_events` lets the `Wal` tell a busy log from an idle one, whose files it may
-    /// close again.
+    /// write has failed.
+    ///
+    /// `has_events` says whether the records hold any of the stream's events. The `Wal` uses it to tell
+    /// whether the log is busy, because it may close an idle log's files.
     fn write_to_disk(&self, write: &NextWrite, has_events: bool) -> io::Result<Sequence> {
         if write.is_log_closed {
             return Err(closed());

@@ -127,10 +127,10 @@ impl State {
         Self { checkpointed: applied.last, snapshot, applied, is_mid_catch_up, ..Self::default() }
     }
 
-    /// Returns what the next checkpoint may cover, which is usually everything applied so far. But a large
-    /// saved state or dead letter spans several entries. While such a value is `unfinished`, this returns
-    /// what was applied before its first chunk.
+    /// Returns what the next checkpoint may cover, which is usually everything applied so far.
     pub(crate) fn applied_for_checkpoint(&self) -> &Applied {
+        // A large saved state or dead letter arrives in chunks, one per entry. A checkpoint must not lie
+        // between the chunks, so while some are missing, it covers only what came before the first.
         self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
 
@@ -144,8 +144,8 @@ impl State {
         if is_first {
             self.unfinished = Some(Unfinished { parts: Vec::new(), before: self.applied.clone() });
         }
-        // Ignore a chunk whose predecessors are missing. That happens after a snapshot that was taken between
-        // the chunks, and the snapshot has brought the whole value.
+        // This replica may have installed a snapshot that was taken between two chunks. It then gets only the
+        // later chunks. Ignore them, because the snapshot has brought the whole value.
         let value = self.unfinished.as_mut()?;
         if part.offset != value.next_offset() {
             return None;
@@ -195,8 +195,8 @@ impl Applied {
             // A saved state or a dead letter may span several entries. Only its last part is recorded.
             Change::State(part) | Change::DeadLetter(part) if !part.is_last() => {}
             Change::State(part) => self.track_saved_state(part),
-            // A follower counts a dead letter in `add_dead_letter` instead. The entry has the leader's number
-            // for the letter, and the follower's own number may differ.
+            // The entry has the leader's number for the letter, and a follower may number it differently. So
+            // a follower updates `dead_letters` in `add_dead_letter`, and not here.
             Change::DeadLetter(_) if !is_own => {}
             Change::DeadLetter(Part { next: letter_number, .. }) => {
                 let count_with_this_letter = *letter_number + 1;
@@ -209,13 +209,14 @@ impl Applied {
         }
     }
 
-    /// If a consumer's saved state is large, remembers its sequence (`part.next`), so that a new leader
-    /// needn't send the state again while that sequence stays the same. `part` is the state's last chunk.
+    /// Updates `large_states` after a consumer has saved a state. `part` is the state's last chunk.
+    ///
+    /// If this replica becomes the leader, it doesn't resend a listed state whose sequence is unchanged.
     fn track_saved_state(&mut self, part: &Part) {
-        // Forget the consumer's previous state, which this one replaces even if it isn't remembered below.
+        // The new state replaces the previous one, whatever its size.
         self.large_states.remove(&part.consumer);
-        // Consumer groups and notes (small named values) are stored as saved states too. They can change
-        // while their sequence stays the same.
+        // Consumer groups and notes are stored as saved states too, but can change while their sequence stays
+        // the same. So they are never listed.
         let must_be_resent = is_group_or_awaited_note(&part.consumer);
         if part.total >= LARGE_STATE_BYTES && !must_be_resent {
             self.large_states.insert(part.consumer.clone(), part.next);
@@ -259,8 +260,10 @@ impl Shared {
         read(source).map_err(io::Error::other)
     }
 
-    /// Removes the consumer groups and notes (small named values) that aren't among the leader's `names`.
-    /// Both are stored as consumers. As a former leader, this replica may have created them without a commit.
+    /// Removes the consumer groups and notes that the leader doesn't have. Both are stored as consumers, and
+    /// `names` lists the leader's consumers.
+    ///
+    /// This replica may have created such a group or note while it led, without ever getting it committed.
     pub(crate) fn remove_groups_and_notes_except(&self, names: &[String]) -> io::Result<()> {
         let own_names = self.read(|source| io::Result::Ok(source.consumers()))?;
         for name in &own_names {
@@ -275,8 +278,9 @@ impl Shared {
     pub(crate) fn add_dead_letter(&self, letter: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(letter).map_err(io::Error::other)?;
         let mut state = self.state();
-        // `dead_letters` counts this replica's oldest letters that are known to be replicated. As a leader,
-        // it would send only the later ones. So the count must stop at a letter that the others may lack.
+        // The letters with numbers below `dead_letters` are known to be replicated. If this replica becomes
+        // the leader, it sends only the later ones. So count this letter only if all earlier ones are
+        // counted: the other replicas may lack an uncounted one.
         let are_earlier_ones_replicated = number == state.applied.dead_letters;
         if are_earlier_ones_replicated {
             state.applied.dead_letters += 1;
@@ -328,6 +332,8 @@ impl Shared {
         self.sync_stream(applied.next)?;
         let new = self.next_checkpoint(stored, applied);
         let (first_needed_record, _) = new.log;
+        // `past` says where the events come from. After an operator's recovery, `history_mark` keeps it
+        // in a separate file too, in case the checkpoint gets damaged.
         if new.past != stored.past {
             let raft = self.checkpoint_path.parent().expect("the checkpoint is in Raft's directory");
             history_mark::write(raft, new.past)?;
@@ -361,17 +367,17 @@ impl Shared {
     /// the log as it is now.
     fn next_checkpoint(&self, stored: &Checkpoint, applied: Applied) -> Checkpoint {
         let mut log = self.log.state();
-        // Keep the stored history (the id of the Raft log) and vote until the log has its first entry, which
-        // names the members. Otherwise a crash of the replica that founds a group could leave a history
-        // without members, and no replica could found the group any more.
+        // `history` is the id of the Raft log, and the log's first entry names the members. Don't store a new
+        // `history` or `vote` before that entry exists. A crash could otherwise leave a history without
+        // members, and no replica could then create the Raft group.
         let has_first_entry = log.end > 0 || applied.last.is_some();
         let (history, vote) =
             if has_first_entry { (log.history, log.vote) } else { (stored.history, stored.vote) };
         let first_needed_record = log.first_needed_record(applied.last);
         let needed_records = (first_needed_record, log.end);
         drop(log);
-        // `past` says where the stream's events come from. It outlasts `history`: a replica that starts over
-        // with an empty log has no history, but keeps its events.
+        // `past` says where the stream's events come from. A replica that starts over with an empty log has
+        // no `history`, but keeps its events. So it keeps `stored.past` too.
         let past = history.map_or(stored.past, Past::Raft);
         Checkpoint { history, past, vote, applied, log: needed_records, ..*stored }
     }
@@ -380,8 +386,8 @@ impl Shared {
     fn release_records_before(&self, first_needed: Sequence) -> io::Result<()> {
         let mut wal = self.log.wal();
         wal.allow_removal_before(first_needed);
-        // A log with few writes may still keep those records for a long time. They contain copies of events,
-        // so erase them if the stream's retention limits the age of events.
+        // That only allows the removal, and a log with few writes may keep the records for a long time. But
+        // they contain copies of events. So if retention limits the age of events, erase the records too.
         if let Some(age) = self.stream.retention_age() {
             wal.erase_if_due(first_needed, age)?;
         }
@@ -457,8 +463,7 @@ impl Machine {
         }
     }
 
-    /// Applies a committed entry to the stream. Fails once the stream is closed. Also fails for another
-    /// leader's entry, if this replica has been the leader since the stream was opened.
+    /// Applies a committed entry to the stream. Fails if `check_entry` refuses the entry.
     pub(crate) async fn apply_entry(&self, StoredEntry { id, content }: StoredEntry) -> io::Result<()> {
         let (is_own, old_next) = {
             let state = self.state();
@@ -564,8 +569,8 @@ impl RaftStateMachine<Types> for Machine {
             if let Some(responder) = responder {
                 responder.send(());
             }
-            // One thread runs all groups and connections of this node. Yield during a long backlog, so that
-            // the thread still sends its pings. Otherwise the other nodes would hold elections.
+            // One thread runs all Raft groups and connections of this node. Yield during a long backlog, so
+            // that the thread still sends its pings. Otherwise the other nodes would hold elections.
             if bytes_since_pause >= LARGE_BYTES {
                 bytes_since_pause = 0;
                 tokio::task::yield_now().await;
@@ -598,8 +603,8 @@ impl RaftStateMachine<Types> for Machine {
             copy_stream(self.clone()).await?;
         }
         self.replace_applied(applied);
-        // The log lacks the entries that the snapshot replaces. `end_catch_up` stores a checkpoint, so that a
-        // restart doesn't need them.
+        // A restart can't replay the entries that the snapshot replaces, because this replica's log lacks
+        // them. So `end_catch_up` stores a checkpoint that covers them.
         self.unblock(Shared::end_catch_up).await?;
         self.state().copying_up_to = None;
         Ok(())

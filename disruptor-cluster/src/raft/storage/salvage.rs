@@ -42,8 +42,8 @@ impl SalvagedEnd {
 }
 
 impl Site {
-    /// Reads the events, dead letters or consumer's files that another replica wants for repairing its own.
-    /// Fails if that replica's `history` isn't this one's.
+    /// Reads the data that another replica wants for repairing its own files. `history` is the id of that
+    /// replica's Raft log, and must match this replica's.
     pub(crate) fn salvage(&self, history: History, wanted: Wanted) -> io::Result<Reply> {
         let checkpoint = self.read_checkpoint()?;
         if checkpoint.known_history() != Some(history) {
@@ -54,9 +54,9 @@ impl Site {
             Wanted::Events(from) => self.salvage_journal(repair::Part::Events, from),
             Wanted::DeadLetters(from) => self.salvage_journal(repair::Part::DeadLetters, from),
             Wanted::Consumer(name, needed_entry) => {
-                // The other replica needs files that include the changes up to `needed_entry`. The files here
-                // include at least the entries that the checkpoint has as applied. During an unfinished
-                // catch-up, though, consumers may be missing.
+                // The consumer's files must reflect the Raft log up to `needed_entry`. They reflect it at
+                // least up to `checkpoint.applied`. But while this replica is still copying the leader's
+                // stream (a catch-up), the files may be missing.
                 let has_needed_entry = checkpoint.applied.last.is_some_and(|last| last >= needed_entry);
                 if !has_needed_entry || self.is_mid_catch_up()? {
                     return Err(io::Error::other("the replica is behind"));
@@ -70,7 +70,7 @@ impl Site {
     fn salvage_journal(&self, part: repair::Part, from: Sequence) -> io::Result<Reply> {
         let journal = part.journal(&self.directory).expect("both parts have one");
         let batch = repair::salvage_events(&journal, from)?;
-        // `Reply::Events` also carries the end of the leader's events, which only a catch-up reads.
+        // The second field of `Reply::Events` is for copying a leader's whole stream. A repair ignores it.
         let unused_end = from;
         Ok(Reply::Events(Events(Arc::new(batch)), unused_end))
     }
@@ -90,11 +90,11 @@ impl Site {
         Ok(continuation(intact_records, sequence).is_some())
     }
 
-    /// Returns the events from the sequence `next` on that are in a former log: one that this replica has
-    /// written under another id than `current_id`. Returns `None` if no former log has any.
+    /// Returns the events from the sequence `next` on that are in a former log, or `None` if there are none.
+    /// A former log is one that this replica wrote before it took the id `current_id`.
     ///
-    /// What is damaged counts as lost. Any other error in reading makes this fail, because the unread log may
-    /// have acknowledged events.
+    /// Damaged data is skipped. Any other read error is returned, because the unread log may hold events that
+    /// were acknowledged.
     pub(crate) fn salvage_logs(&self, current_id: ReplicaId, next: Sequence) -> io::Result<Option<Salvaged>> {
         let logs = match self.list_logs() {
             Err(error) if repair::is_broken_file(&error) => return Ok(None),

@@ -16,8 +16,7 @@ use super::site::Site;
 use super::wal;
 use crate::replication::checkpoint::NatsCheckpoint;
 
-/// Checks an open Raft log, and reports any damage. Returns true if the replica must be opened again. The
-/// records from `first_needed_record` on are kept.
+/// Checks an open Raft log, and reports any damage. Returns true if the replica must be opened again.
 fn scrub_log(
     log: &Log,
     directory: &Path,
@@ -26,19 +25,19 @@ fn scrub_log(
 ) -> io::Result<bool> {
     // A log that has failed is closed, and must be opened again just like a damaged one.
     let Some(end) = log.wal().end() else { return Ok(true) };
-    // The first reading holds no lock, so that an intact log delays no write.
+    // Read the files without the lock at first, so that checking an intact log delays no write.
     let Some(suspected) = wal::find_damage(directory, end)? else { return Ok(false) };
 
     // The log's retention may have removed a file during that reading, which looks like damage. So lock the
     // log, and read its files again.
     let mut locked_wal = log.wal();
     let Some(end) = locked_wal.end() else { return Ok(true) };
-    // A *spare* is a segment that is prepared but has no records yet, so a damaged spare can simply be
-    // removed. The removal needs a suspended log, whose files stay closed until the next write.
+    // A *spare* is a file that is prepared for later records, so a damaged spare can simply be removed. The
+    // log must be suspended for that, and it keeps its records from `first_needed_record` on.
     let removal = locked_wal.suspend().and_then(|()| locked_wal.remove_damaged_spare(first_needed_record));
     let (removed_spare, damage) = match removal {
         Ok(removed_spare) => (removed_spare, wal::find_damage(directory, end)?),
-        // The first reading's result stands.
+        // Without a second reading, assume that the suspected damage is real.
         Err(_) => (None, Some(suspected)),
     };
     // Unlock the log before reporting. `report` waits for the application, which may itself be waiting for a
@@ -55,8 +54,10 @@ fn scrub_log(
 }
 
 impl Site {
-    /// Rewrites a damaged `replica.json` with the stream's id, which is all that a replica on Raft needs of
-    /// that file. Raft's checkpoint must already say where the replica's events come from.
+    /// Rewrites `replica.json` if it is damaged.
+    ///
+    /// The new file has the stream's id, which is all that a replica on Raft needs from it. It doesn't say
+    /// where the stream's events come from, so call this only after Raft's checkpoint has stored that origin.
     pub(super) fn rewrite_replica_file_if_damaged(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
         let Some(path) = NatsCheckpoint::find_damaged(&self.directory) else { return Ok(()) };
         NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
@@ -64,9 +65,11 @@ impl Site {
         Ok(())
     }
 
-    /// Rewrites an open replica's checkpoint and `replica.json` if they are damaged or missing. Returns
-    /// whether the log is damaged, which only opening the replica again can repair. Fails if the files
-    /// couldn't be checked.
+    /// Checks an open replica's Raft checkpoint, `replica.json` and Raft log. Rewrites the first two if they
+    /// are damaged or missing.
+    ///
+    /// Returns true if the log is damaged: the replica must then be opened again, to repair the log. Fails if
+    /// the files couldn't be checked.
     pub(crate) fn scrub(&self, machine: &Shared, report: &mut dyn FnMut(String)) -> io::Result<bool> {
         let checkpoint_guard = lock(&machine.last_checkpoint);
         // A closed replica has no checkpoint in memory.
@@ -76,6 +79,7 @@ impl Site {
             report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
         }
         self.rewrite_replica_file_if_damaged(report)?;
+        // `NatsCheckpoint` is the type of `replica.json`, and is unrelated to Raft's `checkpoint`.
         let is_replica_file_missing = matches!(NatsCheckpoint::read_if_exists(&self.directory), Ok(None));
         if is_replica_file_missing {
             NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;

@@ -93,20 +93,21 @@ impl Site {
         write_file(&self.checkpoint_path(), checkpoint)
     }
 
-    /// Whether a catch-up has begun and not ended, so that the stream may lack consumers, timers or dead
-    /// letters.
+    /// Whether a catch-up (a copy of the leader's stream) has begun and not ended. If so, the stream may lack
+    /// consumers, timers or dead letters.
     pub(crate) fn is_mid_catch_up(&self) -> io::Result<bool> {
         match self.catch_up_mark_path().try_exists() {
-            // Assume that a damaged mark exists, because an error would keep the replica from opening.
+            // A file marks the catch-up. If that file is damaged, count it as present, because returning the
+            // error would keep the replica from opening.
             Err(error) if is_broken_file(&error) => Ok(true),
             exists => exists,
         }
     }
 
-    /// For the duration of an operator's recovery, allows the replica to drop a damaged part that no other
-    /// replica has. The permission expires by itself.
+    /// For a limited time, allows the replica to drop damaged data that no other replica has, so that it can
+    /// open. An operator gives this permission with a recovery or with `cluster resolve`.
     pub(crate) fn allow_dropping_damage(&self) {
-        // A recovery waits up to `HEALING_TIME` for the replica to open. Twice that time outlasts the wait.
+        // The permission must outlast a recovery's wait for the replica to open, which is `HEALING_TIME`.
         *lock(&self.may_drop_damage_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }
 
@@ -124,8 +125,9 @@ impl Site {
         }
     }
 
-    /// Returns the directories of this replica's logs, under its current and former ids. A caller that
-    /// mistakes an error for "no logs" can lose data.
+    /// Returns the directories of this replica's logs, under its current and former ids.
+    ///
+    /// An error doesn't mean that there are no logs. A caller that assumes so can lose data.
     pub(crate) fn list_logs(&self) -> io::Result<Vec<PathBuf>> {
         let entries = match fs::read_dir(self.raft_directory()) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

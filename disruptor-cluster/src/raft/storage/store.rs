@@ -79,13 +79,14 @@ pub(crate) struct Store {
     pub(crate) salvaged_end: Option<SalvagedEnd>,
 }
 
-/// Whether the `stored` checkpoint is from another disk, or the replica's directory was copied without the
-/// node's directory around it. A copied directory has a new birth time (its creation time in the file
-/// system). `current` has the disk id and the birth times as they are now.
+/// Whether the `stored` checkpoint was copied here from another disk or directory. `current` describes the
+/// disk and the directories as they are now.
 fn is_from_copy(stored: &Checkpoint, current: &Checkpoint) -> bool {
+    // A birth is a directory's creation time, which copying changes.
     let [stored_node_birth, stored_replica_birth] = stored.births;
     let [node_birth, replica_birth] = current.births;
-    // If the node's birth time has changed too, `Identity` decides whether the whole disk is a copy.
+    // Detect only a replica's directory that was copied without the node's directory around it. Copies of a
+    // whole node are left to `Identity`.
     let is_copied_alone = replica_birth != stored_replica_birth && node_birth == stored_node_birth;
     stored.disk != current.disk || is_copied_alone
 }
@@ -115,17 +116,16 @@ impl Site {
         }
         let checkpoint = self.load_checkpoint(repair, replica_file.as_ref(), report)?;
         self.update_history_mark(&checkpoint);
-        // A rewritten `replica.json` doesn't show where the stream's events come from. So rewrite the file
-        // only now that the checkpoint has stored their origin.
+        // Do this after `load_checkpoint` has stored where the stream's events come from. That may be
+        // inferred from `replica.json`, and a rewritten file would give the wrong answer.
         self.rewrite_replica_file_if_damaged(&mut |repair| report(Line::Repair(repair)))?;
         self.open_from(checkpoint, report)
     }
 
-    /// Makes the history mark agree with `checkpoint`. The mark is an empty file whose name is a backup of
-    /// the history (the id of the Raft log). Only a history that an operator's recovery has begun has one.
+    /// Updates the file that backs up `checkpoint.past`, in case the checkpoint gets damaged.
     ///
-    /// The mark can be outdated after a crash, after the stream was replaced with an empty one, or if an
-    /// earlier release has written the checkpoint.
+    /// That file, the history mark, can be outdated after a crash, after the stream was replaced with an
+    /// empty one, or if an earlier release has written the checkpoint.
     fn update_history_mark(&self, checkpoint: &Checkpoint) {
         // Only log a failure, because a replica on a full disk must still open. The next opening tries again.
         if let Err(error) = history_mark::write(&self.raft_directory(), checkpoint.past) {
@@ -141,17 +141,16 @@ impl Site {
         }
     }
 
-    /// Returns the stored checkpoint if it can be trusted, and `repair` isn't `Forget`. Otherwise stores and
-    /// returns a checkpoint with a new id, which gives the replica an empty log. `replica_file` has the
-    /// contents of `replica.json`.
+    /// Returns the checkpoint with which the replica opens. If the stored one can't be trusted, or `repair`
+    /// is `Forget`, the replica starts over with a new id and an empty log. `replica_file` has the contents
+    /// of `replica.json`.
     fn load_checkpoint(
         &self,
         repair: Repair,
         replica_file: Option<&NatsCheckpoint>,
         report: &mut dyn FnMut(Line),
     ) -> io::Result<Checkpoint> {
-        // A checkpoint with a new id starts from `inferred`, which is built from the other files. But it
-        // keeps the stored `past` (where the events come from) if the stored checkpoint is readable.
+        // `inferred` is built from the other files, and is the basis for starting over.
         let inferred = self.infer_checkpoint(replica_file)?;
         let (stored, is_damaged) = match read_file::<Checkpoint>(&self.checkpoint_path()) {
             Ok(stored) => (stored, false),
@@ -159,6 +158,7 @@ impl Site {
             Err(error) => return Err(error),
         };
         if let Repair::Forget(reason) = repair {
+            // The replica keeps its events, so keep `past`, which says where they come from.
             let past = stored.map_or(inferred.past, |stored| stored.past);
             return self.take_new_id(&Checkpoint { past, ..inferred }, Some(reason), report);
         }
@@ -174,22 +174,23 @@ impl Site {
             return self.take_new_id(&Checkpoint { past: stored.past, ..inferred }, Some(reason), report);
         }
         if stored.births != inferred.births {
-            // The node's whole directory has a new creation time. `Identity` decides whether it is a copy,
-            // and keeps all the node's replicas from voting meanwhile. So only store the new times here.
+            // The node's whole directory has a new creation time, so it may be a copy. `Identity` checks
+            // that, and keeps the node's replicas from voting until it knows. So only store the new times.
             stored.births = inferred.births;
             self.write_checkpoint(&stored)?;
         }
         Ok(stored)
     }
 
-    /// Creates Raft's directory, and builds a checkpoint without reading the stored one. The result has only
-    /// the disk's id, the directories' birth times, and `past`: where the stream's events come from.
+    /// Builds a checkpoint without reading the stored one, and creates Raft's directory if it is missing.
     /// `replica_file` has the contents of `replica.json`.
     fn infer_checkpoint(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Checkpoint> {
+        // `past` says where the stream's events come from.
         let past = self.infer_past(replica_file)?;
         files::create_directories(&self.raft_directory())?;
         let Storage { world, identity, .. } = &*self.storage;
         let disk = identity.id();
+        // The creation times of the node's directory and of the replica's, which reveal a later copy.
         let births = [identity.birth, world.birth(&self.raft_directory())];
         Ok(Checkpoint { disk, births, past, ..Checkpoint::default() })
     }
@@ -201,8 +202,8 @@ impl Site {
             return Ok(Past::Raft(history));
         }
         if let Some(file) = replica_file {
-            // When a cluster moves from NATS to Raft, a replica's rank shows how up to date it is. The file
-            // has a rank only if the replica has had a leader on NATS.
+            // The file has a rank if the replica has had a leader on NATS. The rank shows how up to date the
+            // replica is, for the cluster's move from NATS to Raft.
             return Ok(file.nats_rank().map_or(Past::Nothing, Past::Nats));
         }
         if !self.directory.join("journal").try_exists()? {
@@ -217,7 +218,7 @@ impl Site {
         }
         let has_run_on_raft = !self.list_logs()?.is_empty();
         if has_run_on_raft {
-            // Only the checkpoint could supply the history for `Past::Raft`.
+            // `Past::Raft` needs the id of the Raft log, which can't be inferred without the checkpoint.
             return Ok(Past::Nothing);
         }
         // The replica comes from NATS, and has lost its rank together with `replica.json`.
@@ -241,28 +242,29 @@ impl Site {
         Ok(new)
     }
 
-    /// Opens the stream and the log. If either lacks what the checkpoint says, or the log is damaged, the
-    /// replica gets a new id and an empty log.
+    /// Opens the stream and the Raft log. If either has lost data since `checkpoint` was stored, or the log
+    /// is damaged, the replica gets a new id and an empty log.
     fn open_from(&self, mut checkpoint: Checkpoint, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
         NatsCheckpoint::read_or_create(&self.directory, self.key.id).map_err(io::Error::other)?;
         let stream = self.open_stream()?;
         if stream.committed() < checkpoint.applied.next {
             checkpoint = self.take_new_id(&checkpoint, Some("its journal has lost events"), report)?;
         }
-        // Read the former logs before a new one is created, so that failed attempts don't pile up empty logs.
+        // Search the logs of the replica's earlier ids for events that the stream lacks. The search can fail,
+        // so do it before `open_log` creates a log. Otherwise failed attempts would pile up empty logs.
         let mut salvaged_end = self.find_salvaged_end(&checkpoint, &stream)?;
         let write_ahead = Arc::new(WriteAhead::new(&stream));
         let log = match self.open_log(&checkpoint, &write_ahead) {
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 checkpoint = self.take_new_id(&checkpoint, Some(&error.to_string()), report)?;
-                // With the new id, the damaged log is a former log, and may have events to salvage too.
+                // The damaged log belongs to an earlier id from here on, so search again.
                 salvaged_end = self.find_salvaged_end(&checkpoint, &stream)?;
                 self.open_log(&checkpoint, &write_ahead)?
             }
             opened => opened?,
         };
-        // A replica that has joined a history needs no salvaged events. The log may show that it has joined
-        // one since the checkpoint was stored.
+        // `history` is set once the replica has joined a Raft group, and it then needs no events from old
+        // logs. The log can know of a join that the checkpoint doesn't have yet.
         if log.state().history.is_some() {
             salvaged_end = None;
         }
@@ -270,9 +272,9 @@ impl Site {
     }
 
     /// Searches the Raft logs of the replica's earlier ids for events that continue the stream, and returns
-    /// where those events end. An operator's recovery may need them. Returns `None` if there are none, or if
-    /// the replica has joined a Raft group under its current id.
+    /// where those events end. An operator's recovery may need them.
     fn find_salvaged_end(&self, checkpoint: &Checkpoint, stream: &Stream) -> io::Result<Option<SalvagedEnd>> {
+        // A replica that has joined a Raft group under its current id needs no events from old logs.
         if checkpoint.history.is_some() {
             return Ok(None);
         }
@@ -291,8 +293,7 @@ impl Site {
         salvaged_end: Option<SalvagedEnd>,
     ) -> io::Result<Store> {
         let source = Source::new(&stream, REPLICATE).map_err(io::Error::other)?;
-        // A note is a small named value that is saved with the stream. From now on, `Stream::wait_for_notes`
-        // waits until the `notes` handle confirms that the saved notes are replicated.
+        // From here on, `Stream::wait_for_notes` waits for a confirmation through this handle.
         let notes = source.watch_notes();
         let Checkpoint { replica, disk, past, .. } = checkpoint;
         let machine = Machine::new(Shared {
@@ -309,7 +310,8 @@ impl Site {
         });
         machine.stream.close_files_if_idle();
         let past = match past {
-            // Replicas from NATS are also compared by the end of their events, which only the journal knows.
+            // `rank` shows how up to date a replica from NATS is. It still lacks the end of the events, which
+            // only the open stream knows.
             Past::Nats(rank) => Past::Nats(rank.ending_at(stream.committed())),
             other => other,
         };
@@ -322,8 +324,8 @@ impl Site {
         Log::open(&directory, checkpoint, open_logs, Arc::clone(world), Arc::clone(stream))
     }
 
-    /// Opens the stream as a standby. It relies on Raft's log to make events durable and to commit them. The
-    /// leader decides which events retention removes.
+    /// Opens the stream as a standby. Raft's log makes the events durable and commits them, and the leader
+    /// decides which events retention removes.
     fn open_stream(&self) -> io::Result<Stream> {
         self.options
             .clone()
@@ -339,9 +341,10 @@ impl Site {
         Ok(aside)
     }
 
-    /// Replaces the stream with an empty one that begins at `first`. The old stream is moved aside, or
-    /// removed if it has nothing worth keeping. The replica keeps its id and its log, because a majority may
-    /// need its vote. If this is interrupted after the old stream has moved, the next opening finishes it.
+    /// Replaces the stream with an empty one that begins at `first`. The replica keeps its id and its Raft
+    /// log, because a majority may need its vote.
+    ///
+    /// If this is interrupted, `undo_or_finish_replacement` cleans up at the next opening.
     fn replace_stream(&self, first: Sequence, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let mut stored = self.read_checkpoint()?;
         // `past` says where the events come from. The new stream will have only events from Raft.
@@ -360,22 +363,21 @@ impl Site {
         self.move_prepared_into_place(&aside, stored.replica)
     }
 
-    /// In an operator's recovery, replaces a stream whose journal is destroyed with an empty replica that has
-    /// a new id. Returns where the old stream is.
-    ///
-    /// The new replica remembers the old history (the id of the Raft log) in `past`, so that the recovery
-    /// gives its new history a higher generation. Otherwise a lost server could come back with the old
-    /// history, and replace the new one.
+    /// Replaces this replica, whose journal is destroyed, with an empty one that has a new id. An operator's
+    /// recovery calls this. Returns the directory to which the old stream has moved.
     pub(super) fn replace_stream_for_recovery(&self) -> io::Result<PathBuf> {
         let stored = self.read_checkpoint()?;
+        // Remember the old history (the id of the Raft log), so that the recovery begins a history that
+        // outranks it. Otherwise a lost server could come back with the old history, and replace the new one.
         let past = stored.known_history().map_or(Past::Nothing, Past::Raft);
         let renewed = Checkpoint { past, ..stored.reset_with_new_id() };
-        // The old log moves to the new replica only if it has the stream's first event, because only then can
-        // the recovery salvage it. Otherwise the log stays with the old stream: it may be the only copy of
-        // some events, and the new replica would eventually delete it as a former log.
+        // The new stream is empty, so the recovery can refill it from the old log only if that log has event
+        // 0. Otherwise leave the log with the old stream. The log may be the only copy of some events, and
+        // the new replica would eventually delete it.
         let first_sequence = 0;
         let can_salvage = self.log_has_event(stored.replica, first_sequence)?;
-        // A log is named after its replica's id. The new id has no log yet, so with that id no log moves.
+        // `move_prepared_into_place` takes along the log with this id. `renewed.replica` has no log yet, so
+        // passing it moves no log.
         let id_of_log_to_move = if can_salvage { stored.replica } else { renewed.replica };
         self.prepare_empty_replica(first_sequence, &renewed)?;
         let aside = move_aside(&self.directory)?;
@@ -409,8 +411,8 @@ impl Site {
         // may have created an empty directory here.
         let is_stream_in_place = has_entries(&self.directory)?;
         if is_stream_in_place {
-            // Discard the prepared replica, because its copy of the vote becomes outdated when the old
-            // replica votes again. Switching to it later would forget that newer vote.
+            // The old replica stays, and may vote again. The prepared replica has a copy of the earlier vote,
+            // so a later switch to it would forget the newer one. So discard the prepared replica.
             return self.discard_prepared_replica();
         }
         self.finish_replacement(report)
@@ -505,10 +507,11 @@ impl Site {
         Self::new(Arc::clone(&self.storage), self.key.clone(), directory, self.options.clone())
     }
 
-    /// Creates all files of an empty replica in `directory`, apart from its log. Its stream begins at
-    /// `first`. It takes its id and its vote from the checkpoint `stored`.
+    /// Creates all files of an empty replica in `directory`, apart from its Raft log. The replica's stream
+    /// begins at `first`. The replica's id and vote come from `stored`.
     fn create_empty(&self, directory: &Path, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
         let empty = self.in_directory(directory.to_owned());
+        // This creates `replica.json`, which holds the pipeline's id on Raft too.
         NatsCheckpoint::read_or_create(directory, self.key.id).map_err(io::Error::other)?;
         // Opening the stream creates its files.
         drop(self.options.clone().first_sequence(first).open(directory).map_err(io::Error::other)?);
@@ -534,7 +537,8 @@ impl Site {
 }
 
 impl Store {
-    /// Makes the replica the only voter of a new history, which begins in a term after `term`.
+    /// Begins a new Raft log whose id is `history`, with this replica as its only voter. The log's first term
+    /// is later than `term`.
     pub(crate) async fn seed(
         &self,
         site: &Arc<Site>,
@@ -542,7 +546,7 @@ impl Store {
         term: u64,
         node_name: &str,
     ) -> io::Result<()> {
-        // Any entry in the log may have been acknowledged, so all of them count as committed.
+        // Any entry in the old log may have been acknowledged, so commit them all.
         self.commit_all_entries(site).await?;
         self.switch_to_history(site, history, term, node_name);
         tracing::debug!(group = site.key.name, ?history, "beginning a history alone");
@@ -551,8 +555,8 @@ impl Store {
         self.machine.unblock(Shared::end_catch_up).await
     }
 
-    /// Resets the log and the applied state in memory, as if the first entry of `history` had just made this
-    /// replica the only voter. That entry's term is later than both `term` and the replica's vote.
+    /// Switches to a new Raft log whose id is `history`, in memory only. The new log and the state look as if
+    /// one entry, `first_entry`, had just made this replica the only voter.
     fn switch_to_history(&self, site: &Site, history: History, term: u64, node_name: &str) {
         let mut log = self.machine.log.state();
         let mut state = self.machine.state();
@@ -589,7 +593,7 @@ impl Store {
         Ok(())
     }
 
-    /// Reads the former logs again, and commits the events in them that continue the stream.
+    /// Commits the events that continue the stream in the Raft logs of the replica's earlier ids.
     /// `end_at_opening` is where those events ended when the replica was opened.
     async fn commit_salvaged_events(&self, site: &Arc<Site>, end_at_opening: SalvagedEnd) -> io::Result<()> {
         let replica = self.replica;
@@ -608,8 +612,8 @@ impl Store {
         Ok(())
     }
 
-    /// Calls `release_stream`, which must make the application stop using the stream, and then closes the
-    /// files. openraft must have stopped already.
+    /// Closes the replica's files. openraft must have stopped already. `release_stream` must make the
+    /// application stop using the stream.
     pub(crate) fn close(self, release_stream: impl FnOnce()) {
         let Self { stream, machine, .. } = self;
         // Let the stream close without waiting for Raft to commit its remaining events.
@@ -621,7 +625,7 @@ impl Store {
             stream.clone().close();
         }
         release_stream();
-        // If the checkpoint fails, the next start only applies more entries.
+        // A failure is harmless: the next start applies the entries since the previous checkpoint again.
         let _ = machine.store_checkpoint();
         // The checkpoint's file now belongs to whoever opens the replica next, so make any later
         // attempt to store a checkpoint fail.

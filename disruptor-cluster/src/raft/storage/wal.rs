@@ -108,11 +108,11 @@ fn to_io_error(error: Error) -> io::Error {
     io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
 }
 
-/// Opens a log's journal as suspended, with only its lock file open. If the opening fails because of a gap
-/// before `first_needed`, this repairs the gap, and tries once more.
+/// Opens a log's journal as suspended, with only its lock file open. Damage is repaired if it lies before
+/// `first_needed`, and is an error otherwise.
 ///
-/// Other damage is an error. That includes a damaged last record, if the journal's progress file shows that
-/// the record was durable, because such a record might have been acknowledged.
+/// A damaged last record is an error too if the journal's progress file shows that it was durable. Such a
+/// record might have been acknowledged.
 fn open_journal(options: &Options, directory: &Path, first_needed: Sequence) -> Result<Suspended, Error> {
     let open_error = match options.clone().open_suspended(directory) {
         Ok(journal) => return Ok(journal),
@@ -121,22 +121,22 @@ fn open_journal(options: &Options, directory: &Path, first_needed: Sequence) -> 
     let Some(damaged) = open_error.damaged_file() else { return Err(open_error) };
     match bridge_gap(directory, damaged, first_needed) {
         Ok(true) => options.clone().open_suspended(directory),
-        // The repair may succeed on a later attempt. So return its error rather than `open_error`, which
-        // reports damage, and would cost the replica its vote.
+        // `open_error` reports damage, which would cost the replica its vote. A later repair may succeed, so
+        // return the repair's error instead.
         Err(repair_error) if may_be_temporary(&repair_error) => Err(repair_error),
         Ok(false) | Err(_) => Err(open_error),
     }
 }
 
-/// Whether this is an I/O error that may go away by itself while the replica stays closed. A broken file
-/// (`is_loss`) won't. Nor will a full disk, because only an open replica frees space.
+/// Whether this is an I/O error that may go away by itself while the replica stays closed.
 fn may_be_temporary(error: &Error) -> bool {
+    // Lost data stays lost. A full disk stays full, because only an open replica frees space.
     matches!(error, Error::Io { .. }) && !is_loss(error) && !error.is_disk_full()
 }
 
-/// Repairs the gap, a range of unreadable chunks, that the `damaged` file has left in the log. This works
-/// only if the gap lies before the chunk `first_needed`: those records are never read again, so empty chunks
-/// can replace them. Returns false if there is no such gap.
+/// Fills the gap of unreadable chunks that the `damaged` file has left in the log with empty chunks. The gap
+/// must lie before the chunk `first_needed`, where no record is ever read again. Returns false if there is no
+/// such gap.
 fn bridge_gap(directory: &Path, damaged: &Path, first_needed: Sequence) -> Result<bool, Error> {
     /// A chunk with no flag set, and no data.
     const EMPTY_CHUNK: &[u8] = &[0];
@@ -182,12 +182,13 @@ pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<
     }
 }
 
-/// Returns the path of the log's first damaged segment, if that segment is a spare, which has no records yet.
-/// `end` is where the log's records end.
+/// Returns the path of the log's first damaged segment, if that segment has no records yet. Such a segment is
+/// a *spare*. `end` is where the log's records end.
 fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
     let (intact_part, damage) = Reader::open_up_to_damage(directory).ok()?;
     let damage = damage?;
-    // With damage in its head, none of the segment is read, so `intact_part` covers only earlier segments.
+    // If the segment's head is damaged, none of the segment is read. `intact_part` then consists of only the
+    // earlier segments.
     let is_in_head = damage.offset < SEGMENT_HEAD_BYTES && damage.path.is_file();
     // If those earlier segments have all the records, the damaged segment has none.
     let has_all_records = intact_part.next_sequence() >= end;
@@ -257,7 +258,8 @@ fn journal_options(directory: &Path, first_needed: Sequence) -> Options {
     // `start_small` and `fill_disk_closely` make the journal allocate disk space in small steps. With
     // `Check::Tail`, an opening checks the records of only the last segments.
     let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail);
-    // Retention also keeps older files, so that the log can reuse them. They take at most a 64th of the disk.
+    // Retention also keeps files that are no longer needed, within `kept_bytes`, so that the log can reuse
+    // them.
     let kept_bytes = KEPT_BYTES.min(disk_bytes / 64);
     options.keep_from(first_needed).retention(Retention::Size(kept_bytes))
 }
@@ -322,9 +324,10 @@ fn erase_files(options: Options, directory: &Path) -> Result<(), Error> {
 }
 
 impl Wal {
-    /// Opens or creates a log, and returns it with its end. `load` gets each record from `first_needed` on,
-    /// with the sequence at which the record begins. The log is known to have reached `known_end` earlier, so
-    /// it counts as damaged if it is shorter now.
+    /// Opens or creates a log, and returns it with its end.
+    ///
+    /// - `load` gets each record from `first_needed` on, with the sequence at which the record begins.
+    /// - `known_end` is an end that the log has reached before. A shorter log counts as damaged.
     pub(crate) fn open(
         directory: &Path,
         first_needed: Sequence,
@@ -416,11 +419,11 @@ impl Wal {
         })
     }
 
-    /// Removes a damaged *spare*, a file that is prepared for later records, and returns its path. Returns
-    /// `None` if there is none. The log must be suspended. It keeps its records from `first_needed` on.
+    /// Removes a damaged *spare*, a file that is prepared for later records. Returns its path, or `None` if
+    /// there is no such file. The log must be suspended, and keeps its records from `first_needed` on.
     ///
-    /// This log knows where its records end, so it can tell that the file has no records. The next opening
-    /// couldn't tell that, and would have to assume that acknowledged records are lost.
+    /// This can't be left to the next opening. Without knowing the log's `end`, an opening would have to
+    /// assume that the damaged file had acknowledged records.
     pub(crate) fn remove_damaged_spare(&mut self, first_needed: Sequence) -> io::Result<Option<PathBuf>> {
         let end = self.end().ok_or_else(closed)?;
         let Some(spare) = find_damaged_spare(&self.directory, end) else { return Ok(None) };

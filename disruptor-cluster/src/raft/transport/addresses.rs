@@ -27,7 +27,8 @@ impl Learned {
     /// and is rewritten once the addresses are learned again.
     pub(crate) fn read(directory: &Path, own: &str) -> Self {
         match read_file::<Self>(&directory.join(FILE)) {
-            // Use only a file with this node's address, so that a cloned cluster doesn't dial its original.
+            // A file with another address may have been copied from another cluster. Ignore it, so that this
+            // node doesn't connect to the peers of that cluster.
             Ok(Some(stored)) if stored.own == own => stored,
             _ => Self { own: own.to_owned(), peers: BTreeMap::new() },
         }

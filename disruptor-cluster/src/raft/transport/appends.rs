@@ -161,7 +161,7 @@ impl<S> Appends<'_, S> {
         let bytes: usize = request.entries.iter().map(content_bytes).sum();
         let delay = commit_delay(&request);
         let now = Instant::now();
-        // If commits don't need this follower, its next request may have to wait. This one is sent anyway.
+        // This may delay the following requests, but never this one.
         self.pause_if_trailing(&request, bytes, now + delay);
         let committed = self.announce_commit_if_due(&request, now, delay);
         let previous = request.prev_log_id.map(Into::into);
@@ -179,7 +179,7 @@ impl<S> Appends<'_, S> {
         let acknowledged_end = self.client.acknowledged_end(vote);
         self.in_flight.push_back(Flight { reply, vote, acknowledged_end, bytes });
         self.bytes_in_flight += bytes;
-        // This request takes the place of any that was waiting only to announce a commit.
+        // A request without entries may be waiting to tell the follower of a commit. This one replaces it.
         self.delayed_announcement = None;
     }
 
@@ -205,22 +205,22 @@ impl<S> Appends<'_, S> {
         self.encoding.is_none()
     }
 
-    /// Decides whether the requests after `request` must wait until `end`. `bytes` is the size of `request`.
-    ///
-    /// Only a *trailing* follower is paused: one that the leader doesn't need for its commits. After the
-    /// pause, that follower gets several batches in one request.
+    /// Decides whether the requests after `request` must wait until `end`, so that the follower then gets
+    /// several batches in one request. `bytes` is the size of `request`.
     #[inline]
     fn pause_if_trailing(&mut self, request: &AppendEntriesRequest<Types>, bytes: usize, end: Instant) {
+        // `trailing` is set only for a follower that the leader doesn't need for its commits.
         let Some(trailing) = &mut self.trailing else { return };
         let log = &self.client.network.log;
         let reaches_end_of_log =
             request.entries.last().is_some_and(|last| Some(last.log_id.into()) == log.state().last());
         let is_small = bytes < MAX_TRAILING_BYTES;
+        // A pause helps only if no more entries are waiting already, and the requests are still small.
         trailing.paused_until = if reaches_end_of_log && is_small { Some(end) } else { None };
     }
 
-    /// Decides whether `request` tells the follower how far the leader has committed. If so, returns the id
-    /// of the last committed entry, which the caller puts into the message.
+    /// Returns the id of the last committed entry, if the message for `request` should announce it to the
+    /// follower. Returns `None` if the announcement can wait.
     #[inline]
     fn announce_commit_if_due(
         &mut self,
@@ -228,8 +228,9 @@ impl<S> Appends<'_, S> {
         now: Instant,
         delay: Duration,
     ) -> Option<Id> {
-        // Each announcement wakes the follower, so skip this one if the last was less than `delay` ago. That
-        // is safe only if another request will follow, as it does once this one's entries are committed.
+        // Each announcement wakes the follower, so skip this one if the last was less than `delay` ago. But a
+        // later request must make up for it. One is sure to follow if `request` has uncommitted entries,
+        // because their commit causes another request.
         let will_another_follow = has_uncommitted(request);
         if will_another_follow && self.last_announced_at.is_some_and(|at| now - at < delay) {
             return None;
@@ -266,8 +267,9 @@ impl<S> Appends<'_, S> {
                 self.decide_trailing(last);
                 Ok(Ok(last.map(Into::into)))
             }
-            // The follower has lost entries that it had acknowledged. Hide this conflict from openraft, which
-            // would either panic, or go on relying on this follower.
+            // A conflict at an index that the follower had acknowledged means that it has lost entries.
+            // Report a failed request instead: given the conflict, openraft would either panic, or go on
+            // relying on this follower.
             Reply::Conflict(id) if id.index < acknowledged_end => {
                 // Tell the follower to reopen with a new id, and don't wait for its reply.
                 drop(self.client.send(&self.link, Protocol::Forgot));
@@ -279,8 +281,8 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Decides, after a reply, whether this follower *trails*. A trailing follower gets its entries less
-    /// often, in larger requests, which saves work if the leader has few cores.
+    /// Decides, after a reply, whether this follower *trails*: whether it gets its entries less often, in
+    /// larger requests. That saves work if the leader has few cores.
     fn decide_trailing(&mut self, last_acknowledged: Option<Id>) {
         let Network { endpoint, log, trailing_permit, .. } = &self.client.network;
         // A follower may trail only if the leader can commit without it. If the acknowledged entry is
@@ -367,8 +369,8 @@ impl<S> Appends<'_, S> {
 
     /// Polls the timer, which fires at `due` or earlier.
     fn poll_timer(&mut self, due: Instant, context: &mut Context<'_>) -> Poll<()> {
-        // Setting the timer costs a system call. So a timer that is set for before `due` is left to fire
-        // early, and is only then set again.
+        // Setting the timer costs a system call, so do it only if the timer would fire after `due`, or has
+        // already fired before `due`. A timer that is merely set too early is left to fire.
         let is_too_late = due < self.timer.deadline();
         let has_fired_early = self.timer.is_elapsed() && due > self.timer.deadline();
         if is_too_late || has_fired_early {

@@ -157,8 +157,8 @@ impl Endpoint {
         let (socket, peer) = exchange_greetings(opening, &own).await?;
         self.refuse_other_cluster_or_same_id(&peer)?;
         self.refuse_outdated_disks(&own, &peer)?;
-        // The peer doesn't consider this node's disk outdated. Record that, because a disk that is suspected
-        // of being a copy keeps its id only if every voter has said so.
+        // The peer has found nothing wrong with this node's disk. Record that: if the disk turns out to be a
+        // copy, `settle_doubt` lets it keep its id only if every voter has vouched for it.
         self.identity.record_vouched_by(peer.lineage.disk);
         for address in &peer.known {
             self.ensure_dialling(address);
@@ -199,8 +199,8 @@ impl Endpoint {
         }
         if peer.lineage.disk == self.identity.id() {
             let is_other_server = peer.name != self.settings.node;
-            // `is_in_doubt` means that this node's directory has a changed creation time. So this disk is the
-            // clone, and takes a new id. If neither disk is in doubt, the other nodes must find the clone.
+            // If this node's directory has a changed creation time (`is_in_doubt`), this disk is the clone,
+            // and takes a new id. If neither node sees such a change, the other nodes must find the clone.
             if is_other_server && self.identity.is_in_doubt() {
                 self.identity.replace_disk_id(peer.lineage.disk);
             }
@@ -307,12 +307,12 @@ impl Endpoint {
         }
     }
 
-    /// Exchanges greetings on an accepted connection, and makes this node dial the peer in turn. A peer that
-    /// is refused gets a greeting too, from which it learns why.
+    /// Exchanges greetings on an accepted connection, and makes this node dial the peer in turn.
     async fn greet_accepted(self: &Arc<Self>, opening: Opening) -> io::Result<(Socket, Greeting)> {
         let mut socket = opening.await?;
         let peer = read_greeting(&mut socket).await?;
         let max_silence = peer.timeout.max(self.settings.lease);
+        // A refused peer still gets a greeting, from which it learns why.
         if let Err(refusal) = self.refuse_other_cluster_or_same_id(&peer) {
             let is_peer_outdated = false;
             let own = self.greeting(max_silence, is_peer_outdated);

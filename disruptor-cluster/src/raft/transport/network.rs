@@ -167,9 +167,10 @@ impl Client {
         }
     }
 
-    /// Sends a snapshot to the follower, and returns the follower's vote. The message has only `applied`, the
-    /// state machine's summary, and no events. The follower copies the stream's files itself before it
-    /// replies.
+    /// Sends a snapshot to the follower, and returns the follower's vote.
+    ///
+    /// The snapshot is only `applied`, a summary of what the state machine has applied. It has no events: the
+    /// follower copies the stream's files itself before it replies.
     async fn send_snapshot(&self, vote: Ballot, applied: Applied) -> io::Result<SnapshotResponse<Types>> {
         if !self.is_follower_present() {
             self.wait_until_follower_present().await;
@@ -180,7 +181,8 @@ impl Client {
         let Reply::Vote(their_vote) = self.call(Protocol::Snapshot { vote, applied }).await? else {
             return Err(unexpected());
         };
-        // A vote is a term with its leader. A follower that accepts the snapshot replies with our own `vote`.
+        // A vote names a term and that term's leader. If the follower accepts the snapshot, it replies with
+        // the `vote` that was sent.
         let has_accepted = their_vote == vote;
         let acknowledged = if has_accepted { last } else { None };
         self.record_acknowledged(vote, acknowledged);

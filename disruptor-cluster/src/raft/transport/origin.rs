@@ -44,22 +44,21 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// Sends a request to the leader's replica, and returns the future of its reply. The request names the
-    /// Raft group (`self.key`) and the id of its Raft log (`self.history`).
+    /// Sends a request to the leader, and returns the future of its reply.
     fn send(&self, call: Call) -> Pending {
+        // `key` names the Raft group, and `history` is the id of the group's Raft log.
         self.link.call(&Request::Group(self.key.clone(), Some(self.history), call))
     }
 
-    /// Sends a request to the leader, and waits for the encoded reply. There is no timeout, because a slow
-    /// link or disk can take arbitrarily long.
+    /// Sends a request to the leader, and waits for the encoded reply. Fails if the leader is deposed first.
     ///
-    /// Fails if the leader is deposed before it replies. This matters if the leader's disk hangs: no reply
-    /// comes, yet pings keep the connection alive. This replica must not wait forever then, because it
-    /// accepts nothing from a new leader while it waits.
+    /// There is no timeout, because a slow link or disk can take arbitrarily long.
     async fn call(&self, call: Call) -> io::Result<Bytes> {
         tokio::select! {
             biased;
             reply = self.send(call).raw() => reply,
+            // If the leader's disk hangs, no reply comes, yet pings keep the connection alive. While this
+            // replica waits, it accepts nothing from a new leader. So stop waiting for a deposed leader.
             () = self.wait_until_deposed() => {
                 Err(io::Error::other("the other server doesn't send its replica, and no longer leads"))
             }
@@ -112,15 +111,15 @@ impl Origin {
     /// Whether the leader's stream is a continuation of this replica's stream, so that this replica can keep
     /// its events.
     ///
-    /// `salvaged` is given if this replica has started over with a new id, and some of its events are only in
-    /// its former Raft log. `salvaged` describes the last of those events, which the leader must have too.
+    /// A replica that has started over with a new id may have events that are only in its former Raft log.
+    /// Then `salvaged` identifies the last of those events, and the leader must have that event too.
     pub(crate) async fn continues(
         &self,
         machine: &Machine,
         salvaged: Option<SalvagedEnd>,
     ) -> io::Result<bool> {
-        // A new leader's stream might still lack some committed events, so wait before comparing. The leader
-        // replies to `ReadIndex` once it has applied them all. The reply is decoded only to detect a refusal.
+        // A new leader's stream may still lack committed events. The leader replies to `ReadIndex` only once
+        // it has applied them all, so wait for that reply. Decoding the reply turns a refusal into an error.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
         if let Some(salvaged) = salvaged
             && !self.leader_has_salvaged_events(machine, salvaged).await?
@@ -135,8 +134,8 @@ impl Origin {
         if self.leader_has_older_events(machine).await? {
             return Ok(false);
         }
-        // Each event includes its time, so streams that have diverged never match again. Comparing the last
-        // event is therefore enough.
+        // Comparing the last event is enough. Each event includes its time, so once two streams have
+        // diverged, all their later events differ too.
         self.leader_has_same_event(machine, end - 1).await
     }
 
@@ -174,14 +173,14 @@ impl Origin {
         Box::new(move |machine| Box::pin(async move { self.copy_to(&machine).await }))
     }
 
-    /// Copies the timers, events, dead letters and consumers that this replica lacks. Its stream stays marked
-    /// as partial until the caller ends the catch-up.
+    /// Copies from the leader the timers, events, dead letters and consumers that this replica lacks.
     pub(crate) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
         let leader_oldest = self.first_sequence(machine).await?;
         tracing::debug!(group = self.key.name, oldest = leader_oldest, "copying the leader's stream");
+        // This marks the stream as partial. The caller removes the mark, with `end_catch_up`.
         machine.unblock(Shared::begin_catch_up).await?;
-        // A timer normally arrives with the event that has set it. If the leader has removed that event, the
-        // timer is copied here. Do this before the events, because they may show that the timer has fired.
+        // A timer normally arrives with the event that set it, but the leader may have removed that event.
+        // Copy such timers first, because the events may then show that a timer has fired.
         if Self::needs_old_timers(machine, leader_oldest).await? {
             self.copy_old_timers(machine).await?;
         }
@@ -244,10 +243,10 @@ impl Origin {
         }
     }
 
-    /// Copies pages of events, until a page reaches the end of the leader's stream.
+    /// Copies events, one page per request, until a page reaches the end of the leader's stream.
     ///
-    /// `leader_oldest` is the first event that the leader still has. If this replica's disk is full,
-    /// `add_page` makes room by letting retention remove the events before that one.
+    /// `leader_oldest` is the first event that the leader still has. If this replica's disk is full, its
+    /// retention may remove the events before `leader_oldest` to make room.
     async fn copy_events(&self, machine: &Machine, leader_oldest: Sequence) -> io::Result<()> {
         let add_page = move |machine: &Shared, reply| {
             let Reply::Events(Events(batch), leader_end) = reply else { return Err(unexpected()) };

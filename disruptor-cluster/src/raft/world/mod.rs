@@ -46,8 +46,8 @@ pub(crate) trait World: Send + Sync {
         Ok(())
     }
 
-    /// Whether there are too few cores for the four threads that an event passes through: the socket's,
-    /// Raft's, the disk's and a stage's.
+    /// Whether fewer than four cores are available. An event passes through four threads: one each for the
+    /// socket, Raft, the disk and a stage.
     fn has_few_cores(&self) -> bool {
         std::thread::available_parallelism().map_or(1, usize::from) < 4
     }

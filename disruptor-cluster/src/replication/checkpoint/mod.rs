@@ -50,14 +50,16 @@ impl NatsRank {
 
     /// Whether this rank comes from a leader's term that the replica has caught up with.
     ///
-    /// Every other rank has the lowest ballot, like `LOST`. A replica has such a rank if its term is unknown,
-    /// if it has never caught up, or if it has given up its rank after losing events.
+    /// Otherwise the rank has the lowest `ballot`, like `LOST`. That happens if the replica:
+    /// - has an unknown term,
+    /// - has never caught up, or
+    /// - has given up its rank after losing events.
     pub(crate) fn is_from_term(self) -> bool {
         self.ballot != Self::LOST.ballot
     }
 
-    /// `self` and `highest` are the ranks of two replicas. Returns whether this replica may have acknowledged
-    /// an event that `highest` lacks. A rank's `end` is the sequence after its replica's last event.
+    /// Whether the replica with this rank may have acknowledged an event that the replica with the rank
+    /// `highest` lacks.
     pub(crate) fn may_exceed(self, highest: Self) -> bool {
         if self.is_from_term() {
             // This replica has caught up with a known term, so the order of the ranks is reliable: `highest`
@@ -66,12 +68,12 @@ impl NatsRank {
         }
         let is_lost = self.record == Self::LOST.record;
         if is_lost {
-            // This replica's term is unknown, and might be later than that of `highest`. So `highest` might
-            // lack any of this replica's events, even if `highest` has more events.
+            // This replica's term is unknown, and might be later than that of `highest`. Then even a longer
+            // `highest` might lack this replica's events. So it is enough that this replica has any event.
             return self.end > 0;
         }
-        // The replica is still catching up, or has given up its rank after losing events. Only the numbers of
-        // events can be compared.
+        // This replica is still catching up, or has given up its rank after losing events. All that can be
+        // compared is where the two replicas' events end.
         self.end > highest.end
     }
 
@@ -141,17 +143,17 @@ impl NatsCheckpoint {
         self.leader.as_ref().map_or(0, |leader| leader.epoch)
     }
 
-    /// Returns the ballot (the sort key) of the last term that this replica has accepted. A leader that runs
-    /// an earlier release sends no term, so the ballot is then made from that leader's epoch.
+    /// Returns the ballot (the sort key) of the last term that this replica has accepted.
     pub(crate) fn accepted_ballot(&self) -> Ballot {
+        // A leader that runs an earlier release sends no term. Its epoch then serves as the ballot.
         self.term.as_ref().map_or(Ballot { generation: 0, epoch: self.epoch() }, |term| term.ballot)
     }
 
-    /// Returns the ballot (a term's sort key) by which elections rank this replica's
-    /// [`History`](term::History).
+    /// Returns the ballot (a term's sort key) by which elections rank this replica.
     ///
-    /// A term counts only once this replica has caught up with it, and enough replicas have accepted it (a
-    /// majority, with `quorum` consistency). So the result may belong to an earlier term than `self.term`.
+    /// It may belong to an earlier term than `self.term`, because a term counts only once:
+    /// - this replica has caught up with the term, and
+    /// - enough replicas have accepted the term (a majority, with `quorum` consistency).
     pub(crate) fn rank(&self) -> Ballot {
         match self.term {
             Some(_) => self.rank,
@@ -165,8 +167,8 @@ impl NatsCheckpoint {
     pub(crate) fn nats_rank(&self) -> Option<NatsRank> {
         let leader = self.leader.as_ref()?;
         if self.divergence.is_some() {
-            // Two replicas have acknowledged different events, so even the replica with the latest term may
-            // lack some. `LOST` says that this replica can't be ranked by its term.
+            // Two replicas have acknowledged different events. Then even the replica with the latest term may
+            // lack acknowledged events. So use `LOST`, which ranks this replica as if its term were unknown.
             return Some(NatsRank { epoch: leader.epoch, ..NatsRank::LOST });
         }
         let rank = self.rank();
@@ -174,7 +176,7 @@ impl NatsCheckpoint {
             ballot: (rank.generation, rank.epoch),
             // A placeholder. Only the journal knows where the events end, so `ending_at` sets this later.
             end: 0,
-            // `is_leader` is about the last term, so it doesn't count while `rank` is an earlier term's.
+            // Whether this node led the term of `rank`. `is_leader` tells that only for the last term.
             was_leader: self.is_leader() && self.is_ranked_by_last_term(),
             record: self.ranked_record(),
             epoch: leader.epoch,
@@ -182,18 +184,17 @@ impl NatsCheckpoint {
     }
 
     /// Whether elections rank this replica by the last term that it has accepted, and not by an earlier term.
-    /// They do once enough replicas have accepted that term, and this replica has all the events that the
-    /// term's leader had when elected.
+    ///
+    /// The last term counts once enough replicas have accepted it, and this replica has all the events that
+    /// the term's leader had when elected.
     pub(crate) fn is_ranked_by_last_term(&self) -> bool {
         self.rank() == self.accepted_ballot()
     }
 
-    /// Returns the number of this replica's last log record, as elections see it. While elections still rank
-    /// the replica by an earlier term, the records of later terms don't count.
-    ///
-    /// Elections compare records as well as events, because some records add no event, such as a change of
-    /// the voters.
+    /// Returns the number of this replica's last log record that counts in elections. Elections compare
+    /// records as well as events, because some records, such as a change of the voters, add no event.
     pub(crate) fn ranked_record(&self) -> u64 {
+        // While an earlier term determines the replica's rank, only the records up to that term count.
         if self.is_ranked_by_last_term() { self.last_record } else { self.last_record_of_earlier_term }
     }
 
@@ -201,7 +202,8 @@ impl NatsCheckpoint {
     pub(crate) fn is_leader(&self) -> bool {
         match &self.term {
             Some(term) => term.id == self.last_won_term,
-            // A leader that runs an earlier release sends no term. So compare the ids of the directories.
+            // A leader that runs an earlier release sends no term. Recognize this node by `instance` instead,
+            // the random id of its directory.
             None => self.leader.as_ref().is_some_and(|leader| leader.instance == self.instance),
         }
     }
@@ -234,7 +236,7 @@ impl NatsCheckpoint {
         }
     }
 
-    /// Returns the file in this directory if it is damaged.
+    /// Returns the path of `replica.json` in `directory`, if that file is damaged.
     pub(crate) fn find_damaged(directory: &Path) -> Option<PathBuf> {
         let path = directory.join(FILE);
         let is_damaged = match files::read_sealed(&path) {

@@ -55,16 +55,17 @@ impl Roster {
         self.has_name(node) && !self.gives_vote_to(node, Some(instance))
     }
 
-    /// Whether some voter may run an earlier release of this software, which doesn't report the id of its
-    /// directory (its *instance*). This is also true if a voter's instance just isn't recorded yet.
+    /// Whether some voter may run an earlier release of this software.
     pub(crate) fn has_earlier_version(&self) -> bool {
+        // Earlier releases report no instance (the id of their directory). So any voter without a recorded
+        // instance is suspect, although its instance may just not be recorded yet.
         self.instances.len() < self.names.len()
     }
 
-    /// If `node` is a voter that was renamed, returns its old name, which the roster still has.
+    /// If `node` is a voter that was renamed, returns the old name under which the roster still lists it.
     ///
-    /// The voter is recognised by `instance`, the id of its directory. A copy of the directory has the same
-    /// id, so a clone of a voter also looks like a renamed voter.
+    /// The voter is recognised by `instance`, the id of its directory. A copy of a voter's directory has the
+    /// same id, so it looks like a renamed voter too.
     pub(crate) fn former_name(&self, node: &str, instance: Option<u64>) -> Option<&str> {
         let instance = instance?;
         let (recorded_name, _) = self.instances.iter().find(|(_, recorded)| **recorded == instance)?;
@@ -91,8 +92,8 @@ impl Roster {
         for (index, old_name) in self.names.iter().enumerate() {
             let Some(new_name) = current_name_of(old_name) else { continue };
             match names.iter().position(|name| name == new_name) {
-                // Some voter has `new_name` already. Swap names with that voter, so that no name appears
-                // twice. If that voter is this one, the swap changes nothing.
+                // Some voter, perhaps this one, has `new_name` already. Give that voter this one's name in
+                // exchange, so that no name appears twice.
                 Some(taken_at) => names.swap(index, taken_at),
                 None => new_name.clone_into(&mut names[index]),
             }

@@ -74,21 +74,18 @@ pub(crate) struct Term {
 }
 
 impl Term {
-    /// Whether a replica may accept this term while no majority has accepted it yet. `history` sums up the
-    /// replica's events, and `last_record` is the number of the last log record that counts for it.
-    ///
-    /// The replica must not be ahead of where the leader was at its election (`basis` and `basis_record`).
-    /// Otherwise the leader may lack something that was acknowledged.
+    /// Whether a replica may accept this term before a majority has accepted it. `history` and `last_record`
+    /// say how far the replica has got, in events and in log records.
     pub(crate) fn is_acceptable_before_majority(&self, history: History, last_record: u64) -> bool {
         // With so few voters, no majority is required: the log in NATS alone decides who leads.
         if self.voters.len() < MIN_QUORUM_VOTERS {
             return true;
         }
-        // A leader of an earlier release doesn't report its last record. No record exceeds `u64::MAX`, so
-        // then only the histories count.
+        // A leader of an earlier release doesn't report its last record. With `u64::MAX` in its place, only
+        // the histories decide.
         let leader_record = self.basis_record.unwrap_or(u64::MAX);
         let leader_when_elected = (self.basis, leader_record);
-        // The records matter only if the histories are equal.
+        // If the replica is ahead, the leader may lack something that was acknowledged.
         (history, last_record) <= leader_when_elected
     }
 }
@@ -124,15 +121,16 @@ pub(crate) struct Divergence {
 }
 
 impl Divergence {
-    /// Whether the term with this ballot ends the divergence. That takes a *resolve*, in which an operator
-    /// chooses the replica whose events count. Epochs serve as a clock here: a higher epoch is later.
+    /// Whether the term with this `ballot` ends the divergence. Only an operator can end it, by choosing the
+    /// replica whose events count (a *resolve*).
     pub(crate) fn is_resolved_by(&self, ballot: Ballot) -> bool {
-        // A ballot's `generation` is the epoch of the last resolve that its term knows of.
+        // Epochs serve as a clock: a higher one is later. A ballot's `epoch` says when its term began, and
+        // its `generation` is the epoch of the last resolve that the term knows of.
         let epoch_of_resolve = ballot.generation;
         let diverged_term = self.ballot;
         // If the diverged term already knew of the resolve, then the resolve came before this divergence.
         let is_new_resolve = epoch_of_resolve > diverged_term.generation;
-        // An operator who resolved before the diverged term began didn't know about that term's events.
+        // The operator must have chosen after the diverged term began, to know about that term's events.
         let is_after_term_began = epoch_of_resolve > diverged_term.epoch;
         is_new_resolve && is_after_term_began
     }

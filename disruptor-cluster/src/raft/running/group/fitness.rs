@@ -90,8 +90,8 @@ impl DiskState {
     }
 }
 
-/// Records since when the host has had a problem, and fails once that has lasted for `HOST_RETRY_DELAY`. The
-/// error ends the run, and the next run offers the stream to the host again.
+/// Records since when the application (the *host*) has had a problem. Fails once the problem has lasted for
+/// `HOST_RETRY_DELAY`. The error makes the replica reopen, and offer its stream to the application again.
 fn track_host_problem(run: &mut Run<'_>, problem: Option<&str>) -> io::Result<()> {
     let Some(problem) = problem else {
         run.host_problem_since = None;
@@ -106,11 +106,11 @@ fn track_host_problem(run: &mut Run<'_>, problem: Option<&str>) -> io::Result<()
 
 impl Group {
     /// Returns how fit the replica is to lead, judging by its application (`host`), its disk and its files.
-    /// Also updates the replica's `Report` for the leader. Fails once the application has had a problem for
-    /// [`HOST_RETRY_DELAY`], so that the replica reopens, and offers the stream to the application again.
+    /// Also updates the replica's `Report` for the leader.
     pub(super) fn assess_and_report_fitness(&mut self, run: &mut Run<'_>) -> io::Result<Fitness> {
         let last_report = run.replica.report.borrow().clone();
         let host = self.ask_host(last_report.is_complete);
+        // If the application's problem persists, this fails, which makes the replica reopen.
         track_host_problem(run, host.problem.as_deref())?;
         let is_host_complete = host.is_complete;
         let disk = DiskState::of(run);
@@ -150,8 +150,7 @@ impl Group {
         }
     }
 
-    /// Records the stream's current damage. While there is damage, this keeps the task `run.cure_search`
-    /// running, which waits until a repair is possible, and then has the replica reopened for the repair.
+    /// Records the stream's current damage, and keeps a task in `run.cure_search` for as long as it lasts.
     fn track_damage(&mut self, run: &mut Run<'_>) {
         let damage = run.store.stream.damage();
         let known_damage = self.unhealed.as_ref().map(|unhealed| &unhealed.damage);
@@ -163,6 +162,7 @@ impl Group {
         if let Some(unhealed) = &self.unhealed
             && run.cure_search.is_none()
         {
+            // The task waits until a repair is possible, and then makes the replica reopen for that repair.
             let awaiting = self.healer().await_cure(unhealed.clone(), Arc::clone(&run.replica));
             run.cure_search = Some(Task(tokio::spawn(awaiting)));
         }
@@ -172,9 +172,9 @@ impl Group {
     fn readiness_by_recorded_damage(&self) -> Readiness {
         let Some(Unhealed { damage, .. }) = &self.unhealed else { return Readiness::Ready };
         let is_consumer_file = matches!(Part::of(&self.site.directory, damage), Part::Consumer(_));
-        // A replica with a damaged consumer file is `Barred` from leading, because it would replace the other
-        // replicas' intact consumer states with its damaged one. That doesn't apply if a crash may have torn
-        // the file: such a file is one of two copies, and the stream uses the other copy.
+        // A leader would replace the other replicas' intact consumer states with its damaged one, so the
+        // replica is `Barred`. The exception is a file that a crash may have torn: it is one of two copies,
+        // and the stream uses the other copy.
         if is_consumer_file && !damage.may_be_torn {
             Readiness::Barred(damage.message.clone())
         } else {

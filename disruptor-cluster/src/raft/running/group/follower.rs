@@ -96,8 +96,8 @@ impl Group {
         let mut following = replica.following.subscribe();
         let mut contact = Contact { asked_at: None, reached_at: Instant::now(), leader_end: None };
         loop {
-            // Offer the stream on every pass: after a migration from NATS, the application (the *host*) gets
-            // the stream only once the replica has joined a Raft log (a *history*).
+            // The `host` is the application that uses the stream. After a migration from NATS, it can't get
+            // the stream until the replica belongs to a Raft group. So offer the stream on every pass.
             self.offer_stream_to_host(run).await;
             if let Some(vote) = replica.leading() {
                 assert!(self.host_has_stream, "a leader has a history, so its host has the stream");
@@ -151,18 +151,16 @@ impl Group {
         Ok(())
     }
 
-    /// Returns the problem that a follower reports. It is the first of these that applies:
-    ///
-    /// 1. The cluster's list of pipelines has a *rival*, a second and conflicting Raft log, and the rival
-    ///    prevails. This server must then take no events.
-    /// 2. `own_problem`, which concerns the replica's host or disk.
-    /// 3. The leader has been unable to connect to this replica since `reached_at`, and that is too long.
+    /// Returns the most serious problem of this follower, if any. `own_problem` concerns the replica's
+    /// application or disk. `reached_at` is when the leader last counted as able to connect to this replica.
     fn worst_problem(
         &self,
         replica: &Replica,
         own_problem: Option<String>,
         reached_at: Instant,
     ) -> Option<String> {
+        // A rival is a second, conflicting Raft log of the cluster's list of pipelines. If the rival
+        // prevails, this server must take no events.
         if let Some(rival) = replica.rival(&self.node)
             && rival.prevails
         {

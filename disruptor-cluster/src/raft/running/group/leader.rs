@@ -164,12 +164,13 @@ impl Replica {
         }
     }
 
-    /// Returns a reason to refuse new events if, because of full disks, no majority of the voters has room
-    /// for them. The consumers' progress still commits meanwhile, so that retention can make room.
+    /// Returns a reason to refuse new events, if full disks leave no majority of the voters with room.
+    ///
+    /// Only events are refused. The consumers' progress still commits, so that retention can make room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
         let followers = self.watchers.borrow();
-        // Refuse events only if some disk is really full. The check for a majority below isn't enough,
-        // because it also counts an absent follower as having no room.
+        // The majority check below counts an absent follower as having no room. Absence alone is no reason to
+        // refuse events, so first check that some disk is really full.
         if !followers.values().any(is_full) {
             return None;
         }
@@ -190,10 +191,10 @@ impl Replica {
         state.applied.clone()
     }
 
-    /// Returns the message for a leader that has no majority. It includes the known failures to connect, but
-    /// doesn't list the missing voters.
+    /// Returns the problem text for a leader that has no majority.
     fn describe_minority(&self) -> String {
-        // Given no members and no responses, the message says "the other servers" and names no voter.
+        // With these empty arguments, the text says "the other servers" instead of naming the missing voters.
+        // It still includes the known failures to connect.
         self.describe_unavailability(&Members::default(), &[])
     }
 
@@ -201,7 +202,7 @@ impl Replica {
     /// by the deadline. `own` is the vote under which this replica leads.
     async fn transfer(&self, own: Ballot, to: ReplicaId, deadline: Instant) -> bool {
         tracing::info!(node = self.endpoint.settings.node, group = self.key.name, to, "handing over");
-        // A later election has a winner, which may be this replica again.
+        // Whether a later election has a winner. The winner may be this replica again.
         let is_decided = || {
             let vote = self.vote();
             vote.is_won && vote != own
@@ -253,13 +254,13 @@ impl Leadership {
         self.has_served() && !self.has_proposing_ended
     }
 
-    /// Whether the member `id` counts towards this leader's majority. `absence` is how long the member hasn't
-    /// followed this leader. The time before the election doesn't count.
+    /// Whether the member `id` counts towards this leader's majority.
     fn counts_for_majority(&self, members: &Members, id: ReplicaId) -> bool {
         match self.replica.absence(id, self.elected_at) {
-            // It is the leader, or follows it.
+            // The member follows this leader, or is this leader.
             None => true,
-            // It has been absent only briefly, and may still begin to follow, so being connected is enough.
+            // The member has been absent only briefly since this leader's election. It may still begin to
+            // follow, so being connected is enough.
             Some(absence) if absence < MAX_ABSENCE => {
                 let peers = &self.replica.endpoint.peers;
                 members.all.get(&id).is_some_and(|member| peers.connected_by_disk(member.disk).is_ok())
@@ -281,10 +282,11 @@ impl Leadership {
         has_recent_commit || turn.members.is_majority(has_followed_lately)
     }
 
-    /// Whether the status must say that the leader has no majority. Before the leader serves, a connected
-    /// majority is enough. Once it serves, a majority must also follow it.
+    /// Whether the status must say that the leader has no majority.
     fn lacks_majority(&self, turn: &Turn, is_serving: bool) -> bool {
+        // No majority has been connected for a whole lease.
         let is_cut_off = turn.now - self.majority_connected_at >= self.replica.endpoint.settings.lease;
+        // Once the leader serves, connections aren't enough: a majority must also follow it.
         is_cut_off || (is_serving && !self.is_followed(turn))
     }
 
@@ -330,12 +332,13 @@ impl Leadership {
         if turn.fitness.is_ready() {
             return false;
         }
-        // If a leader has just restarted with new settings, its grace period lasts while the group awaits its
-        // return. That doesn't apply to a *barred* leader, which would give wrong results.
+        // `is_awaited` means that this replica has just restarted with new settings, and the others have left
+        // the election to it. The grace period lasts as long as they wait. But a barred leader would give
+        // wrong results, so it doesn't get this extra time.
         if is_awaited && !turn.fitness.is_barred() {
             return false;
         }
-        // Otherwise the grace period is `UNFIT_TIME`, and only a leader that has already served gets it.
+        // In all other cases, the grace period is `UNFIT_TIME`, or zero if the leader hasn't served yet.
         if !self.has_served() {
             return true;
         }
@@ -350,7 +353,8 @@ impl Leadership {
         awaited.is_some_and(|leader| leader.disk == node.endpoint.identity.id())
     }
 
-    /// Whether this replica should stop leading, because it is no longer a voter or is unfit.
+    /// Whether this replica should stop leading: it is no longer a voter, or it has been unready for too long
+    /// (`is_unfit`).
     fn should_give_way(&self, node: &Node, turn: &Turn) -> bool {
         let is_unfit = self.is_unfit(node, turn);
         // No leader gives way before it has applied an entry of its own term.
@@ -361,8 +365,8 @@ impl Leadership {
             return true;
         }
         if turn.successors.is_empty() {
-            // No other replica can take over, so an unfit leader normally stays. The exception is a leader
-            // that already serves and is *barred*, which means that it would give wrong results.
+            // No other replica can take over. So an unfit leader gives way only if it could do harm: it
+            // already serves, and its results would be wrong (`is_barred`).
             let may_serve_wrong_results = turn.fitness.is_barred() && self.has_served();
             return is_unfit && may_serve_wrong_results;
         }
@@ -375,9 +379,7 @@ impl Leadership {
         !turn.members.is_voter(self.replica.id) && turn.members == self.replica.committed_members()
     }
 
-    /// Whether the stream should begin to accept events in this turn. The leader must have applied an entry
-    /// of its own term. If the leader isn't ready, it also waits for one lease after its election, so that a
-    /// ready replica has time to take over.
+    /// Whether the stream should begin to accept events now.
     fn should_serve(&self, turn: &Turn) -> bool {
         let has_waited = turn.now - self.elected_at >= self.replica.endpoint.settings.lease;
         if self.has_served() || self.handover.is_some() {
@@ -386,6 +388,7 @@ impl Leadership {
         if !turn.has_applied_own_entry || turn.fitness.is_barred() {
             return false;
         }
+        // A leader that isn't ready first waits for one lease, so that a ready replica has time to take over.
         turn.fitness.is_ready() || has_waited
     }
 
@@ -417,25 +420,25 @@ impl Leadership {
     }
 }
 
-/// Returns the problem that a leader's status shows about the leader itself. A problem of its application or
-/// disk comes first. Otherwise the leader may be `Barred`, because it would give wrong results. That is shown
-/// only while the leader doesn't serve, to explain why it doesn't.
+/// Returns the leader's own problem for its status, as opposed to a problem of the whole group.
 fn own_problem(fitness: Fitness, is_serving: bool) -> Option<String> {
+    // This is a problem of the leader's application or disk.
     if let Some(problem) = fitness.problem {
         return Some(problem);
     }
     match fitness.readiness {
+        // The leader would give wrong results. Show `reason` only to explain why the leader doesn't serve.
         Readiness::Barred(reason) if !is_serving => Some(reason),
         _ => None,
     }
 }
 
-/// Tells `source`, from which a new leader reads the changes to propose, which consumer data is already
-/// replicated. `applied` lists that data: the consumers' positions and their large saved states. Returns the
-/// names of the stream's consumers.
+/// Keeps a new leader from proposing the consumers' positions and large saved states that are already
+/// replicated, according to `applied`. Returns the names of the stream's consumers.
 fn skip_replicated(machine: &Shared, applied: Applied) -> io::Result<Vec<String>> {
     let Applied { positions, large_states, .. } = applied;
     machine.read(|source| {
+        // `source` is the reader from which the leader takes the changes to propose.
         source.resume_progress(positions);
         for (consumer, state_position) in &large_states {
             source.skip_state(consumer, *state_position);
@@ -450,8 +453,8 @@ async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
     let this = Arc::clone(replica);
     let lead = move || {
         let mut host = lock(&host);
-        // `unblock` runs this job on another thread, perhaps only after the run has ended. The host may then
-        // have the next run's stream, and must not be told to lead.
+        // This closure runs on another thread, and may be late. By then, the replica may have closed and
+        // reopened, and `host` may have the new stream. `host` must not be told to lead that stream.
         let is_running = *this.phase.borrow() != Phase::Closing;
         if is_running {
             host.lead();
@@ -465,9 +468,10 @@ async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
     });
 }
 
-/// Starts the task with which a pipeline's leader looks for rival histories.
+/// Starts the task with which a leader looks for rivals: replicas whose Raft log conflicts with its own.
 fn spawn_search_for_rivals(replica: &Arc<Replica>) -> Option<Task> {
-    // The replica of the list of pipelines already runs this task, whether or not it leads.
+    // `REGISTRY` is the group that replicates the list of pipelines. Its replicas always run this task, so
+    // its leader needs no second one.
     if replica.key == Key::REGISTRY {
         return None;
     }
@@ -475,10 +479,11 @@ fn spawn_search_for_rivals(replica: &Arc<Replica>) -> Option<Task> {
 }
 
 impl Group {
-    /// Leads under this vote, turn by turn, until the leadership ends.
+    /// Runs the leader's loop until the leadership under `vote` ends. Returns what the replica does next:
     ///
-    /// Returns `None` if the replica has never served, and so can follow within the same run. Any other
-    /// result ends the run, and `Some` says whether the replica is then opened again or stops.
+    /// - `Ok(None)`: it follows, with its files still open. That is possible only if it has never served.
+    /// - `Ok(Some(next))`: it closes its files, and `next` says whether it reopens them or stops.
+    /// - `Err(_)`: it has failed, and closes its files.
     pub(super) async fn lead(&mut self, run: &mut Run<'_>, vote: Ballot) -> io::Result<Option<Next>> {
         let replica = Arc::clone(&run.replica);
         let node = &replica.endpoint.settings.node;
@@ -504,8 +509,8 @@ impl Group {
             match woken {
                 Woken::Turn => {}
                 Woken::HandOver(to) => leadership.requester = Some(to),
-                // An error is expected after another election: a stream that has led can't take the new
-                // leader's entries, so openraft stops. The replica only needs to be reopened.
+                // The vote has changed, so there was another election. A stream that has led can't take the
+                // new leader's entries, so openraft stops with an error. Reopening the replica is enough.
                 Woken::End(Err(_)) if replica.vote() != vote => return Ok(Some(REOPEN)),
                 Woken::End(next) => return next.map(Some),
             }
@@ -525,10 +530,10 @@ impl Group {
         let replica = &leadership.replica;
         let rival = replica.rival(&self.node);
         run.refuse_events(replica.reason_to_refuse_events(rival.as_ref(), &turn.members));
-        // Mark the value as seen, so that `wait_as_leader` wakes only for a later change.
+        // `borrow_and_update` marks `phase` as seen, so that `wait_as_leader` wakes only for a later change.
         let is_serving = *subscriptions.phase.borrow_and_update() == Phase::Serving;
-        // An operator's request to promote this replica, or to resolve, is complete only once the replica
-        // serves. Until then it can lose its term, and then needs the request in order to try again.
+        // An operator may have asked this replica to take the lead. Until the replica serves, it can still
+        // lose its term, and then needs that request to try again. So clear requests only once it serves.
         if is_serving {
             self.fulfil_wishes(run);
         }
@@ -564,7 +569,7 @@ impl Group {
         }
     }
 
-    /// Gathers the facts for a *turn*, one pass of the leader's loop. Fails if the leadership can't continue.
+    /// Gathers the facts for one pass of the leader's loop. Fails if the leadership can't continue.
     async fn begin_turn(&mut self, run: &mut Run<'_>, leadership: &mut Leadership) -> io::Result<Turn> {
         let replica = &leadership.replica;
         let now = Instant::now();
@@ -572,8 +577,8 @@ impl Group {
         let members = replica.members();
         let has_applied_own_entry = last_applied.is_some_and(|id| id.is_from(leadership.vote));
         if has_applied_own_entry {
-            // A replica with an unfinished catch-up (a copy of a leader's stream) can be elected only if it
-            // has founded the group. A founder has nothing left to copy, so end the catch-up.
+            // The replica may have an unfinished copy of another leader's stream. Such a replica is elected
+            // only if it has founded the group itself. Then it has nothing left to copy, so end the copying.
             if replica.machine.state().is_mid_catch_up {
                 replica.machine.unblock(Shared::end_catch_up).await?;
             }
@@ -589,11 +594,12 @@ impl Group {
         Ok(turn)
     }
 
-    /// Begins a handover if there is a reason for one, and closes the stream to new events.
+    /// If the leadership should end, begins a handover, and closes the stream to new events.
     fn begin_handover_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
         let stop_deadline = self.stop_deadline(turn);
         let gives_way = leadership.should_give_way(&self.node, turn);
-        // A follower's request to lead lasts for only one turn, even if it is ignored.
+        // `requester` is a follower that has asked to lead. Take it before the early return, so that an
+        // ignored request doesn't linger.
         let requester = leadership.requester.take();
         if leadership.handover.is_some() {
             return;
@@ -631,8 +637,8 @@ impl Group {
         }
     }
 
-    /// Spawns the task that lets the stream accept events, tells the host that it leads, and proposes the
-    /// stream's changes until the stream is closed.
+    /// Spawns the task with which the leader serves. The task lets the stream accept events, and then
+    /// proposes the stream's changes to Raft until the stream is closed.
     fn spawn_serving(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
         let replica = Arc::clone(&run.replica);
         let stream = run.store.stream.clone();
@@ -647,7 +653,8 @@ impl Group {
                 skip_replicated(machine, applied)
             });
             let consumers = lead_stream.await?;
-            // Changes are proposed while the host is still starting.
+            // Tell the application (`host`) that it leads. Proposing doesn't wait for that: the two futures
+            // run concurrently.
             let starting = async {
                 start_host(&replica, host).await;
                 Ok(())
@@ -683,19 +690,18 @@ impl Group {
         if self.wishes.stop.is_some() { deadline.min(handover.commit_deadline) } else { deadline }
     }
 
-    /// Clears the operator's requests that are complete now that the replica serves as the leader. That
-    /// always completes `promote`. `resolve` asks to make the replica the only voter of a new Raft log, so it
-    /// is complete only if this run has begun such a log.
+    /// Clears the operator's requests that are fulfilled once this replica serves as the leader.
     fn fulfil_wishes(&mut self, run: &mut Run<'_>) {
         self.wishes.promote = None;
+        // `resolve` asks for more than leading: the replica must also have begun a new Raft log, with itself
+        // as the only voter.
         if run.has_new_history {
             self.wishes.resolve = None;
             run.has_new_history = false;
         }
     }
 
-    /// Publishes the leader's status and its details. While the leader is unavailable, not ready or leaving,
-    /// this also makes the leader's loop run more often.
+    /// Publishes the leader's status and its details.
     fn show_leading(
         &mut self,
         run: &mut Run<'_>,
@@ -704,11 +710,12 @@ impl Group {
         rival: Option<Rival>,
         is_serving: bool,
     ) {
-        // A rival is a conflicting Raft log. It is a problem if it wins over this log, and else a warning.
+        // `rival` is a Raft log that conflicts with this leader's log. A rival that wins is a problem, and a
+        // rival that loses is only a warning.
         let (rival_problem, warning) = match rival {
             Some(rival) if rival.prevails => (Some(rival.alert), None),
             Some(rival) => (None, Some(rival.alert)),
-            // If the stream refuses events because of full disks, that is the warning.
+            // `refusal` is set if the stream refuses events because of full disks.
             None => (None, run.refusal.clone()),
         };
         let lacks_majority = leadership.lacks_majority(&turn, is_serving);
@@ -724,6 +731,7 @@ impl Group {
         self.show_details(run, warning);
         self.publish_status(is_available, |old| *old = status);
         if must_hurry {
+            // Run the leader's loop more often for a while.
             run.hurry();
         }
     }

@@ -153,8 +153,9 @@ impl Group {
                 Ok(Next::Stop) => break,
                 Err(error) => {
                     self.report_failure(&error);
-                    // Even a run whose application (`host`) never works takes `HOST_RETRY_DELAY` to fail.
-                    // Such a run must not reset the backoff, so require twice that time.
+                    // Reset the backoff only if the replica has really worked. If the application (`host`) is
+                    // broken from the start, `run_once` still takes `HOST_RETRY_DELAY` to fail. So require
+                    // twice that time.
                     let has_worked_for_a_while = started.elapsed() > 2 * HOST_RETRY_DELAY;
                     if has_worked_for_a_while {
                         backoff.reset();
@@ -203,12 +204,12 @@ impl Group {
         self.node.endpoint.world.unblock(move || call(&mut **lock(&host))).await;
     }
 
-    /// Publishes the status, and passes the queued log lines to the host. If the host is busy, the lines stay
-    /// queued for the next call.
+    /// Applies `change` to the published status, and passes the queued log lines to the application (`host`).
+    /// If the host is busy, the lines stay queued for the next call.
     fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
         let lines_about_change = self.status_publisher.publish_status(is_available, change);
         self.log_queue.extend(lines_about_change);
-        // Move the lines out for the moment, because the host's guard borrows all of `self`.
+        // Move the lines out for the moment, because the lock guard from `try_host` borrows all of `self`.
         let mut lines = std::mem::take(&mut self.log_queue);
         if let Some(mut host) = self.try_host() {
             for line in lines.drain(..) {
@@ -218,8 +219,8 @@ impl Group {
         self.log_queue = lines;
     }
 
-    /// Publishes the details: the voters, a warning for the operator, and whether an operator's request to
-    /// resolve (`cluster resolve`) is still open. A leader also logs a change of the voters.
+    /// Publishes the replica's details: the voters, a warning for the operator, and whether the command
+    /// `cluster resolve` is still in progress. A leader also logs a change of the voters.
     fn show_details(&mut self, run: &Run<'_>, warning: Option<String>) {
         let voters = run.replica.voter_names();
         let warning = warning.or_else(|| self.warning_of_few_voters(voters.len()));
@@ -229,8 +230,8 @@ impl Group {
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
             details.warning = warning;
-            // `Replication::ask_to_resolve` sets `is_resolving`, and sends a command. That command reaches
-            // `wishes.resolve` only later, so any command in the queue may be a request to resolve.
+            // `Replication::ask_to_resolve` sets `is_resolving` at once, but its command waits in `commands`
+            // before it reaches `wishes.resolve`. So clear the flag only if both are empty.
             let may_be_resolving = self.wishes.resolve.is_some() || !self.commands.is_empty();
             if !may_be_resolving {
                 details.is_resolving = false;
@@ -247,8 +248,8 @@ impl Group {
         if has_few_voters && has_enough_servers { Some(text.to_owned()) } else { None }
     }
 
-    /// Records a command in `wishes`, where the leader's or the follower's loop finds it. `None` means that
-    /// the application has dropped its handle, which stops the replica at once.
+    /// Records a command in `wishes`, the pending requests on which the leader's or the follower's loop acts.
+    /// Each `limit` is the time that its command may take.
     fn handle_command(&mut self, command: Option<Command>) {
         let deadline_in = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
@@ -257,8 +258,8 @@ impl Group {
             Some(Command::Resolve(asked_at)) if asked_at.elapsed() >= RESOLVE_TIMEOUT => {}
             Some(Command::Resolve(asked_at)) => {
                 self.wishes.resolve = Some(asked_at + RESOLVE_TIMEOUT);
-                // The replica must open in order to resolve, so let it drop damaged data that no other
-                // replica can repair.
+                // `Resolve` makes this replica the only voter, and for that the replica must be able to open.
+                // So let it drop damaged data that no other replica can repair.
                 self.site.allow_dropping_damage();
             }
             Some(Command::Scrub) => self.wishes.scrub = true,
@@ -268,6 +269,7 @@ impl Group {
                 self.wishes.stop = deadline_in(limit);
                 self.wishes.is_restart = true;
             }
+            // The application has dropped its handle, so stop at once.
             None => self.wishes.stop = deadline_in(Duration::ZERO),
         }
     }

@@ -45,13 +45,13 @@ impl Group {
         let node = Arc::clone(&self.node);
         // `open_files` resets `repair`, but `begin_run` needs it too.
         let requested_repair = *repair;
-        // Healing needs a closed stream, so heal now if the stream would open in spite of the damage. If the
-        // damage makes the opening fail, `open_files` heals it.
+        // `unhealed` is damage that an earlier run has found, and healing it needs a closed stream. If the
+        // damage makes the opening fail, `open_files` heals it. Any other damage must be healed here.
         if self.unhealed.as_ref().is_some_and(|unhealed| unhealed.stream_opens) {
             self.heal().await;
         }
-        // A disk that turns out to be a copy takes a new id, which ends the run. Subscribe before the files
-        // open, so that a change during the opening isn't missed.
+        // If the disk turns out to be a copy of another, it gets a new id, and the run must end. Subscribe to
+        // the id before the files open, so that a change during the opening isn't missed.
         let disk_id = node.storage.identity.disk.subscribe();
         let store = self.open_files(repair).await?;
         self.report_unhealed_damage(&store);
@@ -66,8 +66,7 @@ impl Group {
     /// Tells the reopened stream about damage that an earlier run has found, and that is still there.
     fn report_unhealed_damage(&self, store: &Store) {
         let Some(unhealed) = &self.unhealed else { return };
-        // With `may_be_torn`, the damaged file is one of two copies, and the stream uses the other one. So
-        // that damage isn't reported.
+        // Skip damage that `may_be_torn`: such a file has a second copy, which the stream uses instead.
         if unhealed.stream_opens && !unhealed.damage.may_be_torn {
             store.stream.report_damage(unhealed.damage.clone());
         }
@@ -99,8 +98,8 @@ impl Group {
             // Healing helps only the next opening. This function still returns the error in `opened`.
             self.heal().await;
         }
-        // `Repair::ReplaceStream` isn't tried again even if the opening has failed, because it would replace
-        // the stream a second time. If it is still needed, the next run finds that out from the leader.
+        // After a failed opening, `repair` normally stays for the next one. But `ReplaceStream` could then
+        // replace the stream twice. So drop it: the next run learns from the leader if it is still needed.
         if opened.is_ok() || matches!(repair, Repair::ReplaceStream(_)) {
             *repair = Repair::Nothing;
         }
@@ -143,9 +142,9 @@ impl Group {
         Ok(run)
     }
 
-    /// Gives the stream to the application (`host`), unless the host has it already. After a migration from
-    /// NATS, the stream may end with events that were never committed. The host gets such a stream only once
-    /// the replica has founded or joined a Raft group.
+    /// Gives the stream to the application (`host`), unless the host has it already, or the stream may end
+    /// with uncommitted events. Such events are possible after a migration from NATS, until the replica has
+    /// founded or joined a Raft group.
     pub(super) async fn offer_stream_to_host(&mut self, run: &Run<'_>) {
         if self.host_has_stream || run.replica.may_have_uncommitted_events() {
             return;
@@ -182,7 +181,8 @@ impl Group {
         });
     }
 
-    /// Makes the replica the only voter of a new history. Returns false if it is too late for that.
+    /// Begins a new Raft log, a *history*, with this replica as its only voter. Returns false, and changes
+    /// nothing, if the deadline in `seed` has passed.
     async fn begin_history(&mut self, store: &Store, seed: Seed) -> io::Result<bool> {
         // Once the deadline has passed, the other replicas may be back, and may have acknowledged events. A
         // new history would drop those events.
@@ -193,8 +193,8 @@ impl Group {
         }
         let seeded = store.seed(&self.site, seed.history, seed.term, &self.node.endpoint.settings.node).await;
         if let Err(error) = seeded {
-            // Log the error, because the status shows it only until the replica has opened again, with its
-            // former history.
+            // The replica will reopen with its former history, and the status then stops showing this error.
+            // So log the error too.
             let directory = self.site.raft_directory();
             let line = format!("this server cannot begin a new history in {}: {error}", directory.display());
             self.log_queue.push(line);
@@ -208,12 +208,12 @@ impl Group {
         Ok(true)
     }
 
-    /// Runs after this node's replica has begun a history for the list of pipelines, in a recovery or at the
-    /// list's founding. Marks this node as *reconciled* with that history's generation, if it was reconciled
-    /// with the former one.
+    /// Records that the application's own copy of the list of pipelines is valid for the list's new
+    /// generation, if the copy was valid for the former one. Call this after this node has founded or
+    /// recovered the list.
     ///
-    /// The application stores its own copy of the list, from which it puts back edits that the list has lost
-    /// to damage. It may do so only while the node is reconciled with the current generation.
+    /// While its copy is valid (*reconciled*), the application uses it to put back edits that the list has
+    /// lost to damage.
     async fn reconcile_with_recovered_list(&self, store: &Store, seed: Seed) {
         let former_generation = store.past.history().map_or(0, |history| history.generation);
         // If the node wasn't reconciled, the application's copy may still have edits that an earlier recovery
@@ -225,8 +225,8 @@ impl Group {
         }
     }
 
-    /// Starts openraft on the open files, and returns the replica's state that its tasks share. The replica
-    /// sends its orders to the run, such as to reopen the files, through `orders`.
+    /// Starts openraft on the open files, and returns the state that the replica's tasks share. Through
+    /// `orders`, those tasks can make the replica's main loop act, for example reopen the files.
     async fn start_raft(&self, store: &Store, orders: mpsc::UnboundedSender<Order>) -> io::Result<Replica> {
         let Node { endpoint, turns, config, .. } = &*self.node;
         let machine = store.machine.clone();

@@ -98,9 +98,8 @@ impl<'a> Run<'a> {
         self.tasks.push(Task(tokio::spawn(task)));
     }
 
-    /// Whether the stream matches the applied Raft entries: at least one entry is applied, the replica isn't
-    /// partway through copying the leader's stream, and the stream's committed events end exactly where the
-    /// applied events end.
+    /// Whether the stream's committed events are exactly the events of the applied Raft entries. Returns
+    /// false before the first entry is applied, and during an unfinished copy of the leader's stream.
     fn stream_matches_applied_entries(&self) -> bool {
         let state = self.store.machine.state();
         let has_applied = state.applied.last.is_some();
@@ -167,8 +166,10 @@ pub(super) enum Woken {
 }
 
 impl Group {
-    /// Calls `Host::restored`, once in each run. That tells the application that the stream has all the data
-    /// that belongs to its events: the consumers' saved states, and the values from `Stream::save_note`.
+    /// Calls `Host::restored` as soon as the stream has the consumers' saved states and the notes that belong
+    /// to its events. Does so at most once for each `run`.
+    ///
+    /// `has_caught_up` says whether this replica has all of the leader's events.
     pub(super) async fn tell_host_once_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
         if run.is_restored || !self.host_has_stream || !run.stream_matches_applied_entries() {
             return;
@@ -204,20 +205,21 @@ impl Group {
         }
     }
 
-    /// While an operator's request to `resolve` is pending, starts one task that makes this replica the only
-    /// voter of a new history (Raft log). Cancels the task once the request is gone.
+    /// Starts a `resolve` task if an operator has requested one, and cancels it once the request is gone. The
+    /// task makes this replica the only voter of a new Raft log.
     fn start_or_cancel_resolve(&self, run: &mut Run<'_>) {
         if self.wishes.resolve.is_none() {
             // Dropping the task cancels it.
             run.resolve_task = None;
             return;
         }
+        // The task has already been started, or the new log has already begun.
         if run.resolve_task.is_some() || run.has_new_history {
             return;
         }
         let replica = Arc::clone(&run.replica);
         let node = Arc::clone(&self.node);
-        // The error is dropped. If `resolve` fails, the status shows that this node doesn't lead.
+        // Ignore an error: the status then shows that this node doesn't lead.
         run.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
     }
 
@@ -234,10 +236,10 @@ impl Group {
             };
             let began = std::time::Instant::now();
             match site.scrub(&replica.machine, &mut report_repair) {
-                // `true` means that Raft's log is damaged. Reopening repairs it, without a special `Repair`.
+                // `true` means that Raft's log is damaged. Reopening the replica is enough to repair the log.
                 Ok(true) => replica.order(Order::Reopen(Repair::Nothing)),
                 Ok(false) => details.send_modify(|details| {
-                    // Keep the later time, because checks can overlap, and an earlier one may end last.
+                    // A scrub that began after this one may have ended already, so keep the later time.
                     details.scrubbed_at = details.scrubbed_at.max(Some(began));
                     details.scrub_failure = None;
                 }),
@@ -246,16 +248,18 @@ impl Group {
         }));
     }
 
-    /// Acts on the operator's pending requests (`wishes`), and then waits. Returns `Woken::Turn` when the
-    /// group should poll the application again, which is often while the group is active, and rarely while it
-    /// is idle. Returns earlier for an order to hand over the leadership, or for anything that ends the run.
+    /// Acts on the operator's pending requests, and then waits until the group has something to do:
+    ///
+    /// - `Woken::Turn`: run the next pass of the group's loop.
+    /// - `Woken::HandOver`: hand over the leadership.
+    /// - `Woken::End`: close the replica's files.
     pub(super) async fn wait(&mut self, run: &mut Run<'_>) -> Woken {
         self.pursue_wishes(run);
         run.hurry_if_log_changed();
         let is_active = run.is_active();
         let turns = &run.node.turns;
-        // The node counts this group as active during the wait. The more groups are active, the longer
-        // `active_interval` is.
+        // An active group wakes often, and an idle one rarely. `active_interval` grows with the number of
+        // active groups on this node, and the guard `_active` adds this group to that number.
         let _active = is_active.then(|| turns.count_as_active());
         let interval = if is_active { turns.active_interval() } else { turns.idle_interval() };
         let turn_at = turns.next_turn_at(interval);
@@ -271,7 +275,7 @@ impl Group {
                 Order::Reopen(repair) => Woken::End(Ok(Next::Open(repair))),
                 Order::HandOver(to) => Woken::HandOver(to),
             },
-            // The disk has turned out to be a copy, and has taken a new id.
+            // This node's data directory has turned out to be a copy, and has taken a new id.
             _ = run.disk_id.changed() => Woken::End(Ok(Next::Open(Repair::Nothing))),
             changed = run.metrics.changed() => match changed {
                 Ok(()) => Woken::Turn,
