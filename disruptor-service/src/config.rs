@@ -97,9 +97,9 @@ impl Config {
         own.map(|(_, handler)| handler.clone()).collect()
     }
 
-    /// Returns how long a session stays open while its client is disconnected. Even a service that gives its
-    /// clients no sessions needs this, for the open sessions that an earlier build has left.
+    /// Returns how long a session stays open while its client is disconnected.
     pub(crate) fn grace_nanos(&self) -> u64 {
+        // If `grace` is `None`, this build opens no sessions. But an earlier build may have left some open.
         crate::base::sync::duration_nanos(self.grace.unwrap_or(DEFAULT_GRACE))
     }
 }

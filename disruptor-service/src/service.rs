@@ -55,8 +55,8 @@ impl<D: Declaration> Owner<D> {
         let mut supervisor = lock(&self.supervisor);
         let shared = &self.shared;
         let Some(thread) = supervisor.take() else {
-            // The service isn't running, but `lead` may have been called for an `attach` that has failed.
-            // Undo that, so that the next `attach` starts a standby.
+            // The service isn't running. But a caller may have set `leads`, and then failed to `attach`.
+            // Clear the flag, so that the next `attach` starts a standby.
             shared.signals.leads.set(false);
             return None;
         };
@@ -192,8 +192,8 @@ impl<D: Declaration> Service<D> {
     #[doc(hidden)]
     #[must_use]
     pub fn delays_queries(&self) -> bool {
-        // A query can also wait for an entry that it must see. Name no entry, so that only the recovery
-        // counts.
+        // `queried_ports` also returns `Recovering` until the given entry is processed. So pass a sequence
+        // that always counts as processed.
         let before_every_entry = -1;
         matches!(self.0.shared.queried_ports(before_every_entry), Err(CallError::Recovering))
     }
@@ -250,10 +250,8 @@ impl<D: Declaration> Service<D> {
         self.decide(&failed, |commands| commands.skips.push(sequence))
     }
 
-    /// Fails if it is too late to skip the input at `sequence`: an earlier run has answered the input, or an
-    /// effect has acted on it.
-    ///
-    /// Returns `Ok` without a check unless that input is what has stopped the service.
+    /// Fails if the input at `sequence` has stopped the service, but it is too late to skip that input. It is
+    /// too late if an earlier run has answered the input, or if an effect has acted on it.
     fn refuse_handled_input(&self, sequence: Sequence) -> Result<(), Error> {
         let Some(streams) = self.streams() else { return Ok(()) };
         let has_stopped_at_input = self
@@ -305,13 +303,13 @@ impl<D: Declaration> Service<D> {
         Ok(status)
     }
 
-    /// Gives the service an operator's decision about the failure in `failed`, and waits until the next
-    /// recovery has started. Fails unless the decision was replicated by then.
+    /// Gives the service an operator's `decision`, such as a skip, and waits until the next recovery has
+    /// started. Fails unless the decision was replicated by then. `failed` is the status with the failure.
     fn decide(&self, failed: &Status, decision: impl FnOnce(&mut Commands)) -> Result<(), Error> {
         self.recover_after(failed, decision)?;
-        // The new recovery doesn't prove that the decision was replicated, because a recovery also starts
-        // when a former leader is attached again. So ask which run's failure last got a replicated decision.
-        // Each run begins with a recovery, so the count of recoveries numbers the runs.
+        // The recovery may have started for another reason: a former leader also recovers when it is attached
+        // again. So check that a decision was replicated for the failed run. A run's number is the count of
+        // `recoveries`, because each run begins with one.
         let failed_run = failed.recoveries;
         let last_decided_run = lock(&self.0.shared.current).last_recovery_with_replicated_decision;
         let is_replicated = last_decided_run >= failed_run;
@@ -348,8 +346,8 @@ impl<D: Declaration> Service<D> {
 
     /// Writes a snapshot that includes every call that has been answered, and waits until it is on the disk.
     ///
-    /// Instead of cloning a large state, the service may compute the snapshot's copy by replaying the log.
-    /// The timeout is then extended as long as that replay makes progress.
+    /// The service may rebuild a large state for the snapshot by replaying the log, instead of cloning the
+    /// state. The timeout is then extended as long as that replay makes progress.
     ///
     /// # Errors
     /// Returns an [`Error`] unless this replica is the live leader and the snapshot is written in time.
@@ -367,8 +365,7 @@ impl<D: Declaration> Service<D> {
         self.wait_for_snapshot(before.committed)
     }
 
-    /// Waits for a snapshot that includes the entry with this sequence. The snapshot's states may be computed
-    /// by a long replay of the log, so a timeout ends the wait only if that replay has made no progress.
+    /// Waits for a snapshot that includes the entry with this sequence.
     fn wait_for_snapshot(&self, sequence: Sequence) -> Result<SnapshotStatus, Error> {
         let outcome = |status: &Status| self.snapshot_outcome(status, sequence);
         loop {
@@ -383,6 +380,8 @@ impl<D: Declaration> Service<D> {
             if has_snapshot_failed {
                 return Err(error);
             }
+            // The wait has timed out. But the service may be computing the snapshot by a long replay of the
+            // log, so wait again if that replay has advanced.
             let has_replay_advanced = self.replayed_entries() > replayed_before;
             if !has_replay_advanced {
                 return Err(error);
@@ -534,8 +533,8 @@ impl<D: Declaration> Service<D> {
             current.streams = Some(streams.clone());
             current.status.phase = Phase::Recovering;
         });
-        // While the phase is `Detached`, only this flag makes blocking requests wait instead of failing. So
-        // clear the flag only after the phase has changed.
+        // Clear this flag only after the phase has changed. Otherwise a blocking request could see `Detached`
+        // without the flag, and would fail instead of waiting for the start.
         shared.signals.is_about_to_start.set(false);
     }
 
@@ -553,8 +552,8 @@ impl<D: Declaration> Service<D> {
         spawned.map_err(disruptor_engine::Error::Thread).map_err(Error::Stream)
     }
 
-    /// Replaces the builder's [`cores`](crate::Builder::cores) unless the list is empty, and its
-    /// [`wait`](crate::Builder::wait) unless that is `None`. Call this before [`attach`](Self::attach).
+    /// Overrides the builder's [`cores`](crate::Builder::cores) and [`wait`](crate::Builder::wait). An empty
+    /// list or `None` leaves that setting as it is. Call this before [`attach`](Self::attach).
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] if a core is listed twice, or if this process can't use it.
@@ -579,8 +578,8 @@ impl<D: Declaration> Service<D> {
         Connection::open(&self.0.shared, hello).await
     }
 
-    /// Stops the grace periods of the sessions until the next [`attach`](Self::attach), because their clients
-    /// can't connect any more.
+    /// Keeps the sessions of disconnected clients from timing out, until the next [`attach`](Self::attach).
+    /// Call this when clients can't connect any more.
     #[doc(hidden)]
     pub fn hold_sessions(&self) {
         self.0.shared.signals.are_grace_periods_paused.set(true);
@@ -617,16 +616,19 @@ impl<D: Declaration> Service<D> {
         }
     }
 
-    /// Pauses the logging of messages between services, and of their deliveries, for up to 2 s. A backup does
-    /// this so that its copies of several services fit together. Waits up to 1 s until the entries that are
-    /// already in `log` are processed.
+    /// Keeps the entries of channels (messages and delivery confirmations) out of the log for up to 2 s. A
+    /// backup does this so that its copies of several services fit together.
+    ///
+    /// Waits up to 1 s until the entries that are already in `log` are processed.
     #[doc(hidden)]
     pub fn hold_channels(&self, log: &Stream) {
         couriers::hold_channels(&self.0.shared, log);
     }
 
-    /// Ends the pause of [`hold_channels`](Self::hold_channels), which may have expired already. Returns true
-    /// if the pause has lasted long enough: the range `held` of `log` has no entry that concerns a channel.
+    /// Ends the pause that [`hold_channels`](Self::hold_channels) began.
+    ///
+    /// `held` is the range of `log` that the pause should have covered. The pause may have expired early, so
+    /// this returns true only if that range has no entry of a channel.
     #[doc(hidden)]
     pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
         self.0.shared.gate.release_channels();
@@ -648,20 +650,21 @@ impl<D: Declaration> Service<D> {
         self.0.shared.gate.changed()
     }
 
-    /// Reports every run of a handler to `isolation`, which can then keep a handler from crashing the process
-    /// again. Call this before [`attach`](Self::attach).
+    /// Makes the service report every run of a handler to `isolation`. If a handler crashes the process,
+    /// `isolation` can then keep it from running again. Call this before [`attach`](Self::attach).
     pub fn isolate(&self, isolation: Arc<dyn Isolation>) {
         *lock(&self.0.shared.signals.isolation) = Some(isolation);
     }
 
-    /// Returns whether this replica may become the leader. It may not if it has diverged, unless
-    /// [`Builder::accept_divergence`](crate::Builder::accept_divergence) allows that divergence. Other
-    /// failures don't prevent leading, because they affect all replicas equally, and only a leader can record
-    /// a skip.
+    /// Returns whether this replica may become the leader.
+    ///
+    /// Returns false only if the replica has diverged, and
+    /// [`Builder::accept_divergence`](crate::Builder::accept_divergence) doesn't cover that divergence.
     #[must_use]
     pub fn may_lead(&self) -> bool {
         let diverged_at = match &lock(&self.0.shared.current).status.failure {
             Some(Failure { kind: FailureKind::Diverged, sequence: Some(sequence), .. }) => *sequence,
+            // Any other failure affects all replicas equally, and one of them must lead to record a skip.
             _ => return true,
         };
         lock(&self.0.shared.commands).accepted_divergences.contains(&diverged_at)

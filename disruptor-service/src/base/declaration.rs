@@ -52,12 +52,12 @@ pub trait Declaration: 'static {
         reply.decode(bytes).map(|()| reply)
     }
 
-    /// Returns the reply, or `None` if it has no initial value and no stage has returned it.
+    /// Returns the event's reply, or `None` if the event doesn't hold one yet.
     #[doc(hidden)]
     #[inline]
     fn written_reply(event: &mut Self::Event) -> Option<&Self::Reply> {
-        // This default never returns `None`. If the macro generates the event's type, the reply's field is an
-        // `Option`, and the macro overrides this method.
+        // An event type that the macro generates holds its reply in an `Option`, which is `None` until it
+        // gets an initial value or a stage returns a reply. The macro then overrides this method.
         Some(Self::reply(event))
     }
 }

@@ -153,11 +153,11 @@ impl Identities {
         Self { capacity: ring_slots + 1, recent: Mutex::default(), added: Condvar::new() }
     }
 
-    /// Adds an identity, and returns its index, which a slot of the ring then stores. If the list is full,
-    /// this drops the oldest identity. The list is longer than the ring, so no slot still has that index.
+    /// Adds an identity, and returns its index, for a slot of the ring to store.
     pub(crate) fn push(&self, identity: Identity) -> u64 {
         let mut recent = lock(&self.recent);
         if recent.identities.len() == self.capacity {
+            // `capacity` exceeds the ring's size, so no slot still refers to the oldest identity.
             recent.identities.pop_front();
             recent.first += 1;
         }
@@ -169,8 +169,9 @@ impl Identities {
         index
     }
 
-    /// Calls `read` with the identity at `index`, which comes from a slot of the ring. A stage in a separate
-    /// process gets the identities through a socket, so it may see the slot first. This then waits.
+    /// Calls `read` with the identity at `index`, which comes from a slot of the ring. Waits if that identity
+    /// hasn't arrived yet. That can happen to a stage in a separate process, which gets the identities
+    /// through a socket.
     ///
     /// # Panics
     /// Panics if the identity will never arrive, so that no handler continues with a wrong caller.

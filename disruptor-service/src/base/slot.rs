@@ -101,15 +101,13 @@ impl Header {
         self.sequence
     }
 
-    /// Returns the value of an effect's argument `effect_key`, which identifies the call.
-    ///
-    /// The sequence alone isn't unique: a log that was restored from a backup gives old sequences to new
-    /// calls. So the key includes the time. A scheduled call can even get the same time again, so its key
-    /// also includes the timer.
+    /// Returns a unique key for the call, which an effect gets as its argument `effect_key`.
     #[must_use]
     pub fn effect_key(&self) -> String {
+        // A log that was restored from a backup gives old sequences to new calls, so the key includes `time`.
         let Self { sequence, time, timer, .. } = self;
         if self.has(Self::SCHEDULED) {
+            // A scheduled call can get both an old sequence and its old time, so include `timer` too.
             format!("{sequence}-{time:x}-{timer:x}")
         } else {
             format!("{sequence}-{time:x}")

@@ -47,8 +47,10 @@ impl<R> Caller<R> {
         !self.awaited.is_empty()
     }
 
-    /// Passes on this caller's replies. `replies` begin at the sequence `start`, which must be at most
-    /// `self.awaited.start`. Replies before the awaited ones are dropped, and later ones stay in `replies`.
+    /// Takes the replies that this caller awaits out of `replies`, and passes them on. Earlier replies are
+    /// dropped, and later ones stay in `replies`.
+    ///
+    /// `start` is the sequence of the first of `replies`, and must be at most `self.awaited.start`.
     fn take_replies(&mut self, start: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
         let calls_without_caller = (self.awaited.start - start) as usize;
         replies.by_ref().take(calls_without_caller).for_each(drop);
@@ -90,12 +92,12 @@ impl<R> Caller<R> {
         }
     }
 
-    /// If this caller waits for the single call at `refused`, fails that call with `refusal`, and the
-    /// unanswered calls before it with `interrupted`. Does nothing for a batch or a connection.
+    /// Fails the single call with the sequence `refused` with `refusal`, if this caller awaits it. Does
+    /// nothing for a batch or a connection.
     fn refuse_single(&mut self, refused: Sequence, refusal: &CallError, interrupted: &CallError) {
         let Target::Singles(promise) = &mut self.target else { return };
         if self.awaited.contains(&refused) {
-            // Calls get their outcomes in order, so the earlier ones must be interrupted first.
+            // Calls get their outcomes in order, so first fail the earlier calls with `interrupted`.
             let calls_before_refused = (refused - self.awaited.start) as usize;
             promise.fail(calls_before_refused, interrupted.clone());
             promise.fail(1, refusal.clone());
@@ -147,7 +149,8 @@ impl<R> Callers<R> {
 
     /// Registers `target` for the replies to the calls with the sequences `first..=receipt.sequence()`.
     pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, target: Target<R>) {
-        // Only consecutive single calls can share a block of answers, so the open block ends here.
+        // Only the last caller's `Promise` can take further single calls, and `target` becomes the last
+        // caller.
         self.close_block_and_start_timeouts();
         let end = receipt.sequence() + 1;
         assert!(first < end, "a caller waits for at least one call");
@@ -155,11 +158,12 @@ impl<R> Callers<R> {
         self.new_calls.push_back(Caller { awaited: first..end, has_lost_calls: false, receipt, target });
     }
 
-    /// Registers the caller of the single call that `receipt` belongs to. Consecutive single calls share one
-    /// `Promise`, called a block, so most of them allocate nothing. A block is open while calls may join it.
+    /// Registers the caller of the single call that `receipt` belongs to, and returns its handle for the
+    /// reply.
     #[inline]
     pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
         let sequence = receipt.sequence();
+        // Consecutive single calls share one `Promise`, a *block*, so that most of them allocate nothing.
         if !self.can_join_open_block(sequence, receipt) {
             self.push(sequence, receipt, Target::Singles(Promise::new()));
             self.has_open_block = true;
@@ -171,8 +175,7 @@ impl<R> Callers<R> {
         promise.add(deadline)
     }
 
-    /// Whether the single call with this sequence and receipt can join the open block, which is the `Promise`
-    /// that holds the answers of the single calls just before it.
+    /// Whether a single call can share the `Promise` of the single calls just before it (the *open block*).
     #[inline]
     fn can_join_open_block(&self, sequence: Sequence, receipt: &Receipt) -> bool {
         if !self.has_open_block {
@@ -181,13 +184,13 @@ impl<R> Callers<R> {
         let Some(last) = self.new_calls.back() else { return false };
         let is_consecutive = last.awaited.end == sequence;
         let has_room = last.awaited.end - last.awaited.start < MAX_BLOCK_CALLS;
-        // After a disk failure, the log reopens its journal, and earlier receipts can't report later losses.
-        // A block keeps only one receipt, so all its calls must have gone to the same journal.
+        // A block keeps one receipt to learn of lost calls. That receipt covers only its own journal, and the
+        // log opens another journal after a disk failure. So all calls of a block need the same journal.
         is_consecutive && has_room && !last.receipt.is_of_other_journal(receipt)
     }
 
-    /// Closes the block of answers that the latest single calls share, so that the next call begins a new
-    /// block. This starts the timeouts of the block's calls.
+    /// Lets no further call share the `Promise` of the latest single calls (the *open block*), and starts the
+    /// timeouts of those calls.
     pub(crate) fn close_block_and_start_timeouts(&mut self) {
         if !self.has_open_block {
             return;
@@ -200,7 +203,7 @@ impl<R> Callers<R> {
 
     /// Moves all callers of `later`, whose calls follow those of this list, to the end of this list.
     pub(crate) fn append(&mut self, later: &mut Self) {
-        // After the move, no call can join the block of answers that the last single calls in `later` share.
+        // After the move, no further call can share the `Promise` of the last single calls in `later`.
         later.close_block_and_start_timeouts();
         self.new_calls.append(&mut later.new_calls);
         self.retries.append(&mut later.retries);
@@ -219,19 +222,19 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Stops expecting replies to the calls in `new_calls` that a disk failure has lost, and fails each
-    /// caller that then has no reply left to wait for.
+    /// Stops waiting for the calls in `new_calls` that a disk failure has lost. A caller with no surviving
+    /// call fails at once.
     fn fail_lost_new_calls(&mut self) {
         let Some(oldest) = self.new_calls.front() else { return };
-        // A receipt's `lost_from` is `None` as long as the log has had no disk failure since the call was
-        // published. If that holds for the oldest caller, it holds for all later callers too.
+        // `lost_from` is `None` if the disk hasn't failed since the oldest call was published. Then no later
+        // call is lost either.
         if oldest.receipt.lost_from().is_none() {
             return;
         }
         for mut caller in std::mem::take(&mut self.new_calls) {
             caller.stop_awaiting_lost_calls();
             if caller.awaits_replies() {
-                // The surviving calls still get their replies. Any lost calls fail after that.
+                // Keep the caller for its surviving calls. Its lost calls fail once the others have replies.
                 self.new_calls.push_back(caller);
             } else {
                 caller.fail(&CallError::lost());
@@ -255,8 +258,8 @@ impl<R> Callers<R> {
                 return;
             }
             if caller.awaited.start < replies_start {
-                // The reply that this caller needs next was left out. A caller gets its replies only in
-                // order, so this one can get no more.
+                // `replies` begin after the reply that this caller needs next. A caller gets its replies only
+                // in order, so its remaining calls must fail.
                 self.remove_oldest_and_fail_unanswered();
                 continue;
             }
@@ -279,12 +282,10 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Fails all callers. Calls and retries get `Interrupted`, which leaves open whether a call was applied.
-    /// Open connections are closed, and clients that are connecting get `Recovering`.
+    /// Fails all callers. Calls and retries get `Interrupted`, which leaves open whether they were applied.
     ///
-    /// `refused` is the sequence of a call that the service has skipped, and that certainly had no effect.
-    /// Retries of the refused call get `Invalid` instead of `Interrupted`. The refused call itself gets
-    /// `Invalid` only if it was a single call, and not part of a batch or a connection.
+    /// `refused` is the sequence of a call that the service has skipped, so that it certainly had no effect.
+    /// That call gets `Invalid` instead if it was a single call, and its retries always do.
     pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let interrupted = CallError::interrupted(reason);
         let refusal = CallError::Invalid { reason: reason.to_string() };
@@ -292,6 +293,7 @@ impl<R> Callers<R> {
             if let Some(refused) = refused {
                 caller.refuse_single(refused, &refusal, &interrupted);
             }
+            // If the caller is a connection, this closes it.
             caller.fail(&interrupted);
         }
         for Waiting { for_sequence: retried_call, request, .. } in self.retries {

@@ -23,12 +23,13 @@ pub(crate) struct Message {
 }
 
 impl Message {
-    /// Whether to assume that a receiver has already applied this message. `receiver` is the position after
-    /// the last message that it has applied, and any message that is no newer counts as applied. Messages
-    /// that were sent after a restore from a backup have later times, so they never count.
+    /// Whether to assume that the receiver has applied this message, because the message is no newer than
+    /// `receiver`, the position after the last applied message.
+    ///
+    /// If the sender was restored from a backup, its new messages have later times, so they never count.
     fn counts_as_applied(&self, receiver: Position) -> bool {
-        // Compare the times first, because `message_count` is less reliable: a replay whose results differ,
-        // with the operator's consent, may send more or fewer messages than the original run.
+        // Compare the times first, because the counts are less reliable. If an operator has accepted a replay
+        // with different results, that replay may have sent more or fewer messages than the original run.
         (self.end.time, self.end.message_count) <= (receiver.time, receiver.message_count)
     }
 }
@@ -97,9 +98,10 @@ impl Outbox {
         assert!(self.bytes == 0 || !self.messages.is_empty(), "an empty outbox counts no bytes");
     }
 
-    /// Returns how many of the outbox's messages the receiver has already got. Its position `receiver` must
-    /// be the outbox's start, or the position after one of the outbox's messages. Otherwise this fails,
-    /// because the sender or the receiver has lost or changed messages.
+    /// Returns how many of the outbox's messages lie before `receiver`, the receiver's position.
+    ///
+    /// Fails unless `receiver` is the outbox's start or the end of one of its messages. The sender or the
+    /// receiver has then lost or changed messages.
     pub(crate) fn count_received(&self, receiver: Position) -> Result<usize, Mismatch> {
         if receiver == self.start {
             return Ok(0);
@@ -110,8 +112,8 @@ impl Outbox {
         }
         let messages_past_start = receiver.message_count - self.start.message_count;
         let count = usize::try_from(messages_past_start).unwrap_or(usize::MAX);
-        // A sender that was restored from a backup gives old numbers to new messages. So compare the whole
-        // position, which includes a time and a hash.
+        // The count alone proves nothing, because a sender that was restored from a backup gives old numbers
+        // to new messages. So compare the whole position, which includes a time and a hash.
         if self.position_after(count) == Some(receiver) { Ok(count) } else { Err(Mismatch::SenderLost) }
     }
 

@@ -54,8 +54,8 @@ pub(crate) fn resolve(
     ))
 }
 
-/// Returns the index of the service that `target` names. If no name matches exactly, a `_` in `target` may
-/// stand for a `-`. The error's text begins with "sends to", so the caller must prefix who sends.
+/// Returns the index of the service that `target` names. An exact match wins; otherwise `a_b` also names the
+/// service `a-b`. The error's text lacks its subject ("sends to …"), which the caller must add.
 fn find_target(services: &[&str], target: &str) -> Result<usize, String> {
     let exact = services.iter().position(|name| *name == target);
     let found = exact.or_else(|| services.iter().position(|name| is_same_name(target, name)));
@@ -76,8 +76,8 @@ impl Route {
     /// Brings an encoded request to the service `target`, and returns the encoded answer.
     pub(crate) fn deliver(&self, target: &str, request: &[u8]) -> Result<Vec<u8>, String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
-        // The targets that this build declares were checked when the services were connected. So an unknown
-        // target means that an earlier build of the program has left messages for it.
+        // `connect` has checked every target that this build declares. So if `target` is unknown, the
+        // messages for it were left by an earlier build of the program.
         let index = find_target(&names, target).map_err(|reason| format!("an earlier build {reason}"))?;
         let endpoint = self.members[index].endpoint.upgrade().ok_or("the receiver was dropped")?;
         match &self.relay {

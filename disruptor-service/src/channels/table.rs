@@ -129,11 +129,11 @@ impl ChannelPorts {
         lock(&self.inboxes).get(sender).copied().unwrap_or_default()
     }
 
-    /// Accepts the message `input` if it is the next one from `sender`, and returns whether it was. The
-    /// sender's inbox, which is a position in the channel, then moves to `after_message`.
+    /// Accepts the message `input` if it is the next one from `sender`, and returns whether it was.
+    /// `after_message` is the channel's position directly after that message.
     pub(crate) fn accept(&self, sender: &str, after_message: Position, input: &[u8]) -> bool {
-        // A position counts and hashes all earlier messages, and holds the time of the last one. So the inbox
-        // plus this message equals `after_message` only if the inbox is directly before the message.
+        // `inbox` is the position after the last accepted message. A position counts and hashes all earlier
+        // messages, so only the next message leads from `inbox` to `after_message`.
         let message_time = after_message.time;
         let is_next_message = |inbox: Position| inbox.after(message_time, input) == after_message;
         self.move_inbox_if(sender, after_message, is_next_message)
@@ -176,8 +176,8 @@ impl ChannelPorts {
         lock(&self.deliveries).push_back((target.to_owned(), delivered));
     }
 
-    /// Removes delivered messages from an outbox. The oldest item that `queue_delivery` has queued says which
-    /// outbox, and how many of the channel's messages were delivered in total.
+    /// Takes the oldest delivery that `queue_delivery` has queued, and removes the delivered messages from
+    /// the target's outbox.
     pub(crate) fn apply_delivery(&self) {
         let (target, delivered) = lock(&self.deliveries).pop_front().expect("the sequencer has queued it");
         if let Some(outbox) = lock(&self.outboxes).get_mut(&target) {
@@ -228,8 +228,9 @@ impl ChannelPorts {
         for (target, outbox) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, targets)) {
             let Progress { confirmed, problem } = progress.get(target).cloned().unwrap_or_default();
             let sent = outbox.total_sent();
-            // Either count can be the higher one. `confirmed` is ahead until the delivery is logged. But only
-            // a leader sets `confirmed`, so it is 0 on a standby, and right after a start or a recovery.
+            // The target confirms messages before the log records their delivery, so `confirmed` is usually
+            // ahead. But only a leader sets `confirmed`. On a standby, and right after a start or a recovery,
+            // it is 0, and the logged count is ahead.
             let delivered = confirmed.max(outbox.total_logged_as_delivered());
             let (state, stalled) = match &problem {
                 Some(problem) => (problem.state, problem.since.elapsed()),

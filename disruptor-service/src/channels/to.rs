@@ -81,8 +81,8 @@ impl<S> Sender for To<S> {
     type Service = S;
 }
 
-/// Describes a channel by the name and the input type of its receiver. `T` is the channel's declared type,
-/// `To<S>`, and `T::Service` is the receiver `S`.
+/// Describes a channel's receiver: its `name` and its input type. `T` is the channel's declared type,
+/// `To<S>`, so `T::Service` is the receiver `S`.
 #[must_use]
 pub const fn target<T: Sender<Service: Receiver>>(name: &'static str) -> Target {
     Target { name, input: InputType::of::<<T::Service as Receiver>::Declaration> }

@@ -25,8 +25,8 @@ pub fn default_event<E: DefaultEvent>() -> E {
     E::default()
 }
 
-/// Shortens a reference's lifetime to that of a local variable, so that a handler can't keep the reference
-/// after the call. The first argument borrows that variable.
+/// Returns `part` with a shorter lifetime, so that a handler can't keep the reference after the call. Pass a
+/// reference to a local `()` as the first argument: the result lives no longer than that local.
 #[inline(always)]
 pub fn lend<'call, T>(_: &'call (), part: &'call T) -> &'call T {
     part
@@ -93,8 +93,8 @@ impl<T: Clone> Stale<'_, T> {
 /// The fallback for a field that isn't `Clone`. rustc prefers the method of `Stale` itself, and picks this
 /// one only if that method's bound isn't met.
 pub trait NotClone<T>: Sized {
-    /// Leaves the field as it is, and returns false. The caller must then give the field its initial value in
-    /// another way, such as from a new event.
+    /// Returns false to say that the field wasn't reset, because its type isn't `Clone`. The caller must then
+    /// reset the field in another way, such as by taking it from a new event.
     #[inline(always)]
     fn disruptor_reset(self, _: &T) -> bool {
         false

@@ -31,8 +31,9 @@ macro_rules! numbers {
 
         #[diagnostic::do_not_recommend]
         impl ShardKey for $number {
-            /// Widens the key to 128 bits, and combines the two halves. The number therefore depends only on
-            /// the value, so a key stays with its worker if you widen its type, as from `u32` to `u64`.
+            /// Widens the key to 128 bits, and combines the two halves. The result doesn't depend on the
+            /// key's type, so a key stays with its worker if you change its type from `u32` to `u64`, for
+            /// example.
             #[inline(always)]
             fn number(&self) -> u64 {
                 let wide = *self as i128;
@@ -96,9 +97,11 @@ pub fn in_turn(header: &Header, workers: usize) -> usize {
     header.sequence as usize % workers
 }
 
-/// Returns a shard's key function unchanged. The macro passes the user's closure through this function, so
-/// that rustc infers the type of its parameter, and checks that the event is `Sync`. The event must be `Sync`
-/// because every worker reads every event to compute its key.
+/// Returns a shard's key function unchanged. The macro passes the user's closure through here only for the
+/// bounds:
+///
+/// - `Fn(&E)` lets rustc infer the type of the closure's parameter.
+/// - `E: Sync` is needed because every worker reads every event to compute its key.
 pub fn key_function<E: Sync, K: ShardKey, F: Fn(&E) -> K + Send>(function: F) -> F {
     function
 }

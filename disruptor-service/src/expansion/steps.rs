@@ -35,14 +35,15 @@ where
     Step { handler, call, event: PhantomData }
 }
 
-/// Creates the step for the setting `clear`. The step's stage must declare that it writes the whole event.
+/// Creates the step that passes each call's event to `clear`, the function from the setting of that name. The
+/// step's stage must declare that it writes the whole event.
 pub fn clearing<E, H: FnMut(&mut E) + Send>(
     clear: H,
 ) -> Step<E, H, impl FnMut(&mut H, *mut Slot<E>, bool) -> HandlerResult + Send> {
     step(clear, |clear, slot: *mut Slot<E>, _| {
         // SAFETY: a step gets a valid slot, and this step runs after all other stages.
         let slot = unsafe { &mut *slot };
-        // Only a call fills the event. In any other slot, the event is left over from an earlier call.
+        // If the slot holds no call, its event is only left over from an earlier call.
         if slot.header.is_call() {
             clear(&mut slot.event);
         }
@@ -70,14 +71,12 @@ pub fn wired<T>(steps: T) -> Result<T, Failure> {
 
 /// Returns the CPU cores for the threads that a service launches.
 ///
-/// `list` has the cores for the threads in the declaration. A service may split a declared thread into
-/// several launched threads, which share its core. For each launched thread, `first_stages` has the index of
-/// the stage at which its declared thread begins.
+/// A service may split a thread of its declaration into several launched threads, which share its core.
+/// - `list` has the cores of the declared threads. If it is too short, so is the result.
+/// - `first_stages` has an item for each launched thread: the index of its declared thread's first stage.
 ///
-/// For example, two declared threads without shards begin at the stages 0 and 2, and `list` is `[4, 5]`. If
-/// the first thread is split, `first_stages` may be `[0, 2, 0]`, which gives `[4, 5, 4]`.
-///
-/// If `list` is too short, so is the result.
+/// For example, thread A begins at stage 0, thread B at stage 2, and `list` is `[4, 5]`. If the launched
+/// threads belong to A, B and A, then `first_stages` is `[0, 2, 0]`, and the result is `[4, 5, 4]`.
 pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, first_stages: &[usize]) -> Vec<usize> {
     let declared_cores: Vec<_> = list.into_iter().collect();
     let mut launched_cores = Vec::new();
@@ -90,10 +89,10 @@ pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, first_stages
     launched_cores
 }
 
-/// Returns how many cores the declared threads before `stage` use together: one for each worker. A thread is
-/// identified by the index of its first stage, and `first_stages` lists those indices.
+/// Returns the number of cores, one for each worker, of the threads that begin before `stage`. `first_stages`
+/// lists the stages at which the declared threads begin.
 fn cores_before<D: Declaration>(stage: usize, first_stages: &[usize]) -> usize {
-    // `first_stages` may list a thread twice. Filtering the range counts each thread only once.
+    // `first_stages` may have duplicates. So iterate over the range instead, to count each thread once.
     let earlier_threads = (0..stage).filter(|earlier| first_stages.contains(earlier));
     earlier_threads.map(workers_of::<D>).sum()
 }
@@ -111,12 +110,12 @@ where
     C: FnMut(&mut H, *mut Slot<D::Event>, bool) -> HandlerResult + Send,
 {
     let Step { handler, mut call, .. } = step;
-    // `ports` is the state that the stages share. Its `peers` is set only if they run in several processes.
     let ports = Arc::clone(&wiring.ports);
     let call_and_send = move |handler: &mut H, slot, _, end_of_batch: bool| {
         let handled = call(handler, slot, end_of_batch);
-        // At the end of a batch or after a failure, this stage releases its slots to downstream stages. If it
-        // runs in a separate process, its outputs must be sent to the main process first.
+        // At the end of a batch or after a failure, this stage releases its slots to downstream stages. If
+        // the stages run in several processes, `peers` is set, and the main process must first get this
+        // stage's outputs.
         if (end_of_batch || handled.is_err())
             && let Some(peers) = ports.peers.get()
         {

@@ -103,12 +103,12 @@ pub fn decode_input<D: Declaration>(
     }
 }
 
-/// Decodes a reply. `Decode` can only overwrite an existing value, so this starts from `default`. If the
-/// reply's type lacks `Default`, `default` is `None`, and this starts from the reply field of a new event.
+/// Decodes a reply. `default` is the reply's default value, or `None` if its type lacks `Default`.
 ///
 /// # Errors
 /// Returns the error of the reply's [`Decode`].
 pub fn decode_reply<D: Declaration>(default: Option<D::Reply>, bytes: &[u8]) -> Decoded<D::Reply> {
+    // `decode` needs an existing value to overwrite. Without `default`, take the reply field of a new event.
     let mut reply = default.unwrap_or_else(|| D::reply(&mut D::event()).clone());
     reply.decode(bytes)?;
     Ok(reply)

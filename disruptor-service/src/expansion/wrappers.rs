@@ -49,7 +49,10 @@ fn runs_here<D: Declaration>(wiring: &Wiring<D>, stage: usize, has_handler: bool
     Ok(is_here)
 }
 
-/// Creates the wrapper of a plain stage, unless the stage runs in another process.
+/// Creates the wrapper around the handler of a plain stage, which is neither stateful nor an effect. Returns
+/// `None` if the stage runs in another process.
+///
+/// `has_handler` is false if the program has passed `Elsewhere` for the stage.
 ///
 /// # Errors
 /// Fails if no process can run the stage.
@@ -80,7 +83,8 @@ pub fn state<D: Declaration, S: State>(
     }
 }
 
-/// Creates the wrapper of an effect, unless the stage runs in another process.
+/// Creates the wrapper around an effect's handler. Returns `None` if the stage runs in another process.
+/// `has_handler` is false if the program has passed `Elsewhere` for the stage.
 ///
 /// # Errors
 /// Fails if no process can run the stage.

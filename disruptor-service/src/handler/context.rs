@@ -148,9 +148,12 @@ impl Context {
         }
     }
 
-    /// Returns who has made the call, or whose session opens or closes. It is `None` in a timer, in a
-    /// scheduled or a follow-up call, and for a client without an identity, which only a server without
-    /// tokens admits.
+    /// Returns who has made the call, or whose session opens or closes.
+    ///
+    /// Returns `None`:
+    ///
+    /// - in a timer, a scheduled call or a follow-up call
+    /// - for a client without an identity, which only a server without tokens admits
     #[must_use]
     pub fn caller(&self) -> Option<Caller> {
         self.identity(|identity| identity.caller.clone())
@@ -182,10 +185,12 @@ impl Context {
         self.identities.read(index, read)
     }
 
-    /// Sends a message to the client of one session, as JSON. It arrives once, even across reconnects: after
-    /// the replies to this and all earlier calls, and before later ones. A message to a closed session is
-    /// counted and dropped. A message that can't be serialized has the same consequences as an
-    /// [output](Self::emit) that can't be stored.
+    /// Sends a message to the client of one session, as JSON.
+    ///
+    /// - The message arrives once, even across reconnects.
+    /// - It arrives after the replies to the current call and all earlier calls, and before later replies.
+    /// - If the session is closed, the message is counted and dropped.
+    /// - A message that can't be serialized is treated like an [output](Self::emit) that can't be stored.
     pub fn send(&mut self, session: Session, message: &(impl Serialize + ?Sized)) {
         self.has_changes = true;
         if let Err(error) = self.add_session_message(session, message) {
@@ -244,8 +249,8 @@ impl Context {
     /// Returns the time at which the leader wrote the current entry. This time never decreases, even if the
     /// leader's clock is set back.
     ///
-    /// If this worker has [scheduled a call](Self::schedule), the time stops just short of the call's due
-    /// time, and moves on once the call arrives.
+    /// If this worker has [scheduled a call](Self::schedule), the time stays just below that call's due time
+    /// until the call reaches the worker.
     #[inline]
     #[must_use]
     pub fn time(&self) -> SystemTime {
@@ -300,8 +305,10 @@ impl Context {
         XxHash64::oneshot(self.seed ^ time, &self.header.sequence.to_le_bytes())
     }
 
-    /// Fails the stage if the current entry is from before the stage's last reshard. `method` names the
-    /// calling method, whose results depend on the worker. The new workers couldn't reproduce those results.
+    /// Fails the stage if the current entry is from before the stage's last reshard.
+    ///
+    /// `method` names the calling method, such as `next_id`. Its result depends on which worker runs it, so
+    /// the workers after a reshard can't reproduce it for such an entry.
     #[inline]
     fn fail_if_before_reshard(&mut self, method: &'static str) {
         if self.header.sequence < self.resharded_at {
@@ -316,9 +323,11 @@ impl Context {
         self.fault.get_or_insert(fault);
     }
 
-    /// Sets a timer, or replaces the timer with this id. The timer fires at the first later entry whose time
-    /// is at or after `due`: the service calls [`on_timer`](crate::State::on_timer) just before it handles
-    /// that entry. If `on_timer` sets a timer that is overdue, that timer also fires before the entry.
+    /// Sets a timer, or replaces the timer with this id.
+    ///
+    /// Timers fire between log entries. The service calls [`on_timer`](crate::State::on_timer) just before it
+    /// handles the first later entry whose time is at or after `due`. If `on_timer` sets a timer that is
+    /// already overdue, the new timer fires before that same entry.
     pub fn set_timer(&mut self, id: u64, due: SystemTime) {
         self.set_timer_nanos(id, nanos(due));
     }
@@ -351,10 +360,11 @@ impl Context {
         }
     }
 
-    /// Sets a timer for the same instant as `setter`, the timer whose handler is running. Such timers form a
-    /// chain, and all fire before the current entry. If the chain might never end, because `setter` sets
-    /// itself or the chain is too long, the new timer waits for a later entry instead.
+    /// Sets the timer `id` for the same instant as `setter`, the timer whose handler is running. So the new
+    /// timer normally fires before the current entry too.
     fn chain_timer(&mut self, id: u64, setter: Firing) {
+        // Timers that keep setting one another would hold up the entry forever. So if `setter` sets itself,
+        // or the chain is too long, make the new timer wait for a later entry.
         let might_never_end = setter.id == id || setter.depth == MAX_CHAINED_TIMERS;
         if might_never_end {
             self.replace_timer(id, self.just_after_now());
@@ -398,8 +408,8 @@ impl Context {
     pub fn schedule<I: Encode + 'static>(&mut self, id: u64, due: SystemTime, input: &I) {
         self.fail_if_before_reshard("schedule");
         let encoded = self.encode_scheduled(input);
-        // Until the call arrives, this worker's time can't reach `due`. If `due` is in the past, that would
-        // turn the time back. So make the current time the lower bound.
+        // The worker's time is held below `due` until the call reaches the worker. With a `due` in the past,
+        // that would turn the time back. `time_floor` prevents that.
         self.timers.time_floor = self.header.time;
         match encoded {
             Ok(bytes) => {
@@ -427,9 +437,9 @@ impl Context {
     fn due_of_scheduled(&self, wanted: u64) -> u64 {
         let is_in_scheduled_call = self.header.has(Header::SCHEDULED);
         if is_in_scheduled_call && wanted <= self.timers.latest_arrived_due {
-            // The handler of a scheduled call is scheduling another call, due no later than one that has
-            // already arrived. Due calls are logged before the clients' calls, so a chain of such calls could
-            // keep the clients waiting forever. Postpone the new call to just after the current time.
+            // A scheduled call is scheduling another call that is already overdue. Overdue calls are logged
+            // before the clients' calls, so a chain of them could keep the clients waiting forever. Postpone
+            // the new call to just after the current time.
             return self.just_after_now();
         }
         wanted
@@ -444,8 +454,8 @@ impl Context {
         self.timers.cancel(id)
     }
 
-    /// Returns false while the service replays entries from an earlier release, in which `state_as_json!`
-    /// never called `on_timer`. Those entries must replay as they first ran.
+    /// Returns false while the service replays entries that an earlier release wrote. In that release,
+    /// `state_as_json!` never called `on_timer`, and a replay must behave the same.
     #[doc(hidden)]
     #[must_use]
     pub fn has_exact_timers(&self) -> bool {
@@ -464,9 +474,12 @@ impl Context {
         self.timers.due(id).map(time)
     }
 
-    /// Adds an event to the service's output stream, exactly once. If the event is too large or wouldn't read
-    /// back the same, the service refuses the client's call, and no stage keeps that call's changes. In a
-    /// timer, or in a call that no client has made, such an event stops the service.
+    /// Adds an event to the service's output stream, exactly once.
+    ///
+    /// An event can't be stored if it is too large, or wouldn't read back the same. Then:
+    ///
+    /// - In a client's call, the service refuses the call, and no stage keeps that call's changes.
+    /// - In any other call, or in a timer, the service stops.
     pub fn emit(&mut self, output: &(impl Encode + ?Sized)) {
         self.emit_any(None, output);
     }

@@ -80,20 +80,20 @@ impl Guard {
     }
 
     /// Runs code that copies, saves or checks a state for snapshots. Returns an error if that code panics, or
-    /// if the [`Isolation`], which traces crashes of the process, doesn't let it run.
+    /// if the [`Isolation`] doesn't let it run.
     pub(crate) fn run_snapshot_code<T>(&self, call: impl FnOnce() -> T) -> Result<T, String> {
-        // A crash while saving must be told apart from a crash of the handler. Inverting the bits of the
-        // handler's id gives a different id.
+        // The `Isolation` blames a crash of the process on the id that was running. Invert the bits of
+        // `handler_id` to get a separate id, so that a crash while saving isn't blamed on the handler.
         let saving_id = !self.handler_id;
         self.isolate(saving_id, None, call)
     }
 
-    /// Runs `call`, and turns a panic into an error.
-    ///
-    /// The program that hosts the service may provide an [`Isolation`], which traces a crash of the process
-    /// to the `handler` that was running. Its `enter` may also return an error, to keep `call` from running.
+    /// Runs `call`, and turns a panic into an error. `handler` is the id of the code that `call` runs. `at`
+    /// is the sequence that it handles, or `None` for snapshot code.
     #[inline(always)]
     fn isolate<T>(&self, handler: u64, at: Option<Sequence>, call: impl FnOnce() -> T) -> Result<T, String> {
+        // Tell the `Isolation` what is about to run, so that it can trace a crash of the process to
+        // `handler`. It may return an error, to keep `call` from running.
         if let Some(isolation) = &self.isolation {
             isolation.enter(handler, at)?;
         }

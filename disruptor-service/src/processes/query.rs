@@ -184,8 +184,8 @@ impl<D: Declaration> Request<'_, D> {
         if let Some(link) = link_to(&ports, stage) {
             return ask_over_link::<Q>(&link, ports.worker_index(stage, worker), &query, deadline);
         }
-        // If `try_query` fails, it leaves `read` in the `Option` for a retry. That isn't needed here, because
-        // each attempt creates a new closure.
+        // `try_query` takes the closure in an `Option`, so that a caller can reuse it after a failure. This
+        // function doesn't reuse it.
         let read = move |state: &Q::State| query.run(state);
         self.try_query(stage, worker, &mut Some(read), deadline)
     }
@@ -194,8 +194,7 @@ impl<D: Declaration> Request<'_, D> {
 /// Returns the link to the process that runs this stage, or `None` if no link leads to it.
 fn link_to(ports: &Ports, stage: usize) -> Option<Arc<Link>> {
     let peers = ports.peers.get()?;
-    // `peers` stands for the other processes. Its type is `Links` only in the main process, so the downcast
-    // fails in a stage process.
+    // In the main process, `peers` is a `Links`. In a stage process it is an `Uplink`, so the downcast fails.
     let links = (&**peers as &dyn Any).downcast_ref::<Links>()?;
     links.of(stage).cloned()
 }

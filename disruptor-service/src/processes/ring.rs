@@ -134,8 +134,8 @@ fn ring_options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topol
 fn attach_failure(error: disruptor_ipc::Error) -> Failure {
     use disruptor_ipc::Error::{Differs, Ended, NoRing, NotARing, OtherUser, Owned};
     let kind = match error {
-        // The ring belongs to another build or another user. `Version` makes the stage process give up. After
-        // any other kind of failure, the stage process tells the main process, and tries again.
+        // The ring belongs to another build or another user, so use `Version`. Only that kind makes the stage
+        // process give up. After any other kind, it tells the main process, and tries again.
         Differs { .. } | NotARing { .. } | OtherUser { .. } => FailureKind::Version,
         Ended { .. } | Owned { .. } => FailureKind::Process,
         NoRing { .. } => {
@@ -146,9 +146,10 @@ fn attach_failure(error: disruptor_ipc::Error) -> Failure {
     Failure::new(kind, error)
 }
 
-/// Tells the stage processes to attach to the new ring, and waits until they are ready. If that fails, the
-/// ring is halted. Otherwise the ring is returned with a new `join` closure, which stops the ring and also
-/// closes the `links` to the stage processes.
+/// Tells the stage processes to attach to the new ring, and waits until they are ready. If that fails, this
+/// halts the ring.
+///
+/// Returns the ring with a `join` that also closes the `links` to the stage processes.
 fn attach_stage_processes<D: Declaration>(
     Launched { feed, monitor, join: join_ring, .. }: Launched<D>,
     wiring: &Wiring<D>,
@@ -208,8 +209,8 @@ fn announce_stop(ports: &Ports, links: &[Arc<Link>]) {
     }
 }
 
-/// Adds the last data that the stage processes have sent to `ports`, closes their links, and waits for the
-/// links' threads.
+/// Receives the stage processes' last data into `ports`, closes their links, and waits for the links'
+/// threads.
 fn close_links(ports: &Ports, links: &[Arc<Link>], threads: Vec<JoinHandle<()>>) {
     ports.receive_from_stage_processes();
     for link in links {

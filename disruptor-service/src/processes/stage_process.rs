@@ -228,9 +228,10 @@ impl<D: Declaration> Builder<D> {
         self.serve_side_run_and_new_runs(scope, offer, reader, uplink, ports)
     }
 
-    /// Serves two runs at once. The current run has a stuck effect, and goes on as a *side run* while the
-    /// main process starts new runs. A new thread handles the side run's messages. Until that thread ends,
-    /// this thread takes part in the new runs.
+    /// Serves the current run on a new thread, and joins the main process's new runs on this thread until the
+    /// current run has ended.
+    ///
+    /// The current run is a *side run*: it has a stuck effect, and goes on only for its effects.
     fn serve_side_run_and_new_runs<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -240,7 +241,8 @@ impl<D: Declaration> Builder<D> {
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
         let config = &self.config;
-        // This thread keeps the new runs, because each run clones the handlers, which can't change threads.
+        // Each new run clones the handlers, which needn't be `Sync`. So the new runs must stay on this
+        // thread.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
         match thread.spawn_scoped(scope, move || handle_until_end(config, reader, uplink, ports)) {
             Ok(side_thread) => self.join_runs(offer, &|| !side_thread.is_finished()),
@@ -271,11 +273,11 @@ fn progress_interval(stages: &[usize], ports: &Ports) -> Duration {
 fn end_run(stream: &UnixStream, ports: &Ports, join_stages: impl FnOnce(Duration)) {
     ports.is_stopping.set(true);
     drop(stream.shutdown(Shutdown::Both));
-    // The callers' identities come through the connection, so no more will arrive. Wake any stage that is
-    // waiting for one.
+    // A stage may be waiting for a caller's identity from the main process. The connection is closed, so none
+    // will arrive. Wake the stage.
     ports.identities.close();
-    // A side run is an old run that went on because an effect was stuck. It gets a shorter timeout, because
-    // the main process has already waited for its stages, unless that process has died.
+    // A side run is a run that was kept going because an effect was stuck. The main process, unless it has
+    // died, has already waited for a side run's stages. So wait only briefly here.
     let timeout = if ports.is_side_run() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
     join_stages(timeout);
     // This makes `send_parts` return.
@@ -300,12 +302,12 @@ fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>
 fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) -> bool {
     match message::read(reader) {
         Ok((Down::Status(status), _)) => copy_status(&status, ports),
-        // An entry's caller and session. The entry's slot in the ring has only an index into `identities`.
+        // Store a caller and its session. Entries in the ring refer to them by their index in `identities`.
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
         Ok((Down::Ask { id, worker, name }, query)) => {
             queue_query(config, uplink, ports, id, worker, &name, query);
         }
-        // The connection has closed, or the message belongs before the start of a run.
+        // The connection has closed, or the message is valid only before a run starts.
         Ok((Down::Refused { .. } | Down::Saved { .. } | Down::Start(_), _)) | Err(_) => {
             // If an effect is stuck in a batch and resumes later, this flag makes it stop. The next run
             // repeats that batch.
@@ -327,7 +329,8 @@ fn copy_status(status: &Status, ports: &Ports) {
     ports.has_side_run.set(status.has_side_run);
     if status.is_aside {
         // An effect is stuck, so the main process has made this run a side run, which only runs the effects.
-        // `set_aside` records that here too. The progress that it asks for matters only in the main process.
+        // Record that in this process too.
+        // `set_aside` also stores the run's progress, but only the main process needs that number.
         let dummy_progress = || 0;
         ports.side_run.set_aside(dummy_progress);
     }
@@ -336,8 +339,8 @@ fn copy_status(status: &Status, ports: &Ports) {
     }
 }
 
-/// Forwards `parts`, which the stages contribute to snapshots, to the main process until the run ends.
-/// Whenever no part comes for `interval`, it reports the progress of the effects.
+/// Forwards the stages' `parts` of snapshots to the main process, until the run ends. Whenever no part comes
+/// for `interval`, this reports the effects' progress instead.
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
     loop {
         match parts.recv_timeout(interval) {
@@ -346,8 +349,8 @@ fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: 
                 uplink.tell(ports, &Up::Effect { effect, is_in_batch }, &[])
             }
             Err(RecvTimeoutError::Timeout) => {
-                // No part has come, so send what has changed in the ports, such as the positions of effects.
-                // Ignore an error: the thread that reads from the connection then ends the run.
+                // The changes in `ports` include the effects' positions. Ignore an error: the thread that
+                // reads from the connection then ends the run.
                 drop(uplink.send_changes(ports));
             }
             // The only other part that comes is `Part::StopThread`, from `end_run`.

@@ -92,16 +92,16 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Records in the manifest which stateful stages this build has removed. `UNRECORDED` is a placeholder,
-    /// which a leader replaces with the end of the log.
+    /// Records in the manifest which stateful stages this build has removed.
     fn retire(&mut self, removed: &[&Stage]) {
         for stage in removed.iter().filter(|stage| !stage.is_effect) {
             // Older snapshots may hold a state under this id, so no other stage may ever get it.
             self.manifest.retired.push(stage.id.clone());
-            // Without the stage, a replay can't reproduce the results of the entries so far.
+            // Without the stage, a replay can reproduce only the results of future entries. `UNRECORDED` is a
+            // placeholder for the end of the log, where those entries begin.
             self.manifest.replays_from = UNRECORDED;
             if stage.sends && !self.is_log_empty {
-                // Nor can it reproduce the messages that the stage may have sent to other services.
+                // A replay would also lose the messages that the stage may have sent to other services.
                 self.manifest.messages_from = UNRECORDED;
             }
         }
@@ -154,8 +154,8 @@ impl Draft<'_> {
                           empty, and `renamed_stage` keeps the state of a renamed stage";
             return Err(unloadable(info, &chosen.snapshot, reason));
         }
-        // Setting `rebuilds` marks all snapshots as outdated, so do it only for a stage that is surely new.
-        // If the stored data has no list of stages, this stage may have existed all along.
+        // Old data may not list its stages, and then this stage may have existed all along. A rebuild
+        // outdates all snapshots, so record one only if the stage is surely new.
         let is_surely_new = self.survey.lists_stages;
         if is_surely_new {
             self.rebuilds = true;
@@ -163,10 +163,10 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Records any change in how the stage's calls are divided among its workers. Adds the stage to
-    /// `resharded` if its states in the chosen snapshot must move to other workers. Fails if this build can't
-    /// start from those states.
+    /// Adds the stage to `resharded` if its states in the `chosen` snapshot must move to other workers. Fails
+    /// if this build can't start from those states.
     fn plan_reshard(&mut self, stage: &mut Stage, info: &StageInfo) -> Result<(), Failure> {
+        // Record any change in how calls are divided among the workers, even if no state has to move.
         let layout_change = self.record_layout_change(stage, info);
         // Only a stateful stage that starts from a snapshot has states to move.
         let Some(chosen) = self.chosen else { return Ok(()) };
@@ -175,25 +175,26 @@ impl Draft<'_> {
         }
         if must_move_states(stage, info, self.config, chosen, layout_change.as_deref())? {
             self.resharded.push(info.name.to_owned());
-            // The old workers handled the calls before `resharded_at`, and a replay on the new workers can't
-            // reproduce those results.
+            // The old workers handled the calls before `resharded_at`. So a replay on the new workers can
+            // reproduce results only from that sequence on.
             self.manifest.replays_from = self.manifest.replays_from.max(stage.resharded_at);
         }
         Ok(())
     }
 
-    /// Checks whether this build divides the stage's calls among its workers differently than before. If so,
-    /// records the change in `stage` and in the manifest, and returns its description. The change gets the
-    /// placeholder sequence `UNRECORDED`, which a leader replaces with the end of the log.
+    /// Records a reshard if this build divides the stage's calls among its workers in a new way. Returns a
+    /// description of the change, or `None` if there is nothing to record.
     fn record_layout_change(&mut self, stage: &mut Stage, info: &StageInfo) -> Option<String> {
         if self.is_log_empty {
             return None;
         }
         let is_rerouted = self.survey.rerouted.contains(&info.name);
         let change = describe_layout_change(stage, info, self.config, is_rerouted)?;
+        // `UNRECORDED` is a placeholder for the end of the log, where the change takes effect.
         stage.resharded_at = UNRECORDED;
         stage.reshards += 1;
-        // The earlier snapshots have the old workers' states, so their hashes can no longer be compared.
+        // Replicas compare the hashes of their states. Hashes from before the change cover the old workers,
+        // so they can't be compared.
         self.manifest.hashes_from = UNRECORDED;
         // Without a snapshot, the new workers compute their states from the whole log.
         if self.chosen.is_none() {
@@ -202,13 +203,12 @@ impl Draft<'_> {
         Some(change)
     }
 
-    /// Records in the manifest whether this build makes the existing snapshots outdated: their states, or
-    /// only their hashes. Replicas compare those hashes to detect a divergence.
-    ///
-    /// `UNRECORDED` is a placeholder, which a leader replaces with the end of the log.
+    /// Records in the manifest that the existing snapshots, or only their hashes, are outdated, if this build
+    /// makes them so. Replicas compare the hashes to detect a divergence.
     fn outdate_snapshots(&mut self) {
         if self.rebuilds {
-            // The states are computed anew from the log, which outdates the saved states and their hashes.
+            // The states are computed anew from the log. That outdates all snapshots and hashes up to the end
+            // of the log, for which `UNRECORDED` is a placeholder.
             self.manifest.rebuilt_at = UNRECORDED;
             self.manifest.hashes_from = UNRECORDED;
         } else if self.removes_or_reorders_stages() {
@@ -223,17 +223,16 @@ impl Draft<'_> {
         let old = &self.survey.manifest;
         let old_ids = stateful_stages(old).map(|stage| &stage.id);
         let new_ids = stateful_stages(&self.manifest).map(|stage| &stage.id);
-        // Ignore added stages. A stage that starts at the end of the log has no state in earlier snapshots.
+        // Ignore added stages. Earlier snapshots have no state for them, so their hashes stay the same.
         let kept_ids = new_ids.filter(|&id| old.stages.iter().any(|stored| stored.id == *id));
         kept_ids.ne(old_ids)
     }
 
-    /// Increases the manifest's generation, which counts its changes, if this plan changes anything. For a
-    /// rebuild, this also records the new generation in `rebuilt_in`.
+    /// Increases the manifest's `generation` if this plan changes the manifest or rebuilds the states.
     fn advance_generation(&mut self) {
         let has_changed = self.manifest != self.survey.manifest;
-        // A rebuild counts even if the manifest is otherwise the same. Two rebuilds at the same sequence each
-        // write a snapshot, and only the generation tells which is newer.
+        // Two rebuilds at the same sequence each write a snapshot, and only the generation tells which
+        // snapshot is newer. So a rebuild counts even if the manifest is unchanged.
         if has_changed || self.rebuilds {
             self.manifest.generation += 1;
         }
@@ -264,8 +263,10 @@ fn stateful_stages(manifest: &Manifest) -> impl Iterator<Item = &Stage> {
     manifest.stages.iter().filter(|stage| !stage.is_effect)
 }
 
-/// Fails if the recovery would replay entries for which a stage that is now removed may have sent messages to
-/// other services. The replay wouldn't produce those messages again, so they would be lost.
+/// Fails if the replay after the `chosen` snapshot could lose messages to other services.
+///
+/// A stage that this build lacks may have sent messages for the entries before `messages_from`. A replay of
+/// those entries wouldn't produce the messages again.
 fn check_replay_loses_no_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
     // Find the first replayed entry that can change a state. Only such an entry can cause a message.
     let first_state_change = match chosen {
@@ -274,7 +275,6 @@ fn check_replay_loses_no_messages(manifest: &Manifest, chosen: Option<&Candidate
         None => Some(0),
     };
     let Some(sequence) = first_state_change else { return Ok(()) };
-    // A removed stage can have sent messages only for the entries before `messages_from`.
     if sequence >= manifest.messages_from {
         return Ok(());
     }
@@ -285,7 +285,7 @@ fn check_replay_loses_no_messages(manifest: &Manifest, chosen: Option<&Candidate
 
 /// Adds the schemas of this build's types to the manifest. Fails if those types can't read the stored data.
 fn admit_schemas(manifest: &mut Manifest, config: &Config, is_log_empty: bool) -> Result<(), Failure> {
-    // Only the schemas of data that this build will read matter, and an empty log has no such data.
+    // Forget the stored schemas of data that this build won't read. With an empty log, it reads no data.
     if is_log_empty {
         manifest.schemas.0.clear();
     } else {
@@ -311,8 +311,10 @@ fn forget_schemas_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
     });
 }
 
-/// Returns the key under which the manifest stores a type's schema. That is the build's own key, such as
-/// `input`, except that in the key of a state, the stage's id replaces its name.
+/// Converts `build_key`, this build's key for a type's schema, into the manifest's key.
+///
+/// Only the keys of states differ: `state.<stage name>` becomes `state.<stage id>`. Other keys, such as
+/// `input`, stay the same.
 fn schema_key(build_key: &str, stages: &[Stage]) -> String {
     if let Some(stage_name) = build_key.strip_prefix(STATE_PREFIX)
         && let Some(stage) = stages.iter().find(|stage| stage.name == stage_name)
@@ -351,7 +353,7 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
     // Some outputs from before the oldest usable snapshot are missing. Only a replay of the whole log can
     // produce them again.
     let has_whole_log = survey.log.start == 0;
-    // If `reshard` has ever moved states to other workers, that replay wouldn't lead to the current states.
+    // If `reshard` has ever moved states between workers, a full replay doesn't lead to the current states.
     let has_moved_states = survey.manifest.states_moved_at() != 0;
     if has_whole_log && !has_moved_states {
         return Ok(None);
@@ -419,11 +421,8 @@ impl Matches<'_> {
         }
     }
 
-    /// Fails if a stage is *lost*: it is stored and stateful, this build lacks it, and `removed_stage`
-    /// doesn't name it.
-    ///
-    /// With `ignore_snapshots`, this guesses whether the lost stage was removed or renamed, and fails only if
-    /// a rename is ambiguous.
+    /// Fails if a stateful stage is *lost*: it is stored, this build lacks it, and no `removed_stage` setting
+    /// names it. With `ignore_snapshots`, this fails only if it can't guess what became of the stage.
     fn settle_lost(&mut self, declared: &[&StageInfo], config: &Config) -> Result<(), Failure> {
         let is_lost = |stage: &Stage| !stage.is_effect && !config.removed_stages.contains(&stage.name);
         let Some(lost_index) = self.unmatched_stored.iter().position(|&stage| is_lost(stage)) else {
@@ -435,13 +434,13 @@ impl Matches<'_> {
         if !config.ignores_snapshots {
             return Err(lost_stage_failure(lost, &successors, declared));
         }
-        // `ignore_snapshots` gives up all saved states. A rename still matters, because a renamed stage keeps
-        // its id, which seeds its random numbers.
+        // `ignore_snapshots` gives up all saved states, so no state is at risk. But a stage's id seeds its
+        // random numbers, and a renamed stage keeps its id. So guess whether the stage was renamed.
         let is_only_loss = self.unmatched_stored.iter().filter(|&&stage| is_lost(stage)).count() == 1;
         match successors.as_slice() {
             // No added stage can be its successor, so the stage was removed.
             [] => Ok(()),
-            // One lost stage and one added stage are taken for a rename, which keeps the seed.
+            // One stage is lost and one is added, so assume a rename.
             [successor] if is_only_loss => {
                 self.unmatched_stored.remove(lost_index);
                 self.continued[*successor] = Some(lost);
@@ -501,27 +500,31 @@ fn unapplied_renames<'a>(
     Ok(renames)
 }
 
-/// Pairs each declared stage with the stored stage that it continues, by these rules in order: a
-/// `renamed_stage` setting, the same name, or a former name of the stored stage. Fails if a stateful stored
-/// stage is left over, unless the program has agreed to lose its state or the log is empty.
+/// Pairs each `declared` stage of this build with the same stage in the `old` manifest, if it has one. Fails
+/// if the build would lose a stage's state without a setting that allows it.
 fn match_stages<'a>(
     declared: &[&StageInfo],
     old: &'a Manifest,
     config: &Config,
     is_log_empty: bool,
 ) -> Result<Matches<'a>, Failure> {
+    // A stage keeps its first match, so the order of the three rules below matters.
     let renames = unapplied_renames(old, config, is_log_empty)?;
     let mut matches =
         Matches { continued: vec![None; declared.len()], unmatched_stored: Vec::from_iter(&old.stages) };
+    // 1. A `renamed_stage` setting links the two names.
     matches.pair_where(declared, |stored, info| {
         let is_renamed = renames.iter().any(|rename| rename.old == stored.name && rename.new == info.name);
         is_renamed && stored.has_kind_of(info)
     });
+    // 2. The names are the same.
     matches.pair_where(declared, |stored, info| stored.name == info.name && stored.has_kind_of(info));
-    // A former name matches without a setting, so that the build from before a rename can be deployed again.
+    // 3. The stored stage once had the declared name. This rule needs no setting, so that the build from
+    // before a rename can be deployed again.
     matches.pair_where(declared, |stored, info| {
         may_continue(stored, info, config) && stored.former_names.iter().any(|former| former == info.name)
     });
+    // Check the stored stages that are left over. With an empty log, they have no state to lose.
     if !is_log_empty {
         matches.settle_lost(declared, config)?;
     }
@@ -615,9 +618,8 @@ fn has_other_workers(snapshot: &Snapshot, stage: &Stage, info: &StageInfo) -> bo
     count_states(snapshot, stage) != info.workers || is_resharded_since
 }
 
-/// Checks that `stage` may start empty, as the `chosen` snapshot has no state for it. That is right only if
-/// the stage began at the snapshot or later. `layout_change` describes how this build changes the stage's
-/// workers, if it does.
+/// Fails unless `stage` may start empty. Call this if the `chosen` snapshot has no state for the stage.
+/// `layout_change` describes how this build changes the stage's workers, if it does.
 fn check_start_without_states(
     stage: &Stage,
     info: &StageInfo,
@@ -629,6 +631,8 @@ fn check_start_without_states(
     if began_before_snapshot {
         return Err(unloadable(info, &chosen.snapshot, "the snapshot has no state for this stage"));
     }
+    // The stage began at the snapshot or later. So it can have handled calls only if an entry after the
+    // snapshot can change a state.
     let may_have_handled_calls = chosen.next_state_change.is_some();
     match layout_change {
         Some(change) if may_have_handled_calls => check_reshard(stage, info, config, chosen, change),
@@ -651,8 +655,9 @@ fn check_reshard(
     if !has_reshard_setting {
         return Err(refusal("call `reshard` to move the state to the new workers"));
     }
-    // The new workers will replay the entries after the snapshot. They can't reproduce the results of an
-    // entry that the old workers handled before the reshard, if that entry can change a state.
+    // The new workers will replay the entries after the snapshot. The old workers handled the entries before
+    // `resharded_at`, and the new workers can't reproduce those results. So the first replayed entry that can
+    // change a state must not lie before `resharded_at`.
     let replays_old_workers_entry =
         chosen.next_state_change.is_some_and(|sequence| sequence < stage.resharded_at);
     if replays_old_workers_entry {
@@ -669,10 +674,11 @@ fn unloadable(info: &StageInfo, snapshot: &Snapshot, reason: &str) -> Failure {
     Failure::new(FailureKind::Snapshot, reason).at(snapshot.cursor.next).in_stage(info.name)
 }
 
-/// Fails if the new manifest drops an effect that still has calls to handle, unless `removed_stage` names it.
+/// Fails if the `new` manifest drops an effect that still has calls to handle, unless a `removed_stage`
+/// setting names the effect.
 ///
-/// An effect stores its position (how far it has got in the log) under a key. `pending` lists the effects
-/// with unhandled calls, each as that key and the sequence of the first unhandled call.
+/// `pending` has a pair for each effect with unhandled calls: the key under which the effect's position is
+/// stored, and the sequence of its first unhandled call.
 ///
 /// Only a leader can run this check, because a standby's copies of the positions lag behind.
 pub(crate) fn check_dropped_effects(
@@ -695,8 +701,8 @@ fn owner_of_position<'a>(manifest: &'a Manifest, position_key: &str) -> Option<&
     manifest.effects().find(|stage| position_name(&stage.id) == position_key)
 }
 
-/// Fails unless `removed_stage` names an effect that this build has dropped. The effect stores its position
-/// in the log under `position_key`, and hasn't handled the calls from `first_pending` on.
+/// Fails unless a `removed_stage` setting names the dropped effect whose position is stored under
+/// `position_key`. `first_pending` is the effect's first unhandled call, for the error.
 fn check_drop_is_announced(
     old: &Manifest,
     position_key: &str,
@@ -705,7 +711,7 @@ fn check_drop_is_announced(
 ) -> Result<(), Failure> {
     let name = match owner_of_position(old, position_key) {
         Some(stage) => stage.name.as_str(),
-        // No manifest has the effect's name. Use its escaped id, which is the key without the prefix.
+        // `old` doesn't list the effect. The key is a prefix plus the effect's escaped id, so use the id.
         None => &position_key[EFFECT_PREFIX.len()..],
     };
     // `removed_stage` may give the effect's name or its id. `position_name` turns an id into a key.

@@ -23,10 +23,8 @@ const SAMPLED_ENTRIES: Sequence = 4_096;
 const MAX_SAMPLES: usize = 64;
 const MAX_SAMPLE_BYTES: usize = 16 << 10;
 
-/// Returns the stages that must run to find out which workers get a call, as indices into `D::STAGES`.
-///
-/// A shard that routes by key is included if all its upstream stages are plain: neither stateful nor effects.
-/// The upstream stages are then included too, because they may compute the key. The result may be empty.
+/// Returns the stages that must run to find out which workers get a call, as indices into `D::STAGES`. The
+/// result may be empty.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
     let mut needed = Vec::new();
     // A `row` is an index into the topology, which also has built-in stages that `D::STAGES` lacks.
@@ -36,6 +34,8 @@ fn routing_stages<D: Declaration>() -> Vec<usize> {
         if !routes_by_key {
             continue;
         }
+        // The upstream stages may compute the shard's key, so they must run too. If one of them is stateful
+        // or an effect, it can't run just for this check, so the shard is left out.
         let upstream: Vec<usize> = upstream_rows::<D>(row).into_iter().filter_map(stage_of::<D>).collect();
         let is_upstream_plain = upstream.iter().all(|&index| D::STAGES[index].kind == StageKind::Plain);
         if is_upstream_plain {
@@ -67,10 +67,11 @@ fn upstream_rows<D: Declaration>(row: usize) -> Vec<usize> {
     upstream
 }
 
-/// Returns distinct inputs to store in the snapshot that ends at `next`. A later build uses them to check
-/// that it routes calls to the same workers. The result is empty if no shard's routing can be checked.
+/// Returns distinct inputs of recent calls, to store in the snapshot that ends at `next`. A later build uses
+/// them to check that it routes calls to the same workers.
 ///
-/// The inputs come from recent calls, except for the `skipped` ones, and then from the `previous` snapshot.
+/// `skipped` has the sequences of calls to leave out. `previous` has the previous snapshot's samples, which
+/// fill any room that is left.
 pub(crate) fn recent_inputs<D: Declaration>(
     log: &impl Source,
     next: Sequence,
@@ -78,6 +79,7 @@ pub(crate) fn recent_inputs<D: Declaration>(
     previous: &[Sample],
 ) -> Result<Vec<Vec<u8>>, Failure> {
     let mut inputs = Vec::<Vec<u8>>::new();
+    // Inputs are of no use if no shard's routing can be checked.
     if routing_stages::<D>().is_empty() {
         return Ok(inputs);
     }
@@ -156,8 +158,8 @@ pub(super) fn rerouted<D: Declaration>(
     let stages = routing_stages::<D>();
     let mut rerouted = Vec::new();
     let Some(mut router) = Machine::router(recipe, &stages) else { return rerouted };
-    // A sample identifies a shard by `id`, and the router by `name`. Compare the old and the new worker only
-    // if `id` and `name` mean the same shard, and no reshard has moved its inputs on purpose.
+    // A sample identifies a shard by `id`, but `router` does so by `name`. Workers are comparable only if
+    // both mean the same shard, and that shard wasn't resharded since the snapshot.
     let is_comparable = |id: &str, name: &str| {
         let mut with_id = manifest.stages.iter().filter(|stage| stage.id == id);
         with_id.any(|stage| has_name(stage, name, config) && has_same_workers(stage, snapshot))
@@ -182,8 +184,8 @@ fn has_name(stage: &Stage, name: &str, config: &Config) -> bool {
         || config.renamed_stages.iter().any(|it| it.old == stage.name && it.new == name)
 }
 
-/// Whether the snapshot knows the stage, and no reshard was recorded since. After a reshard, the snapshot's
-/// samples say nothing about the current workers.
+/// Whether `stage` is in the snapshot's manifest, and hasn't been resharded since. A reshard moves inputs to
+/// other workers on purpose.
 fn has_same_workers(stage: &Stage, snapshot: &Snapshot) -> bool {
     let Some(saved) = &snapshot.manifest else { return false };
     saved.stages.iter().any(|it| it.id == stage.id && it.reshards == stage.reshards)

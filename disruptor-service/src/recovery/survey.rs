@@ -39,9 +39,10 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Returns the survey as it would be if this manifest were recorded, and this snapshot were the only one.
-    /// The replay tool plans with it, to see whether a replay can start at that snapshot. The copy has no
-    /// stored outputs, pending effects or rerouted shards, so they can't affect that plan.
+    /// Returns a copy of the survey that has this `manifest`, and no snapshot other than `snapshot`.
+    ///
+    /// The replay tool uses the copy to test whether a replay can start at `snapshot`, or at sequence 0 if
+    /// that is `None`. Outputs, effects and rerouted shards are left out, so that they can't affect the test.
     pub(crate) fn with_only(&self, snapshot: Option<&Candidate>, manifest: &Manifest) -> Self {
         Self {
             log: self.log.clone(),
@@ -92,8 +93,8 @@ pub(crate) fn survey<D: Declaration>(
         infer_manifest(newest, decisions, &effects)
     });
     let pending_effects = log.pending_effects()?;
-    // A snapshot holds sample inputs, with the worker that each reached. Route them again with this build, to
-    // find the shards that would choose another worker.
+    // A snapshot holds sample inputs, and says which worker of a shard got each. Find the shards in which
+    // this build would send one of those inputs to another worker.
     let rerouted = match newest {
         Some(snapshot) => routes::rerouted(recipe, snapshot, &manifest, config),
         None => Vec::new(),
@@ -159,8 +160,8 @@ fn find_state_change(log: &impl Source, tail: Range<Sequence>) -> Result<Option<
     log.find(tail.start, |_, entry: Entry<'_>| entry.can_change_state())
 }
 
-/// Returns the newest manifest. The manifest is stored as a note, a named value that is kept with the log.
-/// Snapshots hold copies of the manifest. If the note is damaged and a copy is used, `problem` says so.
+/// Returns the newest manifest, from the log's note or from the copies that `snapshots` hold. If the note is
+/// damaged and a copy is used, `problem` says so.
 fn read_manifest(
     log: &impl Source,
     snapshots: &[Candidate],
@@ -184,9 +185,6 @@ fn read_manifest(
 }
 
 /// Reconstructs a manifest for data that was stored without one. `effects` has the names of the effects.
-///
-/// The stateful stages come from the snapshot's states, and from `decisions.new_stages`, which maps the name
-/// of each added stage to the first sequence that it handles.
 fn infer_manifest(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
     let saved: &[Saved] = match snapshot {
         Some(snapshot) => &snapshot.states,
@@ -194,12 +192,13 @@ fn infer_manifest(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &
     };
     let mut stages = infer_saved_stages(saved, decisions);
     let mut retired = Vec::new();
-    // Add the new stages that have no state in the snapshot.
+    // `new_stages` has the stateful stages that were added to the service later. Those with a state in the
+    // snapshot are in `stages` already.
     for (name, &first_sequence) in &decisions.new_stages {
         if saved.iter().any(|state| state.stage == *name) {
             continue;
         }
-        // A stage that had started before the snapshot would have a state in it, unless it was removed.
+        // The stage has no state in the snapshot. If it began before the snapshot, it must have been removed.
         let was_removed = snapshot.is_some_and(|snapshot| first_sequence < snapshot.cursor.next);
         if was_removed {
             // The manifest lists removed stages as `retired`, so that no other stage gets their ids.

@@ -66,8 +66,7 @@ impl Watch {
     }
 
     /// Adopts a newly stored manifest, or fails with `Replan` if the run can't go on under it. `next` is the
-    /// first entry that the run hasn't read. A manifest reaches a standby before the entries to which it
-    /// applies, so the standby can switch in time.
+    /// first entry that the run hasn't read.
     fn adopt_manifest(&mut self, log: &Stream, ports: &Ports, next: Sequence) -> Result<(), RunError> {
         let version = log.note_version(manifest::NOTE);
         if version == self.manifest_version {
@@ -78,7 +77,8 @@ impl Watch {
         if new_manifest == self.stored {
             return Ok(());
         }
-        // Switching must change neither the rules for the entries read so far, nor how the stages run.
+        // A manifest reaches a standby before the entries to which it applies, so there is time to switch.
+        // But the switch must change neither the rules for the entries read so far, nor how the stages run.
         let can_switch =
             self.has_same_rules_below(&new_manifest, next) && self.planned.runs_like(&new_manifest);
         if !can_switch {
@@ -105,32 +105,34 @@ impl Watch {
         self.stored = stored;
     }
 
-    /// Whether the run can go on under these decisions, which are the log's current ones.
+    /// Whether the run can go on under `decisions`, the operator's current decisions on which calls to skip
+    /// and which divergences to accept. `self` has the decisions with which the run started.
     fn can_go_on_under(&self, decisions: &Decisions) -> bool {
         // The last skip isn't known to be replicated yet, so it may still be undone.
         if decisions.is_tentative {
             return false;
         }
-        // The run skips only the calls in `self.skips`. If another call is skipped now, the run must end at
-        // once. Otherwise it could apply that call, because the call might succeed in this build.
+        // The run skips only the calls in `self.skips`. If a skip was added, the run must end before it
+        // reaches that call, which might succeed in this build and so be applied.
         let has_same_skips = decisions.skips == self.skips;
-        // A new leader undoes the decisions that a former leader hasn't replicated. So `skips` can also
-        // shrink, and `accepted_below`, below which divergences are accepted, can go down.
+        // Decisions can also be taken back: a new leader undoes those that weren't replicated. `skips` then
+        // shrinks, or `accepted_below` (the sequence below which divergences are accepted) goes down.
         let still_accepts_divergence = decisions.accepted_below >= self.accepted_below;
         has_same_skips && still_accepts_divergence
     }
 
-    /// Returns true if the run must plan its manifest again before it can go live. A planned change, such as
-    /// a new stateful stage or a reshard, must take effect exactly at `end`, the end of the log. A standby
-    /// plans its changes for after any end, and a leader plans them for an end that may have moved since.
+    /// Whether the run must plan its manifest again before it can go live. It must if a planned change, such
+    /// as a new stateful stage, wouldn't take effect exactly at `end`, the end of the log.
     pub(crate) fn needs_new_plan(&self, end: Sequence) -> bool {
+        // A standby doesn't know where the log ends, so it plans its changes for the highest sequence. A
+        // leader plans them for the log's end, but that end may have moved since.
         self.has_change_after(end) || self.has_changes_for_other_end(end)
     }
 
     /// Whether the plan has a change that takes effect only after `end`, the end of the log.
     fn has_change_after(&self, end: Sequence) -> bool {
-        // Each field that is tested below holds the sequence at which a change takes effect. A standby
-        // doesn't know where the log ends, so it plans each change at `UNRECORDED`, the highest sequence.
+        // `messages_from`, `rebuilt_at`, `first` and `resharded_at` each say where a change takes effect. A
+        // standby doesn't know where the log ends, so it plans changes at `UNRECORDED`, the highest sequence.
         let plan = &self.planned;
         let removes_stage_that_sent_messages = plan.messages_from == UNRECORDED;
         let rebuilds_states = plan.rebuilt_at == UNRECORDED;
@@ -158,13 +160,13 @@ impl Watch {
         self.planned.snapshots_compared_after(self.first_entry)
     }
 
-    /// Decides whether this standby, which runs `build`, must replace its states with a snapshot of the
-    /// leader. If so, returns the sequence after which the leader must have taken that snapshot.
+    /// Returns `Some(sequence)` if this standby must replace its states with a snapshot that the leader has
+    /// taken after `sequence`. `build` is the version that this standby runs.
     pub(crate) fn standby_needs_snapshot_after(&self, build: u32) -> Option<Sequence> {
         let leader_runs_same_build = self.stored.build == build;
-        // A new build may keep extra data in its states. Each replica starts to collect that data when it is
-        // upgraded, so replicas with the same build can have different states. This run is sure to have the
-        // leader's states only if it began after `build_from`, where a leader last went live with such data.
+        // Even with the same build, the states can differ: a new build may keep extra data in them, and each
+        // replica collects that data only from its own upgrade on. Only a run whose `first_entry` is after
+        // `build_from` is sure to match the leader.
         let states_may_differ = !self.stored.run_shares_leaders_states(self.first_entry);
         if leader_runs_same_build && states_may_differ { Some(self.stored.build_from) } else { None }
     }
@@ -187,8 +189,8 @@ impl Watch {
     fn manifest_to_record(&self, log: &Stream, ports: &Ports, build: u32) -> Manifest {
         let mut manifest = self.planned.clone().effective_by(log.next_sequence());
         if self.may_differ_from_last_leader(&manifest, ports, build) {
-            // The standbys' states may differ from this leader's. These two fields tell each standby with the
-            // same build to replace its states with a snapshot that this leader takes after `build_from`.
+            // The standbys' states may then differ from this leader's too. So tell each standby that runs
+            // `build` to replace its states with a snapshot that this leader takes after `build_from`.
             manifest.build = build;
             manifest.build_from = log.next_sequence();
         }
@@ -198,17 +200,18 @@ impl Watch {
         manifest
     }
 
-    /// Whether this run's states may differ from the last leader's. `build` is the version of this build.
+    /// Whether this run's states may differ from the last leader's. `build` is the service's version here.
     fn may_differ_from_last_leader(&self, manifest: &Manifest, ports: &Ports, build: u32) -> bool {
-        // A leader records its version in `manifest.build`, but earlier releases of this crate didn't. In any
-        // case, the last leader's version was at least that of the log's latest entry.
+        // `manifest.build` should be the last leader's version, but is too low if that leader ran an earlier
+        // release of this crate, which didn't set it. The version of the log's latest entry is a second lower
+        // bound, so take the higher of the two.
         let version_of_latest_entry = ports.version.get();
         let last_leaders_build = i64::from(manifest.build).max(version_of_latest_entry);
         if last_leaders_build != i64::from(build) {
             return true;
         }
-        // The builds are the same. But replicas are upgraded at different times, which can leave them with
-        // different states. This run is sure to match the last leader only if it began after the upgrade.
+        // Replicas are upgraded at different times, so even the same build can have different states. This
+        // run is sure to match only if its `first_entry` is after `manifest.build_from`.
         !manifest.run_shares_leaders_states(self.first_entry)
     }
 }

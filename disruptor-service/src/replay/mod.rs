@@ -133,18 +133,15 @@ impl<D: Declaration> Replay<D> {
         Ok(verified)
     }
 
-    /// Returns the oldest start (a snapshot, or sequence 0) that is before `end`, and from which this build
-    /// can reproduce the recorded results.
+    /// Returns the oldest place before `end` at which a replay can begin: a snapshot, or sequence 0.
     fn oldest_start_before(&self, end: Sequence, stored: &Stored, manifest: &Manifest) -> Option<Start> {
-        // `replays_from` is the first entry whose results the current stages can reproduce.
+        // This build can't reproduce the recorded results of the entries before `replays_from`.
         let wanted = manifest.replays_from..end;
         let mut oldest_first = self.possible_starts(stored, manifest).into_iter().rev();
         oldest_first.find(|start| wanted.contains(&start.first))
     }
 
-    /// Replays as a real start would, and finds out whether this build starts. If the replay diverges at a
-    /// sequence that was passed to `Builder::accept_divergence`, the acceptance is recorded in `stored`, in
-    /// memory only, and the replay begins again.
+    /// Replays as the service would at its start, and sets `starts` to whether that start would succeed.
     fn replay_like_real_start(
         &self,
         stored: &mut Stored,
@@ -157,11 +154,13 @@ impl<D: Declaration> Replay<D> {
             let Some(difference) = &verified.difference else {
                 return Ok(Verification { starts: true, ..verified });
             };
+            // The operator may have passed this sequence to `Builder::accept_divergence`.
             let is_accepted = use_up(&mut unused_acceptances, difference.sequence);
             if !is_accepted {
                 return Ok(Verification { starts: false, ..verified });
             }
-            // Accepting one divergence turns off the comparison of all hashes that are in the log so far.
+            // Record the acceptance, in memory only, and replay again. It turns off the comparison of all
+            // hashes that are in the log so far.
             stored.decisions.accepted_below = stored.survey.log.end;
         }
     }
@@ -188,8 +187,9 @@ impl<D: Declaration> Replay<D> {
         }
     }
 
-    /// Returns true if the service would skip this failure when it starts. `unused_skips` has the sequences
-    /// that the operator has asked to skip.
+    /// Returns true if the service, at its start, would skip the entry that has failed.
+    ///
+    /// `unused_skips` has the sequences that the operator has asked to skip. Each request is used only once.
     fn decide_to_skip(
         &self,
         stored: &Stored,
@@ -200,12 +200,11 @@ impl<D: Declaration> Replay<D> {
         if !failure.can_be_skipped() {
             return Ok(false);
         }
-        // `is_refusal` means that a client's call has emitted an output that can't be stored. The leader
-        // skips such a call without the operator, unless an earlier run may have handled it.
+        // A refusal is a client's call whose output can't be stored. The leader skips it by itself, but only
+        // if no earlier run can have handled it.
         if failure.is_refusal && !self.may_be_handled(stored, sequence)? {
             return Ok(true);
         }
-        // This removes the operator's request from `unused_skips`, even if the request comes too late.
         let has_operator_asked = use_up(unused_skips, sequence);
         Ok(has_operator_asked && !self.is_too_late_to_skip(stored, failure, sequence)?)
     }
@@ -228,12 +227,13 @@ impl<D: Declaration> Replay<D> {
         Ok(StateAt { saved: pass.machine.snapshot()?, machine: pass.machine })
     }
 
-    /// Returns where to begin a replay that must produce the state after the entry `sequence`: at the latest
-    /// usable snapshot that includes no later entry, or else at 0. Fails if no replay can produce that state.
+    /// Returns the latest place from which a replay can reach the state after the entry `sequence`: a
+    /// snapshot, or the start of the log. Fails if there is none.
     fn nearest_start(&self, stored: &Stored, sequence: Sequence) -> Result<Start, Failure> {
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let latest_first = self.possible_starts(stored, &manifest);
-        // A replay can produce the state after each entry in `lowest..=highest`.
+        // `sequence` must be in `lowest..=highest`: from the state with which the earliest possible replay
+        // begins, to the log's last entry.
         let highest = stored.survey.log.end - 1;
         if highest < 0 {
             return Err(unreadable("the log is empty"));
@@ -302,8 +302,8 @@ impl<D: Declaration> Replay<D> {
     /// that a real start would refuse.
     fn force_skips(&self, stored: &mut Stored) -> Result<(), Failure> {
         for &sequence in &self.shared.config.forced_skips {
-            // Don't check a skip that is already recorded. The stages might have gone past it since, and
-            // `check_forced_skip` would then refuse it as an input that was handled.
+            // The stages may have gone past a skip that is already recorded. `check_forced_skip` would then
+            // take the input for handled, and refuse. So don't check such a skip again.
             if stored.decisions.skipped_inputs().contains(&sequence) {
                 continue;
             }
@@ -332,7 +332,7 @@ impl<D: Declaration> Replay<D> {
         Ok(!outputs.is_empty() || self.is_handled_per_snapshot_or_log(stored, sequence)?)
     }
 
-    /// Returns true if an earlier run has got so far that the operator may no longer skip this failure.
+    /// Returns true if the failed entry `sequence` can't be skipped, because an earlier run has acted on it.
     fn is_too_late_to_skip(
         &self,
         stored: &Stored,
@@ -340,10 +340,10 @@ impl<D: Declaration> Replay<D> {
         sequence: Sequence,
     ) -> Result<bool, Failure> {
         if failure.kind == FailureKind::Input {
-            // An input must not be skipped once an earlier run has handled it, and so may have answered it.
+            // If an earlier run has handled the input, the caller may already have its reply.
             return self.is_surely_handled(stored, sequence);
         }
-        // For a timer or an effect, it is too late only once an effect has acted on that sequence.
+        // A timer or an effect has failed. It can be skipped unless some effect has acted on `sequence`.
         Ok(effect_that_acted_on(&stored.log, sequence)?.is_some())
     }
 
@@ -354,8 +354,8 @@ impl<D: Declaration> Replay<D> {
         Ok(is_in_snapshot || is_handled_in_log(&stored.log, sequence)?)
     }
 
-    /// Decides, as a leader would at its start, whether this build may run on the surveyed data. Returns the
-    /// plan for that start, with the snapshot to load and the manifest to record.
+    /// Plans a leader's start on the stored data that `survey` describes: which snapshot to load, and which
+    /// manifest to record. Fails if this build must not run on that data.
     fn plan(&self, survey: Survey) -> Result<Plan, Failure> {
         let leads = true;
         judge(D::STAGES, &self.shared.config, survey, leads)

@@ -155,11 +155,8 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    /// Takes the snapshot that ends at `next`, and remembers its hash. The leader's hash of that snapshot
-    /// follows later in the log, and is compared with it then.
-    ///
-    /// If the states can't be saved, the failure is only remembered, because the leader may not have saved
-    /// them either.
+    /// Takes the snapshot that ends at `next`, and remembers its hash. The leader's hash of the same snapshot
+    /// follows later in the log, and `compare_leaders_snapshot` then compares the two.
     fn hash_own_snapshot<D: Declaration>(&mut self, next: Sequence, machine: &mut Machine<D>) -> Finding {
         match machine.snapshot() {
             Ok(snapshot) => {
@@ -167,6 +164,7 @@ impl<'a> Verifier<'a> {
                 Finding::of(self.snapshot_hashes.compare_and_remember(hash))
             }
             Err(failure) => {
+                // Only remember the failure, because the leader may have failed to save this snapshot too.
                 self.failed_save = Some((next, failure));
                 Finding::Nothing
             }
@@ -175,11 +173,12 @@ impl<'a> Verifier<'a> {
 
     /// Compares the leader's `hash` of a snapshot with this replay's. `hash.next` is where the snapshot ends.
     fn compare_leaders_snapshot(&mut self, hash: SnapshotHash) -> Finding {
-        // Earlier snapshots can't be compared, for example because the leader had other stages.
+        // The snapshots up to `snapshots_after` can't be compared, for example because the leader had other
+        // stages then.
         if hash.next <= self.compared.snapshots_after {
             return Finding::Nothing;
         }
-        // The hash proves that the leader has saved this snapshot, so this build must be able to save it too.
+        // The leader has a hash, so it has saved this snapshot. If this replay couldn't save it, report that.
         if let Some((_, failure)) = self.failed_save.take_if(|(snapshot_end, _)| *snapshot_end == hash.next) {
             return Finding::UnsavedSnapshot(failure);
         }
@@ -193,7 +192,8 @@ impl<'a> Verifier<'a> {
             next: self.next,
             calls: self.calls,
             unverified: self.unverified.values().filter(|entry| entry.is_call).count() as u64,
-            // Placeholders. The callers fill in the first difference, and whether this build would start.
+            // Placeholders for the callers to fill in. `starts` says whether this build would start on this
+            // log.
             difference: None,
             starts: true,
         }
@@ -230,15 +230,17 @@ impl<D: Declaration> Pass<D> {
         }
         // Make the report now, because it counts the calls in `unverified`, which `split_off` removes below.
         let report = verifier.report();
-        // `unverified` has the last entries, for which the log has no hashes yet. Compare their outputs with
-        // the output stream. Leave out the entries below `accepted_below`, whose divergences are accepted.
+        // The log has no hashes for its last entries, so those entries are still in `unverified`. Compare
+        // their outputs with the output stream instead, unless a divergence would be accepted anyway.
         let unaccepted = verifier.unverified.split_off(&compared.accepted_below);
         Ok((report, differing_outputs(&unaccepted, compared.outputs)))
     }
 
-    /// Describes a divergence with its entry's input and results. `stream` is the directory of the output
-    /// stream. Call this on a new `Pass`: it replays up to that entry again, because [`verify`](Self::verify)
-    /// keeps only hashes.
+    /// Describes a divergence, with the input and the results of the entry at which it was found. `stream` is
+    /// the directory of the output stream.
+    ///
+    /// Call this on a new `Pass`. It replays the log again, because [`verify`](Self::verify) doesn't keep
+    /// these details.
     pub(super) fn explain(mut self, failure: Failure, stream: &Path) -> Result<Difference, Failure> {
         let sequence = failure.sequence.unwrap_or_default();
         let Applied { input, results } = self.replay_through(sequence)?;
@@ -272,8 +274,8 @@ fn recorded_outputs_of(stream: &Path, sequence: Sequence) -> Option<Vec<Vec<u8>>
     Some(by_entry.remove(&sequence).unwrap_or_default())
 }
 
-/// Compares the outputs of these entries with the output stream, as a recovery does. Returns the first
-/// divergence, or `None` if there is none or nothing can be compared.
+/// Compares the outputs of these replayed entries with those in the output stream, whose directory is
+/// `stream`. Returns the first divergence, or `None` if there is none or nothing can be compared.
 fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) -> Option<Failure> {
     let is_worth_comparing = entries.values().any(Unverified::is_call_or_has_outputs);
     if !is_worth_comparing {
@@ -287,8 +289,8 @@ fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) ->
     for (&sequence, entry) in entries.range(..=last_recorded) {
         let replayed = entry.results.payloads();
         let stored = recorded.get(&sequence).map(Vec::as_slice).unwrap_or_default();
-        // A crash may have cut the output stream short, so the entry `last_recorded` may have only its first
-        // outputs there.
+        // A crash may have cut the output stream off in the middle of the last entry's outputs. So for
+        // `last_recorded`, a prefix is enough.
         let is_same =
             if sequence == last_recorded { replayed.starts_with(stored) } else { replayed == stored };
         if !is_same {

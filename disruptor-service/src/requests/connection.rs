@@ -170,9 +170,10 @@ impl<D: Declaration> Registration<D> {
     /// Waits until the service has processed the whole log, and so all earlier calls of the client. Returns
     /// the receipt of the log's last entry, and what the service knows of the client's calls.
     ///
-    /// A connection first calls this without `opening`. That registers the connection with the gate, and
-    /// closes the client's earlier connection. If the client needs a new session, the connection calls this
-    /// again with `opening`, the entry that opens the session. That entry is logged before the wait.
+    /// - Without `opening`, this registers the connection with the gate, and closes the client's earlier
+    ///   connection. Every connection begins with this call.
+    /// - With `opening`, this logs that entry before the wait. A connection makes this second call only to
+    ///   open a new session.
     async fn catch_up(
         &self,
         since: Option<Sequence>,
@@ -196,13 +197,14 @@ impl<D: Declaration> Registration<D> {
         Ok((last_receipt, answer.await?))
     }
 
-    /// Looks for the client's session, after [`catch_up`](Self::catch_up), and attaches to the session if it
-    /// is open. `Missing` means that the client has none, and may open one. Fails with `Recovering` while the
-    /// session is closing, so that the client asks again.
+    /// Looks for the client's session, and attaches to it if it is open. Call [`catch_up`](Self::catch_up)
+    /// first.
+    ///
+    /// Returns `Missing` if the client has no session, and may open one.
     fn attach(&self, resume: Resume, caller: Option<&Caller>) -> Result<Attached, CallError> {
         let run = self.shared.run().ok_or(CallError::Recovering)?;
-        // The service may have restarted its stages since `catch_up`, and `run` would then be a later run. A
-        // restart closes the mailbox, so this check detects it.
+        // If the service has restarted its stages since `catch_up`, `run` isn't the run that `catch_up` has
+        // waited for. A restart closes the mailbox, so this check detects that case.
         if self.mailbox.is_closed() {
             return Err(CallError::Recovering);
         }
@@ -212,7 +214,8 @@ impl<D: Declaration> Registration<D> {
                 None => Ok(Attached::Missing),
             },
             Attached::AskAgain => {
-                // Wake the supervisor, so that it closes the session soon.
+                // The session is closing. Wake the supervisor, so that it closes the session soon.
+                // `Recovering` makes the client ask again.
                 self.shared.signals.supervisor.wake();
                 Err(CallError::Recovering)
             }
@@ -298,8 +301,8 @@ impl<D: Declaration> Connection<D> {
         self.attachment.as_ref().map(Attachment::fate)
     }
 
-    /// Notes that the client needs no more replies to its calls below this call number. A session's
-    /// message normally waits for the replies to earlier calls, but not for acknowledged replies.
+    /// Notes that the client needs no more replies to its calls with numbers less than `below`. The session's
+    /// messages, which normally wait for the replies to earlier calls, then don't wait for these replies.
     pub fn acknowledge(&mut self, below: u64) {
         self.acknowledged = below;
     }
@@ -390,10 +393,11 @@ impl<D: Declaration> Connection<D> {
         number < self.resumed.first_new_number
     }
 
-    /// Remembers the input of a call that the client has resent, so that it can be compared with the log. The
-    /// call gets its stored reply only if the log has the same input. Does nothing if no logged call has this
-    /// number. The server must call [`try_compare`](Self::try_compare) before it passes the call to
-    /// `try_send`.
+    /// Remembers the input of a call that the client has resent. Does nothing if no logged call has this
+    /// `number`.
+    ///
+    /// The server must then call [`try_compare`](Self::try_compare), before it passes the call to `try_send`.
+    /// The call gets its stored reply only if the log has the same input.
     pub fn expect_input(&mut self, number: u64, input: RepeatedInput) {
         if let Some(sequence) = self.resumed.sequence_of(number) {
             self.uncompared_retries.push(Repeat { number, sequence, input });
@@ -433,7 +437,8 @@ impl<D: Declaration> Connection<D> {
         let log = shared.log().ok_or(CallError::Closed)?;
         let gate = Arc::clone(&shared.gate);
         let retries = std::mem::take(&mut self.uncompared_retries);
-        // This connection's task gets `Busy` meanwhile, and waits for `gate.changed` before it tries again.
+        // Until the comparison is done, `try_compare` returns `Busy`, and its caller waits for
+        // `gate.changed`. So wake that caller at the end.
         let on_done = move || _ = gate.changed.notify(usize::MAX);
         self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, retries, on_done));
         Ok(())
@@ -509,8 +514,8 @@ impl<D: Declaration> Connection<D> {
             return Err(CallError::SessionClosed);
         }
         let Registration { shared, client, mailbox } = &self.registration;
-        // The first call's log entry gets the values in `ClientCall`, as text in its field `causation`. The
-        // entries of the other calls don't repeat them.
+        // Encode `call` as text, for the field `causation` of the first call's log entry. The entries of the
+        // other calls don't repeat it.
         let call = ClientCall { client: *client, number: first, acknowledged };
         self.causation.clear();
         call.encode(&mut self.causation);
@@ -534,10 +539,12 @@ impl<D: Declaration> Connection<D> {
         // Another thread, the collector, takes three steps for each entry:
         // 1. It stores the entry's messages for the session.
         // 2. It puts the entry's reply into the mailbox.
-        // 3. It *releases* the messages, which allows them to be sent.
+        // 3. It releases the messages, which allows them to be sent.
         //
-        // Read in the opposite order, so that a released message is never seen without its entry's reply, nor
-        // a reply without the messages that precede it. Both polls register the task's waker.
+        // Read in the opposite order: `released_end`, then the replies, then the messages. If a read sees one
+        // step, the later reads see the steps before it. So a released message is never seen without its
+        // entry's reply, nor a reply without the messages that precede it. Both polls register the task's
+        // waker.
         let released_end =
             self.attachment.as_ref().map(|attachment| attachment.poll_released_end(context.waker()));
         let is_over = self.registration.mailbox.poll_replies(&mut self.replies, context);
@@ -552,15 +559,14 @@ impl<D: Declaration> Connection<D> {
         Poll::Ready(Ok(()))
     }
 
-    /// Updates `messages_end`, if the client has an open session. Two sequences limit the messages:
-    /// - The service allows the messages of the entries below `released_end` to be sent.
-    /// - The messages of the entries below `messages_end` also overtake no reply, so they may be sent now.
+    /// Updates `messages_end`, the sequence below which the session's messages may be sent now. It is at most
+    /// `released_end`, the sequence below which the service has released the messages.
     #[inline]
     fn update_messages_end(&mut self, released_end: Sequence) {
         let Some(attachment) = &mut self.attachment else { return };
         attachment.peek_next_message();
-        // After a reconnect, the client may still resend calls whose replies are stored in `resumed`. No
-        // message may overtake those replies, so `messages_end` stops at the first of them.
+        // A message must not overtake a reply. After a reconnect, the client may still resend calls whose
+        // replies are stored in `resumed`. So stop at the first of those replies.
         let first_call_to_resend = self.min_next_number.max(self.acknowledged);
         let first_stored_reply = self.resumed.first_sequence_from(first_call_to_resend);
         self.messages_end = match first_stored_reply {

@@ -62,10 +62,10 @@ struct Inner<D: Declaration> {
 }
 
 impl<D: Declaration> Inner<D> {
-    /// Opens a new connection, to which all unanswered calls have yet to be sent.
+    /// Opens a new connection. The unanswered calls must then be sent again.
     fn connect(&mut self, shared: &Arc<Shared<D>>) -> Result<(), CallError> {
-        // `hello.since` tells the service after which sequence the unanswered calls may be in the log.
-        // Without unanswered calls, it must be `None`.
+        // `hello.since` is a sequence from before the oldest unanswered call. It must be `None` if there is
+        // no such call.
         if self.unanswered.is_empty() {
             self.hello.since = None;
         }
@@ -144,8 +144,8 @@ impl<D: Declaration> Inner<D> {
 
     /// Keeps the input of a call that was just sent, so that a new connection can send it again.
     fn add_unanswered(&mut self, input: Vec<u8>, sequence_before_call: Sequence) {
-        // `hello.since` tells the service after which sequence the unanswered calls may be in the log. If it
-        // is already set for an older unanswered call, it must keep that value.
+        // `hello.since` must be a sequence from before the oldest unanswered call. So if an older call is
+        // unanswered and `since` is set, keep it.
         let is_oldest_call = self.unanswered.is_empty();
         if is_oldest_call || self.hello.since.is_none() {
             self.hello.since = Some(sequence_before_call);
@@ -203,11 +203,11 @@ impl<D: Declaration> Inner<D> {
         Poll::Pending
     }
 
-    /// Forgets the oldest unanswered call, which has got this outcome. `max_calls` is the limit of unanswered
-    /// calls, at which senders wait.
+    /// Removes the oldest call from `unanswered`, because its `outcome` has arrived. Senders wait while
+    /// `unanswered` has `max_calls` calls.
     fn finish_oldest_call(&mut self, shared: &Shared<D>, outcome: &Outcome<D::Reply>, max_calls: usize) {
-        // `hello.since` tells the service after which sequence the unanswered calls may be in the log. Calls
-        // are logged in order, so the remaining calls all come after the finished call.
+        // `hello.since` must be a sequence from before the oldest unanswered call. Calls are logged in order,
+        // so the sequence of the finished call qualifies.
         if let Ok(answer) = outcome {
             self.hello.since = Some(answer.sequence);
         }
@@ -215,8 +215,8 @@ impl<D: Declaration> Inner<D> {
         self.sent_on_connection -= 1;
         let was_full = self.unanswered.len() >= max_calls;
         if was_full {
-            // Wake a sender that waits for room. The room appears only with `pop_front` below, but the sender
-            // can't retry earlier, because this thread holds the session's lock.
+            // Wake the senders that wait for room. They retry only after the `pop_front` below, because this
+            // thread holds the session's lock.
             shared.gate.changed.notify(usize::MAX);
         }
         self.unanswered.pop_front();
@@ -244,9 +244,9 @@ fn take_message_before<D: Declaration>(
 ) -> Option<String> {
     let before_every_entry = -1;
     let messages_end = match next_reply {
-        // Only the messages of earlier entries precede a reply.
+        // A message precedes the reply only if it comes from an earlier log entry.
         Some(Ok(answer)) => Some(answer.sequence),
-        // An error has no sequence, and is delivered before any message.
+        // An error has no sequence. It is delivered before any message, so take none.
         Some(Err(_)) => Some(before_every_entry),
         // No reply is waiting, so take any message that the connection has ready.
         None => None,

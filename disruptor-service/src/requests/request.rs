@@ -77,12 +77,10 @@ impl<'a, D: Declaration> Request<'a, D> {
         Self { id: Some(id), ..self }
     }
 
-    /// Says who makes the call, which your program must have verified. Stages get it from
-    /// [`Context::caller`](crate::Context::caller).
-    ///
-    /// The caller also affects the [ids](Self::id) that make calls safe to retry. A caller is either an end
-    /// user or the holder of a server's token. Each user has its own set of ids. All tokens share one set, so
-    /// a token that repeats another token's id gets [`CallError::IdReused`].
+    /// The caller also affects the [ids](Self::id) that make calls safe to retry:
+    /// - Each end user has its own set of ids.
+    /// - The holders of a server's tokens all share one set. If one token repeats another token's id, the
+    ///   call gets [`CallError::IdReused`].
     pub fn caller(self, caller: &'a Caller) -> Self {
         Self { caller: Some(caller), ..self }
     }
@@ -96,8 +94,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     fn logged_id(&self) -> Option<Cow<'a, str>> {
         let id = self.id?;
         Some(match self.caller {
-            // Each user has its own ids, stored as `LENGTH user:NAME ID`. The length of the name keeps the
-            // ids of two users from colliding. A caller who isn't a user can't forge such an id over HTTP,
+            // Each user has its own ids, so add the user in front: `5 user:alice order-7`. The name's length
+            // (5) keeps the ids of two users from colliding. Other callers can't forge this form over HTTP,
             // because an `Idempotency-Key` can't contain a space.
             Some(user) if user.is_user() => Cow::Owned(format!("{} {user} {id}", user.name().len())),
             _ => Cow::Borrowed(id),
@@ -132,8 +130,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         BUFFER.with_borrow_mut(|buffer| {
             let input = encode_input::<D>(buffer, input).map_err(invalid)?;
             if self.id.is_none() {
-                // The fast path reads no clock. If the gate refuses the call, `retry` below tries again, and
-                // waits or reports the error.
+                // Fast path for a call without an id: `Deadline::After` avoids reading the clock. If the call
+                // is refused, `retry` below tries again, and waits or reports the error.
                 let deadline = Deadline::After(self.timeout);
                 let admitted = self.shared.gate.admit(input, self.caller_text(), self.arrived, deadline);
                 if let Ok(pending) = admitted {
@@ -374,8 +372,10 @@ impl<'a, D: Declaration> Request<'a, D> {
         self.shared.send_marker();
     }
 
-    /// Asks for the reply of the logged call with the same id, and logs nothing. Returns `None` if there is
-    /// no such call. `input` is the encoded input, or the reason why this build can't make one.
+    /// Treats this call as a retry: asks for the reply of the logged call with the same id, and logs nothing.
+    /// Returns `None` if the log has no such call.
+    ///
+    /// `input` is this call's encoded input, or the reason why it couldn't be parsed or encoded.
     #[cold]
     fn try_send_as_retry(
         &self,
@@ -389,8 +389,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         let logged_at = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain_closed(error))?;
         let Some(sequence) = logged_at else { return Ok(None) };
         self.wake_collector();
-        // So far only the ids match. Before the caller gets the reply, this call must be compared with the
-        // logged call. `unverified` collects what that comparison needs.
+        // So far only the ids match. Before the reply is used, this call must be compared with the logged
+        // call. `claim` describes this call for that comparison.
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
             id: id.into_owned(),
@@ -422,10 +422,10 @@ impl<'a, D: Declaration> Request<'a, D> {
             .map_err(|error| self.shared.explain_closed(error))
     }
 
-    /// Returns when the request was first tried. Scheduled calls that were due by then are logged ahead of
-    /// this call. Returns `None` if the time is unknown, and the gate then uses the current time.
+    /// Returns when the request was first tried. Scheduled calls that were due by then are logged before this
+    /// call. `None` means that the time is unknown, and counts as the current time.
     fn arrival(&self, deadline: Option<Instant>) -> Option<Instant> {
-        // The first attempt has set `deadline` to its own time plus the timeout.
+        // `deadline` is the time of the first attempt plus `self.timeout`.
         self.arrived.or_else(|| deadline?.checked_sub(self.timeout))
     }
 
@@ -434,8 +434,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         let Some(first_unreleased) = first_slot_held_by_own_effect(&self.shared.signals) else {
             return Ok(());
         };
-        // The effect blocks the ring's slots from `first_unreleased` on until its handler returns. A long
-        // backlog could use up the free slots before the new call gets one. The call would then wait for the
+        // The ring can't reuse the slots from `first_unreleased` on until the effect's handler returns. A
+        // long backlog can fill the other slots before the new call gets one. Then the call waits for the
         // handler, while the handler waits for the call's reply.
         if self.has_long_backlog(first_unreleased) {
             let reason =
@@ -445,13 +445,13 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok(())
     }
 
-    /// Whether the log's entries from this sequence on would fill at least half of the ring.
+    /// Whether the log's entries from the sequence `from` on are enough to block the thread that moves
+    /// entries into the ring.
     fn has_long_backlog(&self, from: Sequence) -> bool {
         let current = lock(&self.shared.current);
         let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - from);
         let Some(run) = &current.run else { return false };
-        // The thread that moves entries from the log into the ring may wait until half of the ring is free.
-        // So half a ring of backlog is enough to block that thread.
+        // That thread may wait until half of the ring is free, so half a ring of entries is enough.
         let half_ring = (run.monitor.ring_size() / 2) as Sequence;
         backlog >= half_ring
     }
@@ -521,7 +521,8 @@ impl<'a, D: Declaration> Request<'a, D> {
             if matches!(result, Err(CallError::Busy)) {
                 self.check_own_effect()?;
             }
-            // The service may have changed before listening began, so try once more before waiting.
+            // `changed` reports only changes from here on. The service may have become ready since the last
+            // attempt, so try once more before waiting.
             let changed = self.shared.gate.changed.listen();
             let result = self.attempt(|| try_once(deadline));
             if !must_wait(&result, deadline) {
@@ -535,8 +536,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     /// and `NotLeader` into `Recovering`, so that the request waits for the start.
     #[inline]
     fn attempt<T>(&self, try_once: impl FnOnce() -> Result<T, CallError>) -> Result<T, CallError> {
-        // Read the flag first. The service could start just after it has refused the attempt, and the start
-        // clears the flag. A later read would then let the outdated refusal through.
+        // Read the flag before the attempt. The service could refuse the attempt, and then start and clear
+        // the flag. If the flag were read afterwards, the request would fail although the service runs.
         let is_about_to_start = self.shared.signals.is_about_to_start.get();
         match try_once() {
             Err(CallError::Closed | CallError::NotLeader) if is_about_to_start => Err(CallError::Recovering),
@@ -554,12 +555,12 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
     }
 
-    /// A refused request normally sleeps until the service signals a change. Returns the longest time that
-    /// the request may sleep without that signal, or `None` for no limit.
+    /// Returns how long a refused request may sleep before it tries again. `None` means that it may sleep
+    /// until the service signals a change.
     fn retry_interval(&self) -> Option<Duration> {
         let is_own_effect = first_slot_held_by_own_effect(&self.shared.signals).is_some();
         match self.shared.gate.retry_interval() {
-            // The gate has an interval while the log has no room.
+            // The log is full, so poll for room.
             Some(interval) => Some(interval),
             // An effect that waits for its own service must keep checking for a deadlock.
             None if is_own_effect => Some(EFFECT_CHECK_INTERVAL),

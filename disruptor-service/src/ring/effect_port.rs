@@ -86,8 +86,10 @@ impl EffectPort {
     }
 
     /// Queues the effect's new calls to its own service, and notes that the effect has handled every entry
-    /// below `finished`. The effect's position then moves towards `finished`. It stops at the entry for which
-    /// the effect made the oldest call that is still queued.
+    /// below `finished`.
+    ///
+    /// `change_outbox` then advances the effect's position: to `finished` if no call is queued, and otherwise
+    /// to the entry that caused the oldest queued call.
     pub(crate) fn queue_and_advance(
         &self,
         calls: impl IntoIterator<Item = FollowUpCall>,

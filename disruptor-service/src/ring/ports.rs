@@ -79,10 +79,9 @@ impl Port {
         self.due().call <= until
     }
 
-    /// Whether the worker's offer is up to date: it lists the calls that are due by `until`, and the worker
-    /// made it after handling all entries below `next`. An older offer may list a call that one of those
-    /// entries has cancelled.
+    /// Whether the worker's `offer`, its list of the scheduled calls that are due by `until`, is up to date.
     fn has_offered(&self, until: u64, next: Sequence) -> bool {
+        // The worker must have handled all entries below `next`, because any of them may cancel a call.
         lock(&self.offer).as_ref().is_some_and(|offer| offer.until == until && offer.next >= next)
     }
 
@@ -305,11 +304,11 @@ impl Ports {
         lock(&self.error).clone()
     }
 
-    /// Returns the failure that has stopped the run, if there is one.
+    /// Like [`error`](Self::error), but returns `None` for `RunError::Replan`, which only asks for another
+    /// run.
     ///
-    /// A run can also end with `RunError::Replan`, which asks for another run. That is no failure, so only
-    /// [`error`](Self::error) reports it. Use `failure` only where `Replan` can't occur: in code that runs
-    /// the stages without the service's own threads (the feeder and the supervisor).
+    /// Use this only where `Replan` can't occur: in code that runs the stages without the service's own
+    /// threads (the feeder and the supervisor).
     pub(crate) fn failure(&self) -> Option<Failure> {
         lock(&self.error).as_ref()?.failure().cloned()
     }
@@ -398,32 +397,29 @@ impl Ports {
     }
 
     /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `until`.
-    ///
-    /// The calls come from the workers' *offers*, which are lists of their due calls. Every worker with due
-    /// calls must have made an offer for `until`, after handling all entries below `next`. While such an
-    /// offer is missing, this returns `None`.
-    ///
-    /// Otherwise this consumes the offers. It still returns `None` if no call can be logged yet, as when a
-    /// plain timer must fire first.
+    /// Returns `None` if no call can be logged yet.
     pub(crate) fn take_due_calls(
         &self,
         until: u64,
         next: Sequence,
         max_calls: usize,
     ) -> Option<Vec<OwnCall>> {
+        // Each worker lists its due calls in an *offer*. Take no offer until every worker with due calls has
+        // made one for `until`, after handling all entries below `next`.
         if self.workers.iter().any(|port| port.has_calls_due(until) && !port.has_offered(until, next)) {
             return None;
         }
         let (offered_calls, first_unoffered_due) = self.take_offers(until);
-        // Timers must fire in order. So a call gets no entry yet if a timer that is in no offer is due first.
+        // Timers fire in order, so this leaves out the calls that are due after `first_unoffered_due`.
         let entries = timers::to_entries(offered_calls, first_unoffered_due, until, max_calls);
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Takes each worker's *offer*: a list of its scheduled calls that are due by `until`. Returns the
-    /// offered calls, and the earliest due time among the plain timers and the calls that weren't offered.
+    /// Takes each worker's *offer*: a list of its scheduled calls that are due by `until`. Returns those
+    /// calls, and when the first of all other timers is due.
     fn take_offers(&self, until: u64) -> (Vec<DueCall>, u64) {
         let mut calls = Vec::new();
+        // Plain timers, which carry no call, are never offered.
         let mut first_unoffered_due = self.due().plain;
         for port in &self.workers {
             let offer = lock(&port.offer).take();
@@ -432,7 +428,7 @@ impl Ports {
                     calls.extend(offer.calls);
                     offer.later
                 }
-                // All of this worker's calls remain. If none of them is due, any offer is discarded.
+                // The worker has made no offer, or has no due call any more. So its first call remains.
                 _ => port.due().call,
             };
             first_unoffered_due = first_unoffered_due.min(first_remaining_call_due);
@@ -440,35 +436,32 @@ impl Ports {
         (calls, first_unoffered_due)
     }
 
-    /// Returns `entry`, unless it is a scheduled call that has become void. The stages then get a tick in its
-    /// place, which is an entry without an input.
-    ///
-    /// The leader may log several scheduled calls at once, and all but the first are *tentative*. A tentative
-    /// call is *void* if the handler of an earlier one has cancelled it, or has set a timer that is due
-    /// earlier. In both cases, the call's timer is no longer the first to fire.
+    /// Returns the entry that the stages should get: `entry` itself, or a tick (an entry without an input) if
+    /// `entry` is a scheduled call that must no longer run.
     ///
     /// Call this only after the stages have handled every earlier entry, so that all replicas decide alike.
     #[inline]
     pub(crate) fn replace_void_call<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
+        // The leader may log several scheduled calls at once. All but the first are *tentative*, because an
+        // earlier call's handler may cancel them, or set a timer that must fire before them.
         let Some(timer) = entry.tentative_timer() else { return entry };
         if self.is_first_timer(timer) {
             return entry;
         }
-        // The leader reads this count, and logs fewer scheduled calls at once after a void one.
+        // When this count grows, the leader logs fewer scheduled calls at once.
         self.void_calls.set(self.void_calls.get() + 1);
         Entry::Tick
     }
 
-    /// Whether the scheduled call with the timer id `timer` is the next to fire. It must be its worker's
-    /// first scheduled call, and no other call or plain timer of any worker may be due earlier.
+    /// Whether the scheduled call with the id `timer` is the next to fire, among all timers of all workers.
     #[inline]
     fn is_first_timer(&self, timer: u64) -> bool {
         let earliest_due = self.due().of_any_kind();
         if earliest_due == NEVER {
             return false;
         }
-        // Check every worker, because several may have a call that is due at `earliest_due`. If only a plain
-        // timer is due then, no worker matches.
+        // The call must be its worker's first call, and be due at `earliest_due`. Several workers may have a
+        // call that is due then, so check them all.
         self.workers.iter().any(|port| {
             let has_earliest_call = port.due().call == earliest_due;
             has_earliest_call && port.first_call_timer.get() == timer.cast_signed()

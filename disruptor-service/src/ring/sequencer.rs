@@ -60,7 +60,7 @@ pub(crate) struct Sequencer<D: Declaration> {
 impl<D: Declaration> Sequencer<D> {
     /// Creates a sequencer that continues at `cursor`.
     ///
-    /// - `inherited` is the identity that the next call inherits if it doesn't name its client.
+    /// - `inherited` has the caller and the session to use for the next call, if that call names no client.
     /// - `max_version` is the highest version that this build implements.
     /// - `skipped` has the sequences of the skipped inputs, in ascending order.
     pub(crate) fn new(
@@ -87,7 +87,7 @@ impl<D: Declaration> Sequencer<D> {
             latest_identity_index: 0,
             inherited_identity_flag: 0,
         };
-        // Make `inherited` the latest identity again, in case the next call inherits it.
+        // Record `inherited` as if the previous call had named it, so that the next call can inherit it.
         sequencer.inherited_identity_flag =
             sequencer.record_identity(inherited.caller.as_ref().map(Caller::as_str), inherited.session, None);
         sequencer
@@ -320,9 +320,10 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// From the sequence `strict_from` on, two *strict rules* apply: overdue timers fire in order, and an
-    /// encoded output must decode again. Returns `STRICT` if the rules apply to the entry with this sequence,
-    /// plus `ALL_STRICT` if they apply to the whole log.
+    /// Returns `STRICT` if the strict rules apply to the entry with this sequence, plus `ALL_STRICT` if they
+    /// apply to the whole log.
+    ///
+    /// The rules are that overdue timers fire in order, and that an encoded output must decode again.
     #[inline(always)]
     fn strict_flags(&self, sequence: Sequence) -> u32 {
         if self.strict_from == 0 {
@@ -334,8 +335,8 @@ impl<D: Declaration> Sequencer<D> {
         }
     }
 
-    /// The stages normally test that an entry's outputs can be decoded again. Returns `CHECKED` if they can
-    /// skip that test for this entry, and otherwise 0.
+    /// Returns `CHECKED` if this entry's outputs are known to decode again, and otherwise 0. Without the
+    /// flag, the stages test that themselves.
     #[inline(always)]
     fn checked_flag(&self, sequence: Sequence) -> u32 {
         let was_handled_before = sequence < self.handled_below;

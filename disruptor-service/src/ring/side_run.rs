@@ -40,7 +40,8 @@ enum Activity {
 
 impl SideRun {
     /// Sets this run aside: from now on it only runs the effects, and another run answers the calls. Returns
-    /// false, and changes nothing, if the run is aside already, or if its collector stage is in a batch.
+    /// false, and changes nothing, if the run is aside already, or if the collector (the stage that answers
+    /// calls) is in a batch.
     ///
     /// `processed` returns how far the collector has got. It is called under the lock, so no batch can begin
     /// meanwhile.
@@ -62,12 +63,13 @@ impl SideRun {
         if let Activity::Aside { processed } = *lock(&self.0) { Some(processed) } else { None }
     }
 
-    /// Notes that the collector stage begins a batch. Returns true if this run is *aside*, which means that
-    /// it only runs the effects. If it isn't, `set_aside` fails until the batch has ended.
+    /// Notes that the collector stage begins a batch. Returns true if this run was set aside, and so only
+    /// runs the effects.
     pub(crate) fn begin_batch(&self) -> bool {
         let mut activity = lock(&self.0);
         let is_aside = matches!(*activity, Activity::Aside { .. });
         if !is_aside {
+            // This makes `set_aside` fail until the batch has ended.
             *activity = Activity::InBatch;
         }
         is_aside

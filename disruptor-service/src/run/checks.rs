@@ -22,16 +22,14 @@ use crate::stored::source::Source;
 /// Returns the name of an effect that has acted on the call with this sequence, if there is one.
 pub(crate) fn effect_that_acted_on(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
     let Some(manifest) = Manifest::load(log)? else { return Ok(None) };
-    // The entries below `strict_from` come from an earlier release, in which an effect could act on a call
-    // even if a stage had failed at that call. An operator must still be able to skip such a call, so report
-    // no effect.
+    // An earlier release wrote the entries below `strict_from`. It let effects act even on a call at which a
+    // stage had failed. Report no effect for those entries, so that an operator can still skip a failed call.
     if sequence < manifest.strict_from {
         return Ok(None);
     }
     let positions = log.effect_positions()?;
     for effect in manifest.effects() {
-        // `first` is the first sequence that the effect handles. An effect that was added after the call
-        // hasn't acted on it, although its position is past it.
+        // An effect that was added after the call never saw it, even though the effect's position is past it.
         if effect.first > sequence {
             continue;
         }
@@ -44,12 +42,12 @@ pub(crate) fn effect_that_acted_on(log: &impl Source, sequence: Sequence) -> Res
     Ok(None)
 }
 
-/// Returns true if the log shows that the stages have handled the entry with this sequence. The proof is an
-/// effect's position, or a later entry that the service has written itself: the hashes of the stages'
-/// results, or the confirmation that a channel has delivered messages.
+/// Returns true if the log proves that the stages have handled the entry with this sequence. The proof is
+/// either a later entry that says so, or an effect that has acted on the entry.
 pub(crate) fn is_handled_in_log(log: &impl Source, sequence: Sequence) -> Result<bool, Failure> {
     let is_proof = |_, entry: Entry<'_>| match entry {
-        // Each of these two entries names a sequence below which the stages had handled all entries.
+        // The service writes these two kinds of entry itself. Each names a sequence below which the stages
+        // had handled all entries.
         Entry::Hashes(record) => hashes::end_of(record.bytes) > sequence,
         Entry::Channel(ChannelEntry::Delivered { handled, .. }) => handled > sequence,
         Entry::Call { .. }
@@ -72,8 +70,8 @@ pub(super) fn is_handled<D: Declaration>(
 ) -> Result<bool, Failure> {
     let outputs_reach_entry =
         matches!(Written::of_stream(outputs)?, Written::UpTo(last) if last.sequence >= sequence);
-    // If the outputs reach the entry, the stages have either handled it or skipped it. So they are no proof
-    // if this process has ever skipped the entry, even if a leader has undone that skip since.
+    // An output of this entry or a later one shows that the stages got past the entry. But they may have
+    // skipped it. So the outputs count only if this process has never skipped it, not even temporarily.
     let was_skipped = lock(&shared.current).ever_skipped.contains(&sequence);
     let is_shown_by_outputs = outputs_reach_entry && !was_skipped;
     Ok(is_shown_by_outputs || sequence < read_newest_snapshot_end(log)? || is_handled_in_log(log, sequence)?)
@@ -95,9 +93,11 @@ pub(crate) fn skip_obstacle<D: Declaration>(
     Ok(None)
 }
 
-/// Fails unless a new skip of this sequence may be forced. A skip is permanent, so it is refused if the
-/// stored data shows that the input was handled. The caller supplies that check as `was_handled`, because a
-/// starting service has open streams, whereas the replay tool has only their files.
+/// Checks that `force_skip` may skip the input at `sequence`. The input must be in the log, and the stages
+/// must not have handled it, because a skip is permanent.
+///
+/// `was_handled` searches the stored data. It is a parameter because a starting service searches open
+/// streams, and the replay tool searches files.
 pub(crate) fn check_forced_skip(
     sequence: Sequence,
     log_end: Sequence,
@@ -128,8 +128,8 @@ pub(super) fn force_skips<D: Declaration>(
         check_forced_skip(sequence, log.next_sequence(), || is_handled(shared, streams, sequence))?;
         decisions.force_skip(sequence);
         decisions.save(log)?;
-        // `save` has written a *note*, a small value that is replicated beside the log. This flag makes a
-        // leader wait until the standbys have the note, before it runs effects or writes outputs.
+        // `save` stores the decisions in a note of the log. With this flag set, a leader runs no effects and
+        // writes no outputs until the standbys have that note.
         lock(&shared.current).has_unreplicated_notes = true;
     }
     Ok(decisions)

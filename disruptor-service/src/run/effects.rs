@@ -81,9 +81,10 @@ pub(super) fn save_list(log: &Stream, manifest: &Manifest) -> Result<bool, Failu
     Ok(true)
 }
 
-/// Marks which of this build's effects the leader's list of effects lacks. On a standby, such an effect skips
-/// its calls instead of waiting for the leader. If the list is missing or can't be read, nothing changes.
+/// Sets `is_unknown_to_leader` for each effect that this build has and the leader's build lacks. On a
+/// standby, such an effect skips its calls instead of waiting for the leader.
 pub(super) fn mark_unknown_to_leader(log: &Stream, ports: &Ports, manifest: &Manifest) {
+    // `listed_effects` reads the leader's list of effects. If it is missing or unreadable, change nothing.
     if !ports.effects.is_empty()
         && let Ok(Some(ids)) = log.listed_effects()
     {
@@ -93,10 +94,11 @@ pub(super) fn mark_unknown_to_leader(log: &Stream, ports: &Ports, manifest: &Man
     }
 }
 
-/// On a standby, an effect skips its calls while the leader's list of effects lacks it. If any effect is
-/// skipping, this checks the list again, unless the list's version is still `known_version`.
+/// On a standby, updates which effects skip their calls because the leader's build lacks them.
+/// `known_version` is the version of the leader's list of effects that this function last checked.
 ///
-/// Call this before each batch. A new leader's list arrives before its calls, so the skipping ends in time.
+/// Call this before each batch. A new leader's list arrives before that leader's calls, so an effect stops
+/// skipping in time.
 pub(super) fn recheck_unknown_to_leader(
     log: &Stream,
     ports: &Ports,
@@ -119,9 +121,10 @@ pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<
     let mut ports = Vec::new();
     for stage in effect_stages::<D>() {
         let id = &manifest.stage(D::STAGES[stage].name).id;
-        // A new effect starts at the log's end, because it must not run for old calls. If a known effect has
-        // no position, the position was lost. Such an effect starts at 0, and so runs again for every call
-        // that recovery replays after the snapshot.
+        // Where an effect without a stored position starts:
+        // - A new effect starts at the log's end, because it must not run for old calls.
+        // - Any other effect has lost its position. It starts at 0, and so runs again for every call that
+        //   recovery replays after the snapshot.
         let start_if_missing = if is_new_effect(log, id) { log.next_sequence() } else { 0 };
         let position = log.position(&position_name(id), start_if_missing).map_err(Failure::storage)?;
         ports.push(EffectPort::new(stage, Some(position)));

@@ -33,8 +33,7 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Whether a failed standby should try another run. If its build didn't fit the stored data, the build
-    /// may fit once the manifest, the snapshots or the replica's role have changed.
+    /// Whether a standby should try another run, after its build didn't fit the stored data.
     fn should_recheck_build<D: Declaration>(
         &self,
         shared: &Shared<D>,
@@ -43,6 +42,7 @@ impl Attempt {
     ) -> bool {
         let did_not_fit = matches!(failure.kind, FailureKind::Settings | FailureKind::Snapshot);
         let was_standby = !self.build_check_inputs.leads;
+        // The build may fit once the manifest, the snapshots or the replica's role have changed.
         let have_inputs_changed = || BuildCheckInputs::now(shared, streams) != self.build_check_inputs;
         did_not_fit && was_standby && have_inputs_changed()
     }
@@ -96,9 +96,6 @@ impl Refusal {
 
 /// Reports a failure, and waits until another run may succeed, or the service is told to stop. `attempt`
 /// describes the start of the failed run.
-///
-/// While the leader waits, it records a decision for the failure, such as a skip, once the operator allows
-/// one. It may also refuse the failed call, which skips the call without the operator.
 pub(super) fn wait<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -107,14 +104,15 @@ pub(super) fn wait<D: Declaration>(
     backoff: &mut Backoff,
 ) -> Next {
     let may_retry = may_pass_by_itself(shared, &failure);
+    // To refuse the failed call is to skip it without asking the operator.
     let refusal = judge_refusal(shared, streams, &failure);
     note_earlier_answer(shared, streams, refusal, &mut failure);
     let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
     let call_to_refuse = refusal.call();
     loop {
-        // Read the restart command before `decide_or_report` runs. If the operator has allowed a skip and
-        // then asked for a restart, the skip is thus recorded before the restart.
+        // The operator may allow a skip and then ask for a restart. `decide_or_report` records the skip. So
+        // read the restart command first, or the restart could happen without the skip.
         let must_restart = lock(&shared.commands).restart;
         if let Some(next) = decide_or_report(shared, streams, &failure, attempt, call_to_refuse) {
             return next;
@@ -126,12 +124,14 @@ pub(super) fn wait<D: Declaration>(
     }
 }
 
-/// Records a decision for the failure if one is allowed, and returns `Next::Run` if the stored decisions have
-/// changed. On a standby, they change through replication.
+/// Records a decision for the failure, such as a skip, if one is allowed. Otherwise reports the failure. In
+/// every case, the calls in flight fail.
 ///
-/// Otherwise it reports the failure, and returns `Next::Stop` if the service is stopping, or `None` to keep
-/// waiting. In every case, the calls in flight fail. `call_to_refuse` is the failed call, if the service may
-/// skip it without the operator.
+/// `call_to_refuse` is the failed call, if the service may skip it without the operator. The result is:
+///
+/// - `Next::Stop` if the service is stopping.
+/// - `Next::Run` if the stored decisions have changed, here or through replication.
+/// - `None` to keep waiting.
 fn decide_or_report<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -158,7 +158,7 @@ fn decide_or_report<D: Declaration>(
     if is_stopping { Some(Next::Stop) } else { None }
 }
 
-/// Returns true if a later run may succeed without any decision.
+/// Returns true if a later run may succeed without a skip or any other decision.
 fn may_pass_by_itself<D: Declaration>(shared: &Shared<D>, failure: &Failure) -> bool {
     if failure.kind == FailureKind::Storage {
         return true;
@@ -187,15 +187,16 @@ fn interrupt_after_decision<D: Declaration>(
     }
 }
 
-/// Decides whether the service may refuse the failed call, which skips it without the operator. The call must
-/// be a client's, with an output that can't be stored, and with no sign that an earlier run answered it.
+/// Decides whether the service may refuse the failed call, that is, skip it without the operator. This is
+/// only for a client's call whose output can't be stored, and which no earlier run has answered.
 fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Refusal {
     let is_client_call_with_unstorable_output = failure.is_refusal;
     let sequence = match failure.sequence {
         Some(sequence) if is_client_call_with_unstorable_output => sequence,
         _ => return Refusal::NotAllowed,
     };
-    // With a quorum, another leader may have answered a call from before this replica went live.
+    // Only this replica answers the calls from `sole_leader_from` on. With a quorum, another leader may have
+    // answered an earlier call.
     let may_be_from_other_leader =
         streams.log.has_quorum() && lock(&shared.current).sole_leader_from.is_none_or(|from| sequence < from);
     if may_be_from_other_leader {
@@ -244,8 +245,8 @@ fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure,
     if failure.kind == FailureKind::Diverged {
         return commands.accepted_divergences.contains(&sequence);
     }
-    // An answered call can't be skipped. The request still counts here, so that the attempt to record the
-    // skip fails, and tells the operator why.
+    // An answered call can't be skipped, but return true for it anyway. Recording the skip then fails, with
+    // an error that tells the operator why.
     (failure.can_be_skipped() || failure.is_answered) && commands.skips.contains(&sequence)
 }
 
@@ -267,8 +268,8 @@ fn record_decision_if_allowed<D: Declaration>(
         check_skippable(shared, streams, failure, sequence)?;
     }
     if needs_empty_note(streams)? {
-        // `decisions` is still empty. Replicate the empty list first, so that a new leader that misses this
-        // decision has a list with which to overwrite the other replicas' lists.
+        // `decisions` is still empty. Replicate it that way first. If a new leader then misses this decision,
+        // it has an empty copy with which to undo the decision on the other replicas.
         decisions.save(&streams.log)?;
         let is_replicated = shared.wait_for_note_replication(&streams.log);
         if !is_replicated {
@@ -310,8 +311,7 @@ fn sequence_to_decide<D: Declaration>(
 }
 
 /// Fails if the input at `sequence` must not be skipped, because an effect has acted on it, or an earlier run
-/// has answered it. The error is `failure`, with that obstacle added to its reason. Its kind becomes
-/// `Settings`, which doesn't count as skippable.
+/// has answered it.
 fn check_skippable<D: Declaration>(
     shared: &Shared<D>,
     streams: &Streams,
@@ -320,14 +320,14 @@ fn check_skippable<D: Declaration>(
 ) -> Result<(), Failure> {
     let Some(obstacle) = checks::skip_obstacle(shared, streams, sequence)? else { return Ok(()) };
     let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
+    // The kind `Settings` keeps the failure from being reported as skippable.
     Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() })
 }
 
-/// Whether the note that stores the decisions, such as skips, must be created empty and replicated before the
-/// first decision is added.
+/// Whether an empty note of decisions, such as skips, must be replicated before the first decision is saved.
 ///
-/// With `quorum`, a new leader may have missed a decision. That leader undoes the decision by sending its own
-/// copy of the note to the other replicas. On NATS, a leader can do that only if it has a copy.
+/// With `quorum`, a new leader may have missed a decision. It then overwrites the other replicas' notes with
+/// its own, which undoes the decision. On NATS, that works only if the new leader has a note at all.
 fn needs_empty_note(streams: &Streams) -> Result<bool, Failure> {
     if !streams.log.has_quorum() {
         return Ok(false);

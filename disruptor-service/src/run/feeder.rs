@@ -129,11 +129,11 @@ impl Replicate {
     fn must_begin_batch(&self, sequence: Sequence, entry: Option<Entry<'_>>) -> bool {
         let is_committed = sequence < self.committed;
         if is_committed {
-            // A tentative call is a scheduled call that earlier entries may cancel. So the stages must handle
-            // those entries first, and the feeder can wait for that only between batches.
+            // A tentative call is a scheduled call that earlier entries may cancel. The feeder must wait
+            // until the stages have handled those entries, and it can wait only between batches.
             return entry.is_some_and(|entry| entry.tentative_timer().is_some());
         }
-        // The feeder decides only between batches whether to let a first uncommitted entry into the ring.
+        // The first uncommitted entry in the ring must pass `may_run_ahead`, which runs only between batches.
         if self.would_begin_running_ahead(sequence) {
             return true;
         }
@@ -143,9 +143,8 @@ impl Replicate {
         !is_from_client
     }
 
-    /// Releases the slots whose entries are below `committed`, and runs `guests`, the stages that share the
-    /// feeder's thread. The stage `replicate`, if the ring has it, is always one of the guests. That stage
-    /// stops before the uncommitted slots, which keeps them from the later stages.
+    /// Lets the stage `replicate` pass on the slots whose entries are below `committed`, and runs `guests`,
+    /// the stages that share the feeder's thread.
     fn release_committed(&mut self, committed: Sequence, guests: &mut Option<&mut Guests<'_>>) {
         self.committed = committed;
         let newly_committed = self.uncommitted_slots.partition_point(|sequence| *sequence < committed);
@@ -155,7 +154,8 @@ impl Replicate {
         assert!(held_back <= self.published_slots, "only published slots are held back");
         if let Some(guests) = guests {
             let committed_slots = self.published_slots - held_back;
-            // `progress_word` identifies the stage `replicate`.
+            // If the ring has `replicate`, that stage is always a guest, and `progress_word` identifies it.
+            // It stops after `committed_slots`, so the later stages get no uncommitted slot.
             let limit_for_replicate = self.progress_word.map(|stage| (stage, committed_slots));
             guests.run(limit_for_replicate);
         }
@@ -178,9 +178,10 @@ impl<D: Declaration> Feeder<D> {
         }
     }
 
-    /// After the feeder's last batch, waits for the commit of the slots that `replicate` still holds back,
-    /// and lets the stages have them. So even after a failure, the stages get every slot before the failure.
-    /// Gives up if the feeder is told to stop, or if the log is closed.
+    /// Waits until the `uncommitted_slots` are committed, and releases them to the stages. Gives up if the
+    /// feeder is told to stop, or if the log is closed.
+    ///
+    /// This runs after the last batch, so that the stages get every published slot even after a failure.
     fn release_remaining_slots(&mut self, guests: &mut Option<&mut Guests<'_>>) {
         loop {
             // An earlier request to the feeder must not end the wait below at once.
@@ -236,13 +237,14 @@ impl<D: Declaration> Feeder<D> {
                     if !self.publish_marker(feed, requests) {
                         return Ok(());
                     }
-                    // The marker's slot must be released before the feeder waits, for work or for room.
+                    // The stages on this thread see the marker only when `release_committed` runs them. That
+                    // must happen before the feeder waits for anything.
                     let committed_entries = self.peek_committed(committed)?;
                     if committed_entries == 0 {
-                        // Skip `wait_for_work`. The top of the loop releases the marker's slot.
+                        // Skip `wait_for_work`. The top of the loop calls `release_committed`.
                         continue;
                     }
-                    // Release the marker's slot now, because `publish_turn` may wait for room in the ring.
+                    // `publish_turn` may wait for room in the ring, so release the marker first.
                     self.replicate.release_committed(committed, guests);
                     committed_entries
                 }
@@ -256,12 +258,12 @@ impl<D: Declaration> Feeder<D> {
         }
     }
 
-    /// On the live leader, tells the standbys which calls have passed the check that their outputs can be
-    /// read back. The standbys then needn't repeat that check.
+    /// On the live leader, tells the standbys which calls are checked, so that they needn't repeat the check.
+    /// A call is checked once the stages have tested that its outputs can be decoded again.
     #[inline]
     fn report_checked_calls(&self) {
         if self.handle.ports.is_live.get() {
-            // The calls below `processed` have passed the collector, and so the check.
+            // Every call below `processed()` has passed the last stage, and is therefore checked.
             self.consumer.set_checked(self.checked_from..self.shared.gate.processed());
         }
     }
@@ -301,8 +303,8 @@ impl<D: Declaration> Feeder<D> {
         Ok(usize::try_from(entries_to_commit_point).unwrap_or(0))
     }
 
-    /// Returns how many entries may enter the ring now. These are the committed entries that wait. If there
-    /// are none, they are the synced entries that may run ahead of the commit.
+    /// Returns how many entries may enter the ring now. The log is committed below the sequence `committed`,
+    /// and is on this replica's disk below `synced`.
     #[inline]
     fn peek_publishable(
         &mut self,
@@ -314,11 +316,12 @@ impl<D: Declaration> Feeder<D> {
         if committed_entries > 0 {
             return Ok(committed_entries);
         }
+        // No committed entry waits. But synced entries may run ahead: enter the ring before their commit.
         let has_entry_to_run_ahead = self.has_peeked_entry && self.may_run_ahead()?;
         if !has_entry_to_run_ahead {
             return Ok(0);
         }
-        // `.max(1)` counts the peeked entry, which may be newer than the value of `synced`.
+        // The peeked entry may have arrived after the caller read `synced`, so count at least that entry.
         let synced_entries = (synced - self.next_unpublished()).max(1) as usize;
         let free_slots = self.replicate.room(half_ring);
         Ok(synced_entries.min(free_slots))
@@ -329,15 +332,16 @@ impl<D: Declaration> Feeder<D> {
     #[inline]
     fn wait_for_work(&mut self, committed: Sequence) -> Result<(), Failure> {
         let next = self.next_unpublished();
-        // An uncommitted entry can enter the ring only if the ring has the stage `replicate`, and if no
-        // earlier entry is still waiting in the feeder.
+        // A newly synced entry is work only if it can enter the ring uncommitted. That needs the stage
+        // `replicate`, which holds it back until the commit. And no peeked entry may be waiting before it.
         let waits_for_sync = self.replicate.is_in_ring() && !self.has_peeked_entry;
         let has_moved =
             |(now_committed, now_synced)| now_committed > committed || (waits_for_sync && now_synced > next);
         if self.wait_for_log(has_moved) { Ok(()) } else { Err(Failure::log_closed()) }
     }
 
-    /// Publishes as many of the `waiting` entries as the pace allows. Returns false if the run is ending.
+    /// Publishes one batch of the `waiting` entries, whose size `pace` limits. Returns false if the run is
+    /// ending.
     #[inline]
     fn publish_turn(
         &mut self,
@@ -348,7 +352,7 @@ impl<D: Declaration> Feeder<D> {
     ) -> Result<bool, RunError> {
         let turn = pace.next_turn(self.role(), Instant::now);
         // Uncommitted entries may occupy up to half of the ring, and only this thread can release their
-        // slots. So a batch takes at most the other half, and never waits for those slots.
+        // slots. A larger batch than the other half could wait for those slots forever.
         let batch_limit = turn.max_entries.min(half_ring);
         let is_open = self.publish_batch(feed, waiting.min(batch_limit))?;
         let has_more_waiting = waiting > turn.max_entries;
@@ -371,15 +375,14 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Returns true if the consumer's current entry may run ahead: enter the ring before it is committed.
-    ///
-    /// A new leader may still replace such an entry. So nothing runs ahead unless the run is live, because a
-    /// recovery must not blame a crash on that entry. And only a client's call runs ahead, because other
-    /// entries can take effect as soon as the feeder reads them.
     fn may_run_ahead(&self) -> Result<bool, Failure> {
+        // A new leader may still replace an uncommitted entry, so a recovery must not blame a crash on one.
+        // Entries therefore run ahead only on the live leader, which has finished its recovery.
         if !self.replicate.is_in_ring() || !self.handle.ports.is_live.get() {
             return Ok(false);
         }
         let event = self.consumer.current().map_err(unreadable)?;
+        // Only a client's call runs ahead. Other entries can take effect as soon as the feeder reads them.
         Ok(Entry::decode(&event).is_some_and(|entry| entry.is_from_client()))
     }
 
@@ -409,8 +412,8 @@ impl<D: Declaration> Feeder<D> {
         is_open
     }
 
-    /// The consumer skips timer events that someone has published directly to the log, so the sequencer never
-    /// sees them. This moves the sequencer past those events, but not past uncommitted ones.
+    /// Moves the sequencer's cursor past the committed events that the consumer has skipped. The consumer
+    /// skips timer events that someone has published directly to the log, so the sequencer never sees them.
     fn pass_skipped_events(&mut self) {
         let passed_end = self.next_unpublished().min(self.replicate.committed);
         let cursor = &mut self.sequencer.cursor;
@@ -421,16 +424,15 @@ impl<D: Declaration> Feeder<D> {
     /// false if the run is ending.
     fn publish_batch(&mut self, feed: &mut dyn Feed<D::Event>, wanted: usize) -> Result<bool, RunError> {
         let Some(mut count) = self.prepare_batch(wanted)? else { return Ok(false) };
-        // `strict_from` is the sequence from which stricter rules on timers and outputs apply. It may be set
-        // during the run, so copy it to the sequencer for each batch.
+        // `ports.strict_from` can change during the run, so refresh the sequencer's copy for each batch.
         self.sequencer.strict_from = self.handle.ports.strict_from.get();
         let first_entry = Entry::decode(&self.consumer.current().map_err(unreadable)?);
         if let Some(Entry::Call { origin: Origin::Timer { is_tentative, .. }, .. }) = first_entry {
             // A batch that begins with a scheduled call has only that call.
             count = 1;
-            // A scheduled call is tentative if it was logged together with earlier calls. It doesn't count if
-            // an earlier call cancels it, or sets a timer that is due sooner. So wait until the stages have
-            // handled the earlier entries.
+            // A tentative call was logged together with earlier calls, whose handlers may still cancel it or
+            // set a timer that is due sooner. The call must not run then. To find out, wait until the stages
+            // have handled the earlier entries.
             if is_tentative {
                 let earlier_entries_end = self.sequencer.cursor.next;
                 let are_handled = self.wait_for_collector(|| self.processed() >= earlier_entries_end);
@@ -449,54 +451,53 @@ impl<D: Declaration> Feeder<D> {
     #[inline]
     fn prepare_batch(&mut self, wanted: usize) -> Result<Option<usize>, RunError> {
         let ports = &self.handle.ports;
-        // A side run is an earlier run that goes on only to let its stuck effects catch up. It must stay
-        // behind the main run, which answers the calls.
+        // If an effect is stuck, a new main run takes over the calls, and this run goes on as a side run,
+        // only for the effects. A side run must not overtake the main run.
         if !ports.is_live.get() && ports.is_side_run() {
             let Some(allowed_entries) = self.wait_for_main_run() else { return Ok(None) };
             return Ok(Some(wanted.min(allowed_entries)));
         }
-        // A standby or a recovering leader follows what a leader has stored and checked.
+        // A run that isn't live (a standby, or a leader in recovery) repeats what a leader has done.
         if !ports.is_live.get() {
             let Some(log) = self.shared.log() else { return Ok(None) };
             self.apply_leaders_notes(&log)?;
-            // The leader has checked that these calls' outputs can be read back, so this run needn't.
+            // For the calls in this range, the leader has already tested that the outputs can be decoded.
             self.sequencer.checked_by_leader = self.consumer.checked();
         }
         Ok(Some(wanted))
     }
 
-    /// For a side run, which only runs the effects while the main run answers the calls. Waits until the main
-    /// run has processed the consumer's current entry, so that no effect acts on a call at which the main run
-    /// fails.
+    /// Waits until the main run has processed the consumer's current entry. Returns how many entries this run
+    /// may then publish, or `None` if this run is ending.
     ///
-    /// Returns how many entries this run may now publish, or `None` if this run is ending.
+    /// This run is a side run: it only runs the effects, while the main run answers the calls. The main run
+    /// may fail at a call, and no effect may act on that call.
     fn wait_for_main_run(&self) -> Option<usize> {
         let current_entry = self.consumer.next_sequence() - 1;
         let processed_by_main_run = || self.shared.gate.processed();
         if !self.wait_for_collector(|| processed_by_main_run() > current_entry) {
             return None;
         }
-        // The wait has shown that `current_entry` is processed. `.max(1)` counts that entry even if the
-        // gate's value has dropped since.
+        // `processed_by_main_run()` may have dropped since the wait, but `current_entry` still counts.
         Some((processed_by_main_run() - current_entry).max(1) as usize)
     }
 
-    /// Reads the log's notes, in which a leader stores its manifest, the calls that it skips, and its list of
-    /// effects. Applies any change to this run, or fails if the run can't continue with it.
+    /// Updates this run from the notes that a leader has stored with `log`. Fails if the run can't continue
+    /// with a changed note. The notes hold the manifest, the calls to skip, and the leader's list of effects.
     fn apply_leaders_notes(&mut self, log: &Stream) -> Result<(), RunError> {
         let ports = &self.handle.ports;
-        // Hold this lock for both steps. The supervisor also applies the list of effects under it, and could
-        // otherwise apply an older list after this thread has applied a newer one.
+        // `recheck_unknown_to_leader` applies the list of effects, and so does the supervisor's thread. Both
+        // hold this lock meanwhile, so that an older list never overwrites a newer one.
         let mut watch = lock(&self.handle.watch);
         watch.follow_decisions_and_manifest(log, ports, self.sequencer.cursor.next)?;
         effects::recheck_unknown_to_leader(log, ports, &watch.planned, &mut self.effects_version);
         Ok(())
     }
 
-    /// Returns the sequence below which every entry has passed this run's collector.
+    /// Returns the sequence below which every entry has passed this run's last stage, the collector.
     fn processed(&self) -> Sequence {
-        // A stuck effect can turn this run into a side run at any time, and the gate then tracks another run.
-        // So read the gate first. If this isn't a side run afterwards, the gate's value was this run's.
+        // `gate` tracks the main run. At any time, a new main run can take over, which makes this run a side
+        // run. So read `gate` first: if `by_this_side_run` is still `None` afterwards, `gate` was this run's.
         let by_main_run = self.shared.gate.processed();
         let by_this_side_run = self.handle.ports.side_run.processed();
         by_this_side_run.unwrap_or(by_main_run)
@@ -572,27 +573,26 @@ impl<D: Declaration> Feeder<D> {
         self.hold_back_if_uncommitted();
     }
 
-    /// Some effects complete their work only at a call that is flagged as the end of a batch. Flags
-    /// `last_call` if a batch must end before `header`, the slot that was just filled. If that slot has a
-    /// call, it becomes the new `last_call`.
+    /// Keeps `last_call` pointing to the latest call, and flags it as the end of a batch where needed. Some
+    /// effects complete their work only at a flagged call. `header` belongs to the slot that was just filled.
     #[inline(always)]
     fn track_effect_batch<'s>(&self, header: &'s mut Header, last_call: &mut Option<&'s mut Header>) {
         if header.is_call() {
             let sequence_of_call = self.sequencer.cursor.next - 1;
-            // An effect that skips this call must see the end of its batch at the call before.
+            // An effect that skips this call would miss a flag on it, so end the batch at the previous call.
             if self.calls_skipped_by_effects.contains(&sequence_of_call) {
                 flag_batch_end(last_call.take());
             }
             *last_call = Some(header);
         } else if header.has(Header::SNAPSHOT) {
-            // End the batch before a snapshot, so that effects complete their work. A recovery from the
-            // snapshot won't replay the earlier calls.
+            // A recovery from this snapshot won't replay the earlier calls, so the effects must complete
+            // their work on those calls first.
             flag_batch_end(last_call.take());
         }
     }
 
-    /// If the entry of the slot that was just filled isn't committed, makes the stage `replicate` keep that
-    /// slot from the later stages until the commit.
+    /// Adds the slot that was just filled to `uncommitted_slots`, unless its entry is committed. The stage
+    /// `replicate` doesn't pass those slots on to the later stages.
     #[inline(always)]
     fn hold_back_if_uncommitted(&mut self) {
         // A slot without an entry has the sequence of the previous entry, and is held back with that entry.
@@ -636,11 +636,11 @@ impl<D: Declaration> Feeder<D> {
         }
         let Some(entry) = entry else { return Err(Failure::unknown_entry(sequence)) };
         let ports = &self.handle.ports;
-        // A scheduled call is void if earlier entries have cancelled it, or have set a timer that is due
-        // sooner. It then becomes a tick.
+        // Earlier entries may have cancelled a scheduled call, or have set a timer that is due sooner.
+        // `replace_void_call` then turns the call into an `Entry::Tick`.
         self.sequencer.fill(slot, Stamp::of(&event), ports.replace_void_call(entry))?;
         match entry {
-            // These two arms queue data for the collector, and flag the slot so that the collector takes it.
+            // These two arms queue data for the collector (the last stage), and flag the slot to tell it so.
             Entry::Call { origin: Origin::Connection(Some(call)), .. } => {
                 lock(&ports.client_calls).push_back(call);
                 slot.header.flags |= Header::NAMES_CLIENT;
@@ -665,15 +665,16 @@ impl<D: Declaration> Feeder<D> {
         Ok(true)
     }
 
-    /// Records that the log has a follow-up call: a call that `effect` has made to its own service. `cause`
-    /// names the entry for which the effect ran. If the effect runs again for that entry, the leader then
-    /// doesn't log the call twice. Does nothing if this build doesn't have the effect.
+    /// Records that the log has a follow-up call: a call that `effect` has made to its own service.
+    ///
+    /// `cause` names the entry for which the effect ran. The effect may run again for that entry, and repeat
+    /// the call. The leader uses `last_logged_cause` to drop the duplicate.
     #[inline]
     fn note_follow_up(&self, effect: u64, cause: Cause) {
+        // This build may not have the effect.
         let Some(index) = self.effect_origins.iter().position(|origin| *origin == effect) else { return };
         let mut outbox = lock(&self.handle.ports.effects[index].outbox);
-        // Only raise `last_logged_cause`, because another run may share this outbox, and read the same
-        // entries later than this one.
+        // Two runs may share this outbox. The slower run must not lower `last_logged_cause`.
         if outbox.last_logged_cause.is_none_or(|last_logged| cause > last_logged) {
             outbox.last_logged_cause = Some(cause);
         }
@@ -686,8 +687,8 @@ impl<D: Declaration> Feeder<D> {
         if is_divergence_accepted {
             return Ok(());
         }
-        // Snapshots that end at or before `compared_after` can't be compared, for example because they cover
-        // other stages or workers.
+        // Up to `compared_after`, the hashes may rightly differ. For example, the leader's snapshot may cover
+        // other stages or workers than this run has.
         let compared_after = lock(&self.handle.watch).snapshots_compared_after();
         let snapshot_end = hash.next;
         if snapshot_end <= compared_after {
@@ -701,7 +702,7 @@ impl<D: Declaration> Feeder<D> {
         let ports = &self.handle.ports;
         let is_replaying_leader = !ports.is_live.get() && ports.signals.leads.get();
         if is_replaying_leader {
-            // The entry is an old request. Only standbys and the live leader take the snapshot.
+            // A leader that replays its log ignores the old requests in it. A standby doesn't ignore them.
             return;
         }
         let is_logged = true;
@@ -709,16 +710,15 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Starts a snapshot after the entry that was read last, unless the previous snapshot is still in
-    /// progress. Flags `header`, so that each stage sends its part of the snapshot when it reaches that slot.
-    /// `is_logged` is true if an `Entry::Snapshot` in the log has requested the snapshot.
+    /// progress. `is_logged` is true if the request is an `Entry::Snapshot` in the log.
     fn begin_snapshot(&self, header: &mut Header, is_logged: bool) {
         let ports = &self.handle.ports;
         let was_snapshotting = ports.is_snapshotting.set(true);
         if was_snapshotting {
             return;
         }
-        // Cloning the states for a snapshot pauses the calls, and computing them by replaying the log
-        // doesn't. An unlogged snapshot always clones, because it is taken while no call is accepted.
+        // A snapshot either clones the states, which pauses the calls, or rebuilds them by replaying the log.
+        // An unlogged snapshot always clones, because the service accepts no calls at that time anyway.
         let uses_replay = is_logged && self.prefers_replay_to_clone();
         ports.is_snapshot_by_replay.set(uses_replay);
         ports.send_snapshot_part(Part::Begin {
@@ -727,6 +727,7 @@ impl<D: Declaration> Feeder<D> {
             inboxes: lock(&ports.channels.inboxes).clone(),
             is_logged,
         });
+        // Each stage sends its own part of the snapshot when it reaches the slot with this flag.
         header.flags |= Header::SNAPSHOT;
     }
 

@@ -27,23 +27,23 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the main process waits for stage processes before it prints a warning.
 const WARNING_DELAY: Duration = Duration::from_secs(3);
 
-/// Waits for processes that run all the stages that this process doesn't run, and gives `wiring` the links to
-/// them. Meanwhile, the status shows the missing stages.
+/// Waits until each stage that runs outside this process has a connected process, and gives `wiring` the
+/// `links` to those processes. Meanwhile, the status shows the missing stages.
 pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Result<(), Failure> {
-    // Without a directory, this process runs all stages. `Places::check` rejects any other configuration.
+    // Stages can run elsewhere only if the service has a directory, as `Places::check` ensures.
     let Some(directory) = shared.config.directory.as_deref() else { return Ok(()) };
     if wiring.stages_elsewhere.is_empty() {
         return Ok(());
     }
     let listener = Listener::bind(directory).map_err(|error| cannot_listen(directory, error))?;
-    // A side run is an earlier run that continues beside this one, because one of its effects was stuck. It
-    // still uses its ring, so this run's ring needs another name.
+    // If an effect was stuck, an earlier run may continue beside this one, as a "side run". The earlier run
+    // still uses its shared-memory ring, so this run's ring needs another name.
     let has_side_run = wiring.ports.has_side_run.get();
     let ring = ring_name(directory, has_side_run).map_err(|error| cannot_listen(directory, error))?;
     let mut links = Vec::new();
     let missing = wiring.stages_elsewhere.clone();
     let gathered = accept_processes::<D>(shared, &listener, directory, missing, &mut links);
-    // Even if the wait has failed, the status is cleared, and `wiring` gets the links so far.
+    // Even if `gathered` is an error, clear the missing stages, and give `wiring` the links made so far.
     shared.update(|current| current.status.missing_stages.clear());
     let shared = Arc::clone(shared);
     wiring.role = Some(Role::Main { ring, links, is_stopping: Box::new(move || shared.is_stopping()) });
@@ -93,11 +93,11 @@ fn cannot_listen(directory: &Path, error: io::Error) -> Failure {
     Failure::storage(format!("cannot listen in {}: {error}", directory.display()))
 }
 
-/// Removes a leftover shared-memory ring, if there is one. A ring removes itself once all stages have
-/// attached, so it is left over only if its run has ended before that.
+/// Removes a leftover shared-memory ring, if there is one. A ring normally removes itself once all stages
+/// have attached. It is left over if its run ends earlier.
 pub(super) fn remove_ring(config: &Config) {
     let Some(directory) = config.directory.as_deref() else { return };
-    // The ring's name depends on whether its run had a side run, so try both names.
+    // `ring_name` gives a ring one of two names, so try both.
     for has_side_run in [false, true] {
         if let Ok(name) = ring_name(directory, has_side_run)
             && let Ok(ring) = disruptor_ipc::Ring::open(name)
@@ -140,6 +140,6 @@ fn admit<D: Declaration>(
         return Ok(None);
     }
     let names: Vec<_> = stages.iter().map(|stage| D::STAGES[*stage].name).collect();
-    // The joined names are for messages, which add the outer backticks.
+    // The joined names are for error messages, which add the first and the last backtick.
     Ok(Some(Arc::new(Link::new(stream, stages, names.join("`, `")))))
 }

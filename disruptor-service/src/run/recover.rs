@@ -112,8 +112,8 @@ pub(super) fn start<D: Declaration>(
     Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, recovery.preconditions))
 }
 
-/// Opens the named position that keeps retention from removing the last output. A recovery reads that output
-/// to find out which outputs are already written.
+/// Opens a named position in the output stream, which keeps retention from removing the last output. A
+/// recovery needs the last output to find out where to continue writing.
 fn hold_outputs(outputs: &Stream) -> Result<Position, Failure> {
     let first = outputs.first_sequence().map_err(outputs::unavailable)?;
     outputs.position(&format!("{HOLD_PREFIX}service"), first).map_err(outputs::unavailable)
@@ -152,7 +152,7 @@ struct Loaded<R> {
 impl<R> Loaded<R> {
     /// Returns what a run starts with if it has no snapshot, and so begins at the start of the log.
     fn empty() -> Self {
-        // No call precedes sequence 0, so no client counts as forgotten.
+        // `Clients` takes the sequence of the latest call that it may have forgotten. -1 means none.
         let clients_forgotten_up_to = -1;
         Self {
             status: None,
@@ -178,9 +178,9 @@ impl<R> Loaded<R> {
             }),
             hash: Some(snapshot.hash()),
             sessions: snapshot.sessions()?,
-            // An older build's snapshot has no table of clients. Then use an empty table, in which every
-            // client with a call up to `next - 1` counts as forgotten. Such a client's retries get an unknown
-            // outcome, and aren't applied twice.
+            // An older build's snapshot has no table of clients. Then use an empty table, which knows that it
+            // may have forgotten calls up to `next - 1`. A retry of such a call gets an unknown outcome, and
+            // isn't applied twice.
             clients: Clients::decode(&snapshot.clients, D::decode_reply)
                 .unwrap_or_else(|| Clients::new(next - 1)),
             states: snapshot.states,
@@ -291,8 +291,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     /// skips and its manifest.
     fn report(&self, snapshot: Option<SnapshotStatus>) {
         let first = self.cursor.next;
-        // The gate, through which calls enter the log, tracks how far the stages have got. The entries before
-        // the snapshot count as processed.
+        // `gate` tracks how far the stages have got. The snapshot already covers the entries below `first`.
         self.shared.gate.set_processed(first);
         self.shared.update(|current| {
             let status = &mut current.status;
@@ -306,7 +305,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
                 self.replace_id_with_name(stage);
             }
             current.manifest = Some(self.manifest.clone());
-            // A later entry's output proves that an input was handled, unless the input was ever skipped.
+            // A stored output normally proves that all earlier inputs were handled. That doesn't hold for a
+            // skipped input, so remember those.
             current.ever_skipped.extend(self.decisions.skipped_inputs());
         });
     }
@@ -343,26 +343,26 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Ok(ports)
     }
 
-    /// Estimates from the size of the loaded `states` what it would cost to clone them for a snapshot. If a
-    /// clone would pause the stages for too long, the snapshot's states are computed by replaying the log
-    /// instead, unless the configuration forbids that.
+    /// Sets the first estimate of what it costs to clone the states for a snapshot, from the size of the
+    /// loaded `states`.
     fn estimate_clone_cost(&self, ports: &Ports, states: &[Saved]) {
         let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
         *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
+        // If cloning is too slow, a snapshot normally replays the log instead. This option forbids that.
         if self.shared.config.always_clones_states {
             lock(&ports.clone_cost).forbid_replays();
         }
     }
 
     /// Returns the settings of the collector, the built-in stage that releases replies and writes outputs.
-    /// `tail` has the newest stored outputs, with which it compares the replayed ones.
+    /// `tail` has the newest stored outputs, which the collector compares with the replayed outputs.
     fn collector(&self, replies: Replies, clients: Clients<D::Reply>, tail: Tail) -> Setup<D::Reply> {
-        // The outputs' sync may wait for `LINGER`, because a recovery rewrites any outputs that a crash
-        // loses.
+        // Outputs needn't be synced at once, because a recovery rewrites any that a crash loses.
         let publisher = self.outputs.publisher().linger(outputs::LINGER);
-        // The log recognizes a retry within this many entries of the original call, whose reply must be kept.
+        // A retry gets the original call's reply. The log recognizes retries for this many entries after the
+        // call, so the reply must be kept at least that long.
         let retry_window = self.log.id_window();
-        // Keep replies for longer, because the collector may process more calls before it looks one up.
+        // Add a margin, because the collector may process more calls before it looks up a retry's reply.
         let lookup_margin = 2 * self.log.ring_size() as i64;
         Setup {
             gate: Arc::clone(&self.shared.gate),
@@ -445,9 +445,9 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> SnapshotWriter<D> {
         let mut replayer =
             Replayer { baselines: Vec::new(), decisions: self.decisions.clone(), limits: self.limits() };
-        // The replayer computes a snapshot by replaying the log from a baseline: a point at which the hash of
-        // the states is known. The run's start is the first baseline. But if a reshard has moved the loaded
-        // states between workers, `loaded_hash` no longer describes them, so there is no baseline yet.
+        // `replayer` computes a snapshot by replaying the log from a baseline, a point at which the states'
+        // hash is known. The run's start is the first baseline, except after a reshard. A reshard moves
+        // states between workers, so `loaded_hash` no longer describes them.
         if self.resharded.is_empty() {
             replayer.add_baseline(Baseline {
                 next: self.cursor.next,
@@ -498,8 +498,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             replicate,
             sequencer,
             handle: Arc::clone(&writer.handle),
-            // The snapshots' hashes are compared in this table. The feeder adds the leader's hashes from the
-            // log, and `writer` adds this replica's.
+            // Share this table with `writer`, so that the snapshots' hashes can be compared. `writer` adds
+            // this replica's hashes, and the feeder adds the leader's, which it reads from the log.
             snapshot_hashes: Arc::clone(&writer.snapshot_hashes),
             accepted_below: self.decisions.accepted_below,
             checked_from: self.first_after_skips(),

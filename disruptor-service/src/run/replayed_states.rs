@@ -96,22 +96,22 @@ impl Replayer {
         &self,
         target: &Target<'_, D>,
     ) -> Result<Vec<FrozenState>, ReplayError> {
-        // The guard catches a panic. If the whole process crashes, the guard lets the server trace the crash
-        // to this replay. The guard names no stage, because a replay runs all stages.
+        // `guard` catches a panic, and lets the server trace a crash of the whole process to this replay. A
+        // replay runs all stages, so the guard names none.
         let no_stage = "";
         let guard = target.shared.signals.guard(no_stage);
         let guarded_replay = || match guard.run_snapshot_code(|| self.replay(target)) {
             Ok(replayed) => replayed,
-            // The replay has panicked, or the guard has refused it because replays have crashed the process
-            // too often. The caller then falls back to cloning the live states, where a crash can be traced
-            // to one stage.
+            // The replay has panicked, or `guard` has refused to run it because replays have crashed the
+            // process too often. The caller then clones the live states instead, so that a crash can be
+            // traced to one stage.
             Err(reason) => Err(ReplayError::Failed(reason)),
         };
         run_on_large_stack(format!("{}/replay", D::NAME), guarded_replay)
     }
 
-    /// Starts fresh stages at a baseline, which is an earlier point of this run whose states can be loaded.
-    /// Applies the entries from there to `target.next`, and returns the workers' states.
+    /// Loads earlier states into fresh stages, applies the log's entries from there up to `target.next`, and
+    /// returns the workers' states.
     fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, ReplayError> {
         let (baseline, snapshot) = self.load_baseline(target.log)?;
         target.ensure_running()?;
@@ -122,13 +122,14 @@ impl Replayer {
         let replayed_entries = &target.handle.ports.replayed_entries;
         while machine.next_sequence() < target.next {
             target.ensure_running()?;
-            // A caller that waits for the snapshot doesn't time out while this count rises.
+            // Show progress, so that a caller that waits for the new snapshot doesn't time out.
             replayed_entries.set(replayed_entries.get() + 1);
             apply_next_entry(&mut machine, &mut entries, &mut digest)?;
         }
         assert_eq!(machine.next_sequence(), target.next, "a snapshot follows its own entry");
 
-        // A digest is a hash of the calls' results. If those differ from the live run's, the states may too.
+        // `digest` hashes the replayed calls' results, and `target.digest` those of the live stages. If the
+        // results differ, the states may differ too.
         if digest != target.digest {
             return Err(ReplayError::Failed(format!(
                 "the calls from sequence {} to {} have other results the second time, so a handler isn't \
@@ -141,24 +142,25 @@ impl Replayer {
         Ok(machine.freeze()?)
     }
 
-    /// Creates stages that have the states of `snapshot`, and go on at the sequence `first`.
+    /// Creates stages that have the states of `snapshot`, or their initial states if it is `None`. The first
+    /// entry that they will handle is `first`.
     fn fresh_stages<D: Declaration>(
         &self,
         target: &Target<'_, D>,
         first: Sequence,
         snapshot: Option<Snapshot>,
     ) -> Result<Machine<D>, Failure> {
-        // The manifest is the one under which the live stages run.
+        // Use the same manifest as the live stages.
         let manifest = lock(&target.handle.watch).planned.clone();
         let decisions = self.decisions.clone();
-        // Nothing needs resharding, because `snapshot` has the states as this run's own workers had them.
+        // `resharded` is empty, because `snapshot` has the states exactly as the live workers had them.
         let basis = Basis { first, manifest, resharded: Vec::new(), decisions, limits: self.limits };
         let recipe = lock(&target.shared.recipe);
         Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
     }
 
-    /// Returns the newest baseline from which a replay can start, with its stored snapshot. A baseline is a
-    /// sequence, `next`, together with the `hash` that this run's states had there.
+    /// Returns the newest of the `baselines` from which a replay can start, with the snapshot to load. A
+    /// baseline records the `hash` that the live states had at the sequence `next`.
     fn load_baseline(&self, log: &Stream) -> Result<(Baseline, Option<Snapshot>), ReplayError> {
         let first_retained = log.first_sequence().map_err(Failure::storage)?;
         for &baseline in self.baselines.iter().rev() {
@@ -170,6 +172,7 @@ impl Replayer {
                 // Only the baseline at the start of the log has no hash, and it needs no snapshot.
                 return Ok((baseline, None));
             };
+            // The replay needs a stored snapshot whose states have the baseline's `hash`.
             if let Some(snapshot) = find_snapshot(log, baseline.next, hash)? {
                 return Ok((baseline, Some(snapshot)));
             }

@@ -221,8 +221,8 @@ impl<D: Declaration> Shared<D> {
         let current = lock(&self.current);
         match (current.status.phase, &current.run) {
             (Phase::Live, Some(run)) => Ok(Arc::clone(run)),
-            // A standby that has just become the leader still has this phase. It must not answer queries
-            // until it is live, and so has applied every call that the old leader answered.
+            // Right after a standby becomes the leader, its phase is still `Standby`. It must then refuse
+            // queries until it is `Live`, when it has applied every call that the old leader answered.
             (Phase::Standby, Some(run)) if !self.signals.leads.get() => Ok(Arc::clone(run)),
             (Phase::Detached, _) => Err(CallError::Closed),
             _ => Err(current.status.failure.clone().map_or(CallError::Recovering, CallError::Failed)),
@@ -261,9 +261,11 @@ impl<D: Declaration> Shared<D> {
         }
     }
 
-    /// On the supervisor's thread, waits until the log's notes, such as the manifest and the skipped inputs,
-    /// are replicated. A standby that took over without them would compute a different state. Returns false
-    /// if the service is told to stop first.
+    /// Waits until the log's notes are replicated. Returns false if the service is told to stop first. Call
+    /// this on the supervisor's thread.
+    ///
+    /// The notes hold the manifest and the skipped inputs, for example. A standby that took over without them
+    /// would compute a different state.
     #[must_use]
     pub(crate) fn wait_for_note_replication(&self, log: &Stream) -> bool {
         while !log.wait_for_notes(NOTES_TIMEOUT) {

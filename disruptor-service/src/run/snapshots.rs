@@ -112,7 +112,7 @@ impl Received {
         }
     }
 
-    /// Adds one stage's part of the snapshot. A `Part` that no stage sends means that the run has ended.
+    /// Adds one stage's part of the snapshot. Fails if the run has ended.
     fn add(&mut self, part: Part) -> Result<(), Unsaved> {
         match part {
             Part::State(state) => self.states.push(state),
@@ -130,6 +130,7 @@ impl Received {
                     self.unfinished_effect.get_or_insert(effect);
                 }
             }
+            // No stage sends these. In the middle of a snapshot, they mean that the run has ended.
             Part::Begin { .. } | Part::StopThread => return Err(Unsaved::RunEnded),
         }
         Ok(())
@@ -150,8 +151,8 @@ impl From<Failure> for Unsaved {
 }
 
 impl<D: Declaration> SnapshotWriter<D> {
-    /// The snapshots' thread. It handles one snapshot after the other, and shows each outcome in the status,
-    /// until the run ends. For each snapshot, `parts` delivers a `Part::Begin`, and then the stages' parts.
+    /// Takes one snapshot after the other until the run ends, and shows each outcome in the status. For each
+    /// snapshot, `parts` delivers a `Part::Begin`, and then the stages' parts.
     pub(super) fn run(mut self, parts: &Receiver<Part>) {
         let mut previous_began = Instant::now();
         while let Ok(Part::Begin { cursor, inherited, inboxes, is_logged }) = parts.recv() {
@@ -166,15 +167,17 @@ impl<D: Declaration> SnapshotWriter<D> {
             let saved = match self.collect(parts, cursor, inherited, inboxes) {
                 Ok(collected) => self.finish(collected, &occasion),
                 Err(Unsaved::RunEnded) => return,
-                // A replay of the log was computing the states, and has stopped early. That isn't a failure.
+                // The states were being computed by a replay of the log, which has stopped because the run is
+                // ending. There is nothing to save, and no failure to show.
                 Err(Unsaved::Replay(ReplayError::RunIsEnding)) => Ok(None),
                 Err(Unsaved::Replay(ReplayError::Failed(reason))) => {
+                    // Ask for another snapshot, which clones the live states instead.
                     self.fall_back_to_clone(&reason);
                     Ok(None)
                 }
                 Err(Unsaved::Failed(failure)) => Err(failure),
             };
-            // Let the feeder begin the next snapshot.
+            // Allow the next snapshot to begin.
             self.handle.ports.is_snapshotting.set(false);
             self.show_outcome(saved);
             // The supervisor may be waiting for this snapshot to end.
@@ -213,9 +216,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         });
     }
 
-    /// Records what this snapshot has cost. The cost decides whether the next snapshot clones the live
-    /// states, or computes them by a replay of the log. Requests a snapshot by clone if this snapshot's
-    /// replay was too slow to keep up with the calls.
+    /// Records what this snapshot has cost. The cost decides how the next snapshot gets the workers' states:
+    /// by cloning them, or by replaying the log.
     fn note_cost(&self, measured: Measurement, occasion: &Occasion) {
         let snapshot_duration = occasion.began.elapsed();
         let ports = &self.handle.ports;
@@ -224,6 +226,7 @@ impl<D: Declaration> SnapshotWriter<D> {
             return;
         }
         lock(&ports.clone_cost).note_replay(measured.bytes, ports.usage());
+        // If the replay took longer than its calls took to arrive, the next replay takes longer still.
         let is_falling_behind = snapshot_duration > occasion.since_previous_began;
         if is_falling_behind && snapshot_duration > MAX_LAGGING_REPLAY_TIME {
             self.fall_back_to_clone("it is slower than the calls arrive");
@@ -344,7 +347,7 @@ impl<D: Declaration> SnapshotWriter<D> {
     fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
         let ports = &self.handle.ports;
         while ports.effects.iter().any(|effect| self.has_work_below(effect, next)) {
-            // Give up if this run is stopping, or has left everything but the effects to another run.
+            // A side run only finishes the work of the effects. Another run has taken over the snapshots.
             if ports.is_stopping.get() || ports.is_side_run() {
                 return Err(Unsaved::RunEnded);
             }
@@ -357,8 +360,8 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// Whether an effect still has to handle a call below `next`, or has an uncommitted follow-up call for
     /// one.
     fn has_work_below(&self, effect: &EffectPort, next: Sequence) -> bool {
-        // An effect in this run has reached `next`, because it has sent its part of the snapshot. But once an
-        // effect has held up a recovery, all effects stay in a separate run, where they can lag behind.
+        // Normally the effect has reached `next`, because it has sent its part of the snapshot. But after an
+        // effect was stuck, the effects may still be in an earlier run, which can lag behind this one.
         let is_in_separate_run = self.handle.ports.has_side_run.get();
         if is_in_separate_run && effect.position() < next {
             return true;
@@ -377,12 +380,12 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(())
     }
 
-    /// Lets retention by age remove the last output too, if the next recovery can do without it. Normally
-    /// `outputs_hold` keeps that output, because a recovery reads it to find where to resume.
+    /// Lets retention by age remove the last output too, if the next recovery can do without it.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
-        // `count` outputs were produced before the snapshot. An empty output stream tells a recovery only how
-        // many outputs were written. So retention may empty the stream only if it ends exactly at `count`.
+        // A recovery reads the last output to find where to resume, so `outputs_hold` normally keeps it. An
+        // empty stream shows only how many outputs were written. That is enough only if the number equals
+        // `count`, the number of outputs before the snapshot.
         let ends_at_snapshot = self.outputs.committed() == count && self.outputs.next_sequence() == count;
         if !ends_at_snapshot || self.outputs.retention_age().is_none() {
             return Ok(());
@@ -403,11 +406,11 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
     }
 
-    /// Clears the status's `snapshot_problem` if the snapshot that ends at `next` is new. The problem may be
-    /// a damaged snapshot, which only a new one replaces.
+    /// Clears the status's `snapshot_problem` if the snapshot that ends at `next` is new.
     fn clear_problem_if_new(&self, next: Sequence) {
         self.shared.update(|current| {
-            // Up to `recovery_to`, the run replays the log, and only recomputes snapshots taken earlier.
+            // The problem may be a damaged snapshot, which only a new one replaces. A snapshot up to
+            // `recovery_to` isn't new: the recovery has only recomputed it while replaying the log.
             let is_new_snapshot = next > current.status.recovery_to;
             if is_new_snapshot {
                 current.status.snapshot_problem = None;
@@ -443,8 +446,8 @@ impl<D: Declaration> SnapshotWriter<D> {
         pause: Duration,
         is_logged: bool,
     ) -> Result<SnapshotStatus, Failure> {
-        // Store the effects' positions before the snapshot, so that the effects aren't repeated even if a
-        // recovery falls back to an older snapshot.
+        // Store the effects' positions first. Then the effects aren't repeated, even if a recovery has to use
+        // an older snapshot than this one.
         self.store_effect_positions()?;
         self.forget_removed_calls(&mut snapshot)?;
         self.add_samples(&mut snapshot)?;
@@ -475,15 +478,16 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         let first_retained = self.log.first_sequence().map_err(Failure::storage)?;
         snapshot.replies.forget_before(first_retained);
-        // `samples` has inputs from the previous snapshot, which `add_samples` would carry over. Retention
-        // may have removed their calls since.
+        // `add_samples` would copy these inputs of the previous snapshot into this one. Retention may have
+        // removed their calls since, so drop them.
         self.samples.clear();
         Ok(())
     }
 
-    /// Adds samples to the snapshot, and keeps them for the next snapshot. A sample is a recent input,
-    /// together with the workers that this build routes the input to. A later build routes the same input,
-    /// and notices a changed shard key if it gets other workers.
+    /// Adds samples to the snapshot, and keeps them for the next snapshot.
+    ///
+    /// A sample is a recent input, with the workers that this build routes it to. If a later build routes the
+    /// input to other workers, it knows that a shard key has changed.
     fn add_samples(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
         let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
         let inputs = recent_inputs::<D>(&self.log, snapshot.cursor.next, &self.skipped, &self.samples)?;
@@ -493,11 +497,13 @@ impl<D: Declaration> SnapshotWriter<D> {
     }
 }
 
-/// Fails if a replay of the log could change a live state. The replay works on a clone of each worker's
-/// initial state, which may share data with the live state, for example through an `Arc<Mutex<_>>`.
+/// Fails if computing a snapshot by a replay of the log could change a worker's live state.
+///
+/// The replay starts from a clone of the worker's initial state. If the clone shares data with the live
+/// state, for example through an `Arc<Mutex<_>>`, the replay would change both.
 fn check_replay_is_safe(worker_parts: Vec<FrozenState>) -> Result<(), Failure> {
     for part in worker_parts {
-        // When a replay computes the states, `encode` has nothing to encode, and only checks for shared data.
+        // For a snapshot by replay, these parts hold no state. Their `encode` only checks for shared data.
         (part.encode)().map_err(Failure::storage)?;
     }
     Ok(())

@@ -42,8 +42,8 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
     let mut backoff = RETRY_BACKOFF;
     loop {
         let (attempt, decisions) = begin_attempt(shared, streams);
-        // `decisions` says which inputs to skip. Replicate even if it is an error, because `begin_attempt`
-        // may have stored some skips before it failed.
+        // `begin_attempt` may have stored new decisions, such as inputs to skip, even if it then failed. So
+        // replicate them in either case.
         if !replicate_decisions(shared, streams) {
             shared.gate.interrupt_callers(&"the service stopped");
             return;
@@ -67,9 +67,9 @@ fn recover_and_run<D: Declaration>(
     backoff: &mut Backoff,
 ) -> Result<(), RunError> {
     let decisions = decisions?;
-    // A decision to skip an input is tentative while a new leader could still undo it, and no run may start
-    // with such a skip. `settle_skip` has already waited for tentative skips, but a stop may have cut that
-    // wait short, or a new skip may have arrived since. `Replan` makes the caller start over.
+    // No run may start with a tentative skip, which is a skip of an input that a new leader could still undo.
+    // `settle_skip` has waited for such skips. But a stop may have ended that wait, or a new skip may have
+    // arrived since. `Replan` makes the caller start over.
     if decisions.is_tentative {
         return Err(RunError::Replan);
     }
@@ -102,8 +102,11 @@ fn after_run<D: Declaration>(
     }
 }
 
-/// Prepares the next run, and returns its `Decisions`, such as which inputs to skip. The `Attempt` records
-/// what the run starts with. If the run fails, the supervisor uses it to notice a change that merits a retry.
+/// Prepares the next run. Returns:
+///
+/// - an `Attempt`, which records what the run starts with. After a failure, the supervisor compares it with
+///   the current state, because a change merits a retry.
+/// - the run's `Decisions`, such as which inputs to skip
 fn begin_attempt<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -119,7 +122,8 @@ fn begin_attempt<D: Declaration>(
         (Ok(_), Err(failure)) => Err(failure),
         (Err(failure), _) => Err(failure.clone()),
     };
-    // `Attempt` needs the decisions that are stored now. `force_skips` has stored the skips that it added.
+    // `Attempt` needs the decisions as they are stored now. If `force_skips` has succeeded, it has stored the
+    // skips that it added, so its result is more recent than `stored`.
     let now_stored = if with_forced_skips.is_ok() { with_forced_skips.clone() } else { stored };
     (Attempt { build_check_inputs, decisions: now_stored }, with_forced_skips)
 }
@@ -153,8 +157,8 @@ fn confirm_skip<D: Declaration>(
     log: &Stream,
     mut decisions: Decisions,
 ) -> Result<(), Failure> {
-    // `save` writes a *note*, a small value beside the log. The wait below covers only notes written since
-    // the log was opened, and the skip may be older. So save the decisions again, although they are the same.
+    // The wait below covers only the notes that were written since the log was opened. The note with this
+    // skip may be older. So save the unchanged decisions again.
     decisions.save(log)?;
     if !shared.wait_for_note_replication(log) {
         return Ok(());
@@ -164,14 +168,15 @@ fn confirm_skip<D: Declaration>(
     decisions.save(log)
 }
 
-/// On a leader, waits until the standbys have its decisions, such as which inputs to skip. These are stored
-/// in a *note*, a small value beside the log. Returns false if the service is told to stop first.
+/// On a leader, waits until the standbys have its `Decisions`, such as which inputs to skip. Returns false if
+/// the service is told to stop first.
 fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> bool {
     // A standby needn't wait here. If it begins to lead later, it waits before it goes live.
     if !shared.signals.leads.get() {
         return true;
     }
-    // A leader must wait now, because it runs effects and writes outputs even during its replay.
+    // A leader must wait now, because it runs effects and writes outputs even during its replay. The
+    // decisions are stored in a note, so wait for the notes.
     let has_unreplicated_notes = lock(&shared.current).has_unreplicated_notes;
     if has_unreplicated_notes { shared.wait_for_note_replication(&streams.log) } else { true }
 }
@@ -204,8 +209,8 @@ fn run_to_end<D: Declaration>(
         // only runs the effects. A new *main run* answers the calls and writes the outputs.
         if let Some(effects) = run.become_side_run_if_stuck() {
             run = start_main_run(shared, streams, run, effects);
-            // If the main run couldn't start, `run` is still the side run, now marked as failed. Go back to
-            // the check above. Otherwise `take_turn` could make the side run live, but it writes no outputs.
+            // If the main run couldn't start, `run` is the side run, marked as failed. A side run writes no
+            // outputs, so `take_turn` below must not make it live. Go back to the check for a failure.
             continue;
         }
         // Once the effects have caught up, one ordinary run replaces the main run and the side run.
@@ -218,8 +223,8 @@ fn run_to_end<D: Declaration>(
     }
 }
 
-/// A stuck effect has held up the recovery of `side_run`, which from now on only runs the `effects`. This
-/// starts a second run, the *main run*, to answer the calls and do all other work.
+/// Starts a main run, which answers the calls and does all other work, while `side_run` only runs the
+/// `effects`. This is needed when a stuck effect holds up the recovery of `side_run`.
 ///
 /// Returns the main run, which then owns `side_run`. If the main run can't start, this returns `side_run`
 /// itself, marked as failed.

@@ -33,8 +33,8 @@ impl Threads {
         handle.ask_feeder(|requests| requests.stop = true);
         (self.stop_stages)(timeout);
 
-        // An effect that is stuck in its handler may outlive this run. `has_ended` tells the effect to leave
-        // the remaining calls to the next run.
+        // An effect that is stuck in its handler may still be running. When the handler returns, `has_ended`
+        // tells the effect to stop, because the next run handles the remaining calls.
         ports.has_ended.set(true);
         end_waits(ports);
         join(self.snapshots);

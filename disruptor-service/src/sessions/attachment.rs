@@ -100,8 +100,8 @@ impl Attachment {
         }
     }
 
-    /// A log entry's messages may be sent only once the entry is *released*: its reply has been passed to the
-    /// caller's connection. Returns the sequence of the first entry that isn't released yet.
+    /// Returns the sequence of the first log entry whose messages must not be sent yet. An entry's messages
+    /// must wait until the entry's reply has been passed to the caller's connection.
     ///
     /// Also registers `waker`, which is woken when the session's next message can be sent.
     pub(crate) fn poll_released_end(&self, waker: &Waker) -> Sequence {
@@ -117,11 +117,12 @@ impl Attachment {
         sessions.released_below
     }
 
-    /// Passes the session's next messages to `each`, with their numbers. Only the messages of entries below
-    /// `end` are read.
+    /// Passes the session's unread messages to `each`, with their numbers.
     ///
-    /// Stops early after `MAX_TAKEN_MESSAGES`, or once `each` returns false. The message for which `each`
-    /// returns false still counts as read.
+    /// A message's `sequence` is that of the log entry that has sent it. Reading stops:
+    /// - before a message whose `sequence` is `end` or higher,
+    /// - after a message for which `each` returns false (that message counts as read),
+    /// - after `MAX_TAKEN_MESSAGES` messages.
     pub(crate) fn read(&mut self, end: Sequence, mut each: impl FnMut(u64, &Message) -> bool) {
         let sessions = lock(&self.sessions);
         let record = sessions.records.get(&self.session);
@@ -138,14 +139,14 @@ impl Attachment {
                 break;
             }
         }
-        // Note which entry has sent the first unread message, so that the connection can tell without the
-        // lock whether a message is due.
+        // Cache the `sequence` of the first unread message. The connection can then check for a message to
+        // send without locking `sessions`.
         self.next_message_sequence = peek(self.next).map_or(Self::NO_MESSAGE, |message| message.sequence);
     }
 
     /// Updates `next_message_sequence` without passing on any message.
     pub(crate) fn peek_next_message(&mut self) {
-        // Every `read` updates it. With this limit, `read` finds no message, and never calls the closure.
+        // `read` always updates that field. With -1 as its `end`, it stops before the first message.
         let before_every_entry = -1;
         self.read(before_every_entry, |_, _| false);
     }
@@ -165,7 +166,8 @@ impl Attachment {
     /// Returns whether the session is still open, is about to close, or has closed.
     pub(crate) fn fate(&self) -> Fate {
         let sessions = lock(&self.sessions);
-        // Without a record, there is no ending to report.
+        // The record of a closed session is removed after a while. How it ended is then unknown, so this
+        // falls back to `Open`.
         let Some(record) = sessions.records.get(&self.session) else { return Fate::Open };
         match (record.closed, record.presence) {
             (Some(closed), _) => Fate::Closed(record.ending(closed.reason, self.received)),

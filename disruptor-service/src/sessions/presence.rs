@@ -53,8 +53,8 @@ pub(super) enum Verdict {
 impl Record {
     /// Describes the end of this session to a client that has received this many messages.
     pub(super) fn ending(&self, reason: CloseReason, received: u64) -> Ending {
-        // `Lost` means that the client may have received messages that this log lacks. Its count then can't
-        // be compared with the number of sent messages.
+        // After `Lost`, `received` may count messages that this replica's log lacks. It then can't be
+        // compared with `self.sent`.
         let missed = if reason == CloseReason::Lost { None } else { self.sent.checked_sub(received) };
         Ending { reason: Some(reason), missed }
     }
@@ -66,10 +66,10 @@ impl Record {
         self.time_of_last(resume.received) == Some(resume.time)
     }
 
-    /// Returns the time of the session's message number `count - 1`, which is the last one that a client with
-    /// `count` messages has received. Returns `None` if the record doesn't have that time.
+    /// Returns the time of the last message that a client has received, if it has received `count` messages.
+    /// Returns `None` if the record doesn't have that message's time.
     fn time_of_last(&self, count: u64) -> Option<u64> {
-        // Acknowledged messages are dropped, and only the time of the last one is kept.
+        // The record drops acknowledged messages, but keeps the time of the last acknowledged one.
         if count == self.acknowledged {
             return Some(self.acknowledged_time);
         }
@@ -106,18 +106,19 @@ impl Sessions {
         let session = match self.find_open(client, resume) {
             Ok(session) => session,
             Err(ending) if resume.session.is_some() => return Verdict::Closed(ending),
-            // A client that names no session has never learned of one, so it isn't told that one has ended.
+            // The client has never been told a session, so don't tell it that one has ended.
             Err(_) => return Verdict::Missing,
         };
         let record = &self.records[&session];
         let is_closing = matches!(record.presence, Presence::Closing(_));
-        // Only the leader knows the presence of an open session.
+        // The session is open, so its presence is `Unknown` only on a replica that doesn't lead.
         let is_not_leader = record.presence == Presence::Unknown;
         if is_closing || is_not_leader {
             return Verdict::AskAgain;
         }
         if !record.has_same_history(resume) {
-            // The client may have received messages that this log lacks, so the session must close.
+            // The client may have received messages that this replica's log lacks, so close the session. The
+            // client learns of that when it asks again.
             self.mark_closing(session, CloseReason::Lost);
             return Verdict::AskAgain;
         }
@@ -156,8 +157,8 @@ impl Sessions {
         Some((session, connection))
     }
 
-    /// Moves the ends of all grace periods by `nanos`, to make up for time in which no client could connect.
-    /// `nanos` is negative if the clock was set back.
+    /// Adds `nanos` to the time by which each disconnected client must reconnect. This makes up for time in
+    /// which no client could connect. `nanos` is negative if the clock was set back.
     pub(crate) fn postpone_grace_periods(&mut self, nanos: i64) {
         let Some(leader) = &self.leader else { return };
         let deadlines = leader.deadlines.clone();
@@ -183,11 +184,11 @@ impl Sessions {
         self.records.get_mut(&session).filter(|record| record.presence == Presence::Connected(connection))
     }
 
-    /// Drops the messages below this number, which the client has acknowledged. If there were any, a leader
-    /// notes that it must log the acknowledgement for the standbys.
+    /// Drops the session's messages with numbers below `below`, which the client has acknowledged.
     pub(super) fn acknowledge(&mut self, session: Session, below: u64) {
         let has_dropped_messages = self.drop_acknowledged(session, below);
         if has_dropped_messages && let Some(leader) = &mut self.leader {
+            // The leader logs the acknowledgement later, so that the standbys drop the messages too.
             leader.sessions_with_unlogged_acks.insert(session);
         }
     }
@@ -208,16 +209,17 @@ impl Sessions {
         self.next_deadline() == Some(0)
     }
 
-    /// Finds the sessions whose deadlines have passed, and marks them as closing. Returns the log entries
-    /// that close them, each with the session's caller. A session keeps being returned until its entry is
-    /// applied, so a lost entry is written again.
+    /// Marks the sessions whose deadlines have passed as closing. Returns the log entries that close them,
+    /// each with the session's caller.
+    ///
+    /// Later calls return a session's entry again, until the entry is applied. So a lost entry is rewritten.
     pub(crate) fn begin_closing_due(
         &mut self,
         now: u64,
         max_entries: usize,
     ) -> Vec<(SessionEntry, Option<Caller>)> {
         if self.bytes > MAX_TOTAL_BYTES {
-            // A closing session is due at once, so the loop below includes these.
+            // This sets the deadlines of the marked sessions to 0, so the loop below finds them.
             self.mark_largest_backlogs_closing();
         }
         let mut entries = Vec::new();
@@ -259,9 +261,8 @@ impl Sessions {
         }
     }
 
-    /// Takes the acknowledgements that aren't logged yet, as the payload of an `Entry::Received` of at most
-    /// `max_bytes`: pairs of a session and its number of acknowledged messages. The payload is empty if there
-    /// are none.
+    /// Takes the acknowledgements that aren't logged yet, and encodes them as the payload of an
+    /// `Entry::Received`. The payload has at most `max_bytes`, and is empty if there is nothing to log.
     pub(crate) fn take_unlogged_acks(&mut self, max_bytes: usize) -> Vec<u8> {
         const PAIR_BYTES: usize = 2 * size_of::<u64>();
         let Some(leader) = &mut self.leader else { return Vec::new() };

@@ -364,7 +364,8 @@ impl Sessions {
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
         self.released_below = next;
-        // Take the wakers only now, because a task may have begun to wait since its session got a message.
+        // `push` has only noted which sessions got messages. Their wakers are taken here, so as to include a
+        // task that has begun to wait since then.
         let mut wakers = Vec::new();
         for session in self.sessions_to_wake.drain(..) {
             let Some(record) = self.records.get_mut(&session) else { continue };
@@ -388,7 +389,7 @@ impl Sessions {
         into
     }
 
-    /// Reverses [`encode`](Self::encode), for a snapshot of the entries below `next`.
+    /// Reverses [`encode`](Self::encode). `bytes` come from a snapshot that covers the entries below `next`.
     pub(crate) fn decode(bytes: &[u8], next: Sequence) -> Option<Self> {
         let mut fields = Fields(bytes);
         // `bytes` is empty if there was no session and no dropped message.
@@ -399,7 +400,8 @@ impl Sessions {
             let (session, record) = Record::decode(&mut fields)?;
             sessions.insert(session, record);
         }
-        // The snapshot lists the sessions by id, but the closed ones are forgotten in the order of closing.
+        // `insert` has filled `closed_sessions` in the order of the ids. Sort it by closing time, so that the
+        // session that closed first is forgotten first.
         let Self { closed_sessions, records, .. } = &mut sessions;
         let closing_time = |session: &Session| records[session].closed.map(|closed| closed.time);
         closed_sessions.make_contiguous().sort_by_key(closing_time);

@@ -53,8 +53,8 @@ impl<D: Declaration> Builder<D> {
     /// Makes every snapshot clone the live states, however long that pauses calls. Use this if `clone` is
     /// cheap.
     ///
-    /// By default, a large state isn't cloned. A replay of the log computes a second copy for the snapshot,
-    /// so every handler except the effects runs twice.
+    /// By default, a large state isn't cloned. Instead, the service computes a second copy for the snapshot
+    /// by replaying the log. Every handler except the effects then runs twice.
     pub fn always_clone_states(mut self) -> Self {
         self.config.always_clones_states = true;
         self
@@ -183,7 +183,8 @@ impl<D: Declaration> Builder<D> {
     /// Confirms that a stateful stage or an effect has a new name.
     ///
     /// A stateful stage keeps its state, its timers, its ids and its random numbers, and an effect keeps its
-    /// position. Later builds don't need this setting, and neither does a build that has the old name.
+    /// position. Later builds don't need this setting. Rolling back to a build with the old name needs no
+    /// confirmation either.
     pub fn renamed_stage(mut self, old: impl Into<String>, new: impl Into<String>) -> Self {
         self.config.renamed_stages.push(RenamedStage { old: old.into(), new: new.into() });
         self
@@ -218,10 +219,11 @@ impl<D: Declaration> Builder<D> {
         let directory = directory.as_ref();
         // Stages in other processes connect through this directory, unless `socket_directory` has set one.
         self.config.directory.get_or_insert_with(|| directory.to_owned());
-        // Override the user's `keep_at_most`. That limit would let retention remove entries that a recovery
-        // from a snapshot needs.
+        // Lift any `keep_at_most` limit that the user has set. It would let retention remove entries that a
+        // recovery from a snapshot needs.
         let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
-        // `fallocate_in_bulk` writes less to the disk, but slows syncs. No call waits for the outputs' syncs.
+        // `fallocate_in_bulk` writes less to the disk, but slows syncs. That suits the outputs, because no
+        // call waits for their syncs.
         let options = self.outputs.clone().fallocate_in_bulk();
         // If the output stream is new, it begins at the first output that a replay of the log can produce.
         let outputs = options.first_sequence(first_output(&log)?).open(directory.join("outputs"))?;

@@ -57,7 +57,7 @@ impl<S> Workers<S> {
         let new_timers = &mut self.new_workers[worker].timers;
         let both_have_timer = self.unmoved_timers.due(id).is_some() && new_timers.due(id).is_some();
         if both_have_timer {
-            // This makes the reshard fail, once the user's function has returned.
+            // `check_moved_timers` fails with this id, after the user's `divide` function has returned.
             self.colliding_timer = Some(id);
         }
         self.unmoved_timers.copy_to(id, new_timers);
@@ -65,7 +65,7 @@ impl<S> Workers<S> {
     }
 
     /// Gives every new worker the old worker's timer with this id. Use this for a timer that each worker has,
-    /// such as a periodic sweep. The earliest due time among the old workers applies.
+    /// such as a periodic sweep. If several old workers share the timer, the earliest due time applies.
     pub fn share_timer(&mut self, id: u64) {
         for worker in &mut self.new_workers {
             self.unmoved_timers.copy_to(id, &mut worker.timers);
@@ -99,8 +99,9 @@ impl<D: Declaration> Builder<D> {
     /// Lets the stage that keeps an `S` change its shard key or its number of workers. The old build must
     /// have stopped gracefully.
     ///
-    /// `divide` is called with the state of each old worker. It must move each part of that state, and each
-    /// timer, to the new worker for its key. Afterwards, `next_id` continues above the highest id so far.
+    /// `divide` is called once for each old worker, with that worker's state. It must move each part of the
+    /// state, and each timer, to the new worker that owns its key. The ids that `next_id` returns afterwards
+    /// are above all earlier ids.
     ///
     /// This setting has no effect unless the key or the number of workers has changed.
     pub fn reshard<S: State, const STAGE: usize>(
@@ -110,7 +111,7 @@ impl<D: Declaration> Builder<D> {
     where
         D: Keeps<S, STAGE>,
     {
-        // The config stores one type of function for all stages, so the state is passed as `dyn Any`.
+        // The config needs one function type for all stages, so the stage's initial state is a `dyn Any`.
         let erased = move |initial: &dyn Any, saved: &[Vec<u8>]| {
             let initial = initial.downcast_ref().expect("the declaration names this type");
             divide_saved_states(initial, saved, D::STAGES[STAGE].workers, &divide)
@@ -157,12 +158,13 @@ fn move_old_worker<S: State>(
     workers.check_moved_timers()
 }
 
-/// Returns the `next_id` counter with which every new worker starts, so that all new ids are above the old
-/// ones. A worker's counter counts the ids that it has issued. `highest_counter` is the old workers' maximum.
+/// Returns the id counter with which every new worker starts, so that all new ids are above the old ones. A
+/// worker's counter is the number of ids that it has issued. `highest_counter` is the highest among the old
+/// workers.
 fn new_id_counter(highest_counter: u64, old_workers: usize, new_workers: usize) -> u64 {
-    // The workers' ids interleave: the first of three workers issues 1, 4, 7 and so on. If each worker has
-    // the counter `n`, the ids so far are at most `n * workers`, and all later ids are higher. So find the
-    // lowest `n` with `n * new_workers >= highest_id`.
+    // The workers' ids interleave: the first of three workers issues 1, 4, 7 and so on. So the old ids are at
+    // most `highest_id`. New workers that start with the counter `n` issue ids above `n * new_workers`.
+    // Return the lowest `n` for which that product reaches `highest_id`.
     let highest_id = highest_counter * old_workers as u64;
     highest_id.div_ceil(new_workers as u64)
 }

@@ -62,8 +62,8 @@ impl<D: Declaration> Builder<D> {
         D::Input: AsRef<[u8]>,
     {
         self.config.contract.raw_input = Some(SchemaGenerator::subschema_for::<T>);
-        // The contract asks what the type writes, and what it can read. Here the clients do the writing, and
-        // they may send anything that `T` can read. So `Direction::Read` answers both questions.
+        // The contract asks for two schemas: what a type writes, and what it can read. But clients write this
+        // input, and may send anything that `T` can read. So use `Direction::Read` for both.
         self.config.contract.add(RAW_INPUT, |_direction| as_json::<T>(Direction::Read));
         self
     }
@@ -133,8 +133,9 @@ impl<D: Declaration> Builder<D> {
         let mut updated = stored.clone();
         // In the file, each part of the contract, such as `input`, is simply stored under its name.
         let key_of_part = str::to_owned;
-        // `admit` adds this build's types, and fails if they can't read an earlier type's data. If the build
-        // goes back to an earlier type, only the schemas can judge that, because a test has no stored data.
+        // `admit` adds this build's types, and fails if they can't read an earlier type's data. A test has no
+        // stored data to try. So if the build goes back to an earlier type, `JudgedByTypes` decides from the
+        // schemas alone.
         updated.admit(&self.config.contract, key_of_part, Rollback::JudgedByTypes)?;
         if updated == stored {
             return Ok(());

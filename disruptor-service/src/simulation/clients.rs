@@ -52,6 +52,7 @@ fn receive_all(attachment: &mut Attachment, resume: &mut Resume) -> Vec<Vec<u8>>
     // One `read` passes on only a limited number of messages, so repeat it until none is left.
     let mut has_more = true;
     while has_more {
+        // `read` takes a limit on the log entries whose messages it passes on. Set no limit.
         let after_every_entry = Sequence::MAX;
         attachment.read(after_every_entry, |number, message| {
             resume.received = number + 1;
@@ -144,10 +145,11 @@ impl Clients {
         Ok(false)
     }
 
-    /// Returns the origin with which a call of this client is logged. The client's id in the origin links the
-    /// call to the client's session. Simulated clients don't number their calls or acknowledge replies.
+    /// Returns the `Origin` with which a call of this client is logged. Its `client` id links the call to the
+    /// client's session.
     pub(super) fn origin(&self, client_number: u64) -> Origin {
         let client = self.clients[&client_number].id;
+        // Simulated clients don't number their calls or acknowledge replies.
         Origin::Connection(Some(ClientCall { client, number: 0, acknowledged: 0 }))
     }
 

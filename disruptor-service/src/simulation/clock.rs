@@ -120,18 +120,19 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
 }
 
 impl Suspect {
-    /// Returns `Some` if the entry's result depends on whether the log is dated in the past or in the future,
-    /// which suggests that a stage reads the real clock. `extremes` has the results of replays at two past
-    /// dates and at two future dates.
+    /// Returns a suspect if the result of the log's `entry` depends on whether the log is dated in the past
+    /// or in the future. That suggests that a stage reads the real clock. `extremes` has the results of
+    /// replays at two past dates and at two future dates.
     fn find(entry: usize, extremes: &Extremes) -> Option<Self> {
+        // Each `measure` reduces a result to a number: first by its bytes, and then only by its sizes.
         for measure in MEASURES {
             let [past, other_past] = extremes.past.each_ref().map(|results| measure(&results[entry]));
             let [future, other_future] = extremes.future.each_ref().map(|results| measure(&results[entry]));
             if past == future {
                 continue;
             }
-            // The results differ, but perhaps only because they contain the date. That is ruled out if the
-            // two past dates give the same result, or if the two future dates do.
+            // A result that merely contains the date differs at every date. So suspect the entry only if the
+            // two past dates agree, or the two future dates do.
             if past == other_past {
                 return Some(Self { entry, measure, stable: Stable::InPast(past) });
             }
@@ -142,10 +143,10 @@ impl Suspect {
         None
     }
 
-    /// Whether `results` look like the entry's results in a log that is dated in the past, rather than in the
-    /// future. `self.measure` reduces results to a number, and `self.stable` has the expected number for only
-    /// one of these two cases.
+    /// Whether `results` are what the entry gives in a log that is dated in the past, rather than in the
+    /// future.
     fn is_like_past(&self, results: &Results) -> bool {
+        // Reduce the results to a number. `stable` knows that number for either the past or the future.
         let measured = (self.measure)(results);
         match self.stable {
             Stable::InPast(past) => measured == past,
@@ -179,9 +180,9 @@ impl Suspect {
         Ok(())
     }
 
-    /// The entry has one result if the log begins far in the past, and another if it begins far in the
-    /// future. This bisects for the start time at which the result flips, and returns a time just after it,
-    /// as an offset from the real clock. `replay_at` returns the result for one start time.
+    /// Finds the start time of the log at which the entry's result flips from its past value to its future
+    /// value. Returns a time just after the flip, as an offset from the real clock. `replay_at` returns the
+    /// result for one start time.
     fn find_flip_offset(&self, replay_at: &impl Fn(i64) -> Results) -> i64 {
         let mut early = -EXTREME_NANOS;
         let mut late = EXTREME_NANOS;

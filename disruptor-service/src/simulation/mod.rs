@@ -164,9 +164,10 @@ impl<D: Declaration> Simulation<D> {
         Self { steps, ..self }
     }
 
-    /// Adds a client for each of these callers. The clients make the calls, and come and go. By default,
-    /// calls have no caller, unless the service has sessions: it then gets the users `anna`, `ben` and
-    /// `cleo`.
+    /// Adds a client for each of these callers. The clients make the calls, and come and go.
+    ///
+    /// By default, a service with sessions gets the users `anna`, `ben` and `cleo`. Calls to any other
+    /// service have no caller.
     pub fn clients(mut self, callers: impl IntoIterator<Item = Caller>) -> Self {
         self.callers.extend(callers);
         self
@@ -272,16 +273,17 @@ impl<D: Declaration> Simulation<D> {
             self.run_and_shrink(seed, &case, &mut report)?;
             last = Some((seed, case));
         }
-        // The slow checks find stages that read the real clock or keep state in a `static`. Only the last
-        // case gets them, and only now, because a case with another fault shrinks faster without them.
+        // Run the slow checks only on the last case, and only after all cases have passed. A case with
+        // another fault shrinks faster without them.
         if let Some((seed, case)) = last {
-            // `report` has counted this case already, except for the extra processes that check it now.
+            // `report` already counts this case, so take only the number of `processes` from the second run.
             report.processes = self.run_with_slow_checks(seed, case)?.processes;
         }
         Ok(report)
     }
 
-    /// Runs a case again with the slow checks at its end. Does nothing if none of them is enabled.
+    /// Appends the slow checks that are enabled to a case, and runs it again. They find stages that read the
+    /// real clock or keep state in a `static`. Runs nothing if no check is enabled.
     fn run_with_slow_checks(&self, seed: u64, Case(mut steps): Case) -> Result<Report, Counterexample> {
         if self.checks_clock {
             // `Clock` replays the log at several dates, and `Pause` replays it a real second later.
@@ -355,11 +357,10 @@ impl<D: Declaration> Simulation<D> {
         Ok(())
     }
 
-    /// Decides whether this simulation gets a second process, which runs this program again to find state in
-    /// a `static`.
+    /// Decides whether a second process will check this simulation for state that is kept in a `static`.
     ///
-    /// The second process reaches this call too. There, the call never returns: it replays the log of the
-    /// first process, and exits.
+    /// The second process runs this program from its start, and so calls this function too. That call replays
+    /// the log of the first process, and then exits instead of returning.
     fn prepare_second_process(&self) {
         self.second_process.set(SecondProcess::for_next_simulation(&self.checks, self.wants_second_process));
     }

@@ -58,8 +58,8 @@ impl Services<'_> {
     /// Returns a clone of the only state of this type: `let book: Book = services.state();`.
     ///
     /// # Panics
-    /// Panics if no stage or several workers keep an `S`. The simulation then reports the condition as
-    /// broken.
+    /// Panics unless exactly one worker keeps an `S`. The simulation then reports the condition that called
+    /// this as broken.
     #[must_use]
     pub fn state<S: State>(&self) -> S {
         let mut states = self.states();
@@ -285,8 +285,8 @@ impl<'a> Network<'a> {
         self.take_answer(channel, answer)
     }
 
-    /// Gives a channel's sender the receiver's `answer` to a batch: the position up to which the receiver has
-    /// the messages. If that position has changed, the sender logs the delivery.
+    /// Gives a channel's sender the `answer` to a batch, which says how far the receiver has got in the
+    /// channel. If the answer differs from the last one, the sender logs the delivery.
     fn take_answer(&mut self, channel: usize, answer: Position) -> Result<(), Found> {
         let Channel { sender, target, last_answer, .. } = self.channels[channel];
         if answer == last_answer {
@@ -294,7 +294,8 @@ impl<'a> Network<'a> {
         }
         self.channels[channel].last_answer = answer;
         self.on_service(sender, |service| {
-            // If the answer isn't a position in the outbox, one of the two ends has lost or changed messages.
+            // The answer must be a position in the sender's outbox. Otherwise the sender or the receiver has
+            // lost or changed messages.
             let received = lock(&service.channels().outboxes)[target].count_received(answer);
             if let Err(mismatch) = received {
                 return Err(Found(Fault::Delivery, format!("The channel to `{target}` halts: {mismatch}")));

@@ -54,10 +54,11 @@ fn test_name() -> Option<String> {
 }
 
 impl SecondProcess {
-    /// Numbers the simulation that begins now, and decides whether a second process checks it. Returns `None`
-    /// if none does. `setting` is the user's choice, if any. The process starts only later, in `check`.
+    /// Decides whether a second process will check the simulation that begins now. Returns `None` if not.
+    /// `setting` is the user's choice, if any.
     ///
-    /// In the second process that was started for this very simulation, this call never returns.
+    /// `check` starts the second process later, by running this program again. So that process calls this
+    /// function too.
     pub(super) fn for_next_simulation<D: Declaration>(
         checks: &Checks<D>,
         setting: Option<bool>,
@@ -68,10 +69,10 @@ impl SecondProcess {
         let second_process = match env::var(SECOND_PROCESS_VARIABLE) {
             // This is the first process.
             Err(_) => Self::ToStart(number),
-            // This is a second process that was started for a later simulation. The first process has checked
-            // the current simulation already.
+            // This is a second process, on its way to the later simulation `to_repeat`. The first process has
+            // checked the current simulation already.
             Ok(to_repeat) if to_repeat != number.to_string() => Self::AlreadyChecked,
-            // This is the second process of this very simulation.
+            // This is a second process, and it has reached the simulation that it must check.
             Ok(_) => {
                 let exit_code = if replay_stdin_and_print(checks).is_some() { 0 } else { 1 };
                 std::process::exit(exit_code)
@@ -224,7 +225,8 @@ fn decode_written(fields: &mut Fields<'_>) -> Option<Written> {
     let causation = str::from_utf8(fields.bytes()?).ok()?;
     let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
     let payload = fields.bytes()?;
-    // A channel's message is a call. Its causation holds `end`, the channel's position after the message.
+    // `causation` says where a call comes from. For a channel's message, it holds `end`, the channel's
+    // position after the message.
     if let Some(end) = Position::from_causation(causation) {
         return Some(Written::Call(Origin::Message(end), caller, payload.to_vec()));
     }

@@ -75,8 +75,8 @@ impl Written {
             Self::Session(entry, caller) => Entry::Session(*entry, caller.as_ref().map(Caller::as_str)),
             Self::Received(pairs) => Entry::Received(pairs),
             Self::Delivered(target, count) => {
-                // `handled` says that the stages had handled the entries below that sequence at the time of
-                // the delivery. The simulation doesn't track that, and 0 claims nothing.
+                // In a real log, `handled` counts the entries that the stages had handled before the
+                // delivery. The simulation doesn't track that, and 0 is a safe lower bound.
                 Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled: 0 })
             }
             Self::Other(entry) => *entry,
@@ -145,8 +145,7 @@ impl<D: Declaration> Checks<D> {
         self.start_shifted(disk, snapshot, 0)
     }
 
-    /// Starts a replica for a log whose times are all moved by `shift` nanoseconds. The replica draws the
-    /// same random numbers as it would without the shift.
+    /// Starts a replica for a log whose times are all moved by `shift` nanoseconds.
     pub(super) fn start_shifted(
         &self,
         disk: &Disk,
@@ -154,15 +153,16 @@ impl<D: Declaration> Checks<D> {
         shift: i64,
     ) -> Result<Replica<D>, Found> {
         let mut service = (self.service)();
+        // An entry's time seeds its random numbers. This undoes the shift for them, so they stay the same.
         service.config.random_shift_nanos = shift;
         // Load the snapshot even if the user's builder calls `ignore_snapshots`. That setting is meant for
         // one start, and later starts need working snapshots.
         service.config.ignores_snapshots = false;
-        // The contract describes the service's types, for comparison with those of other builds. Leave it
-        // empty: all replicas have the same types, and describing them would take longer than the rest of a
+        // Skip the contract, which describes the service's types for comparison with other builds. All
+        // simulated replicas have the same types, and describing them would more than double the time of a
         // start.
         service.config.contract.parts.clear();
-        // No call was skipped, and no divergence was accepted.
+        // No operator has decided to skip a call, or to accept a divergence.
         let decisions = Decisions::default();
         // As in a real recovery, read the manifest and the snapshot, and decide if this build may use them.
         let stored = Stored { disk, snapshot };
@@ -229,7 +229,7 @@ impl<D: Declaration> Replica<D> {
             let [expected, found] = [expected, found].map(show_reply);
             return Err(self.describe_difference("the reply", sequence, &expected, &found));
         }
-        // The replies are equal, so any other difference is in the outputs, which include the messages.
+        // Only the outputs can still differ. An output is an event, or else a message.
         if found != expected {
             let mut all_outputs = found.outputs().chain(expected.outputs());
             let has_messages = all_outputs.any(|(output, _)| !output.is_event());

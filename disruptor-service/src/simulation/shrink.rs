@@ -53,8 +53,8 @@ fn remove_ranges(
 ) -> Counterexample {
     let mut end = found.case.steps();
     if found.case.has_slow_check() {
-        // A slow check is a step that takes real time. Here, only the case's last step can be one. That step
-        // shows the fault, so it must stay.
+        // `remove_passed_slow_checks` has left a slow check only as the last step. That step shows the fault,
+        // so it must stay.
         end -= 1;
     }
     while end > 0 && *runs_spent < MAX_TOTAL_RUNS {
@@ -65,7 +65,7 @@ fn remove_ranges(
         if let Some(smaller) = reproduce(run, &shorter, found.fault) {
             found = smaller;
         }
-        // A counterexample ends at its fault, which may now come before `start`.
+        // Go on with the preceding range. A counterexample ends at its fault, which may come before `start`.
         end = start.min(found.case.steps());
     }
     found

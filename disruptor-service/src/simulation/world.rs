@@ -257,11 +257,12 @@ impl<'a, D: Declaration> World<'a, D> {
         self.take_over(effects_done_below)
     }
 
-    /// Logs the scheduled calls that are due, because they must come before a client's next entry. If only
-    /// plain timers (those without a call) are due, this logs nothing, because the client's entry fires them.
+    /// Logs the scheduled calls that are due, because they must come before a client's next entry.
+    ///
+    /// If only timers without a call are due, this logs nothing. The client's entry fires those timers.
     fn fire_due_calls(&mut self, report: &mut Report) -> Result<(), Found> {
-        // One round may not be enough: a plain timer may be due first, a round logs a limited number of
-        // calls, and those can schedule further ones.
+        // One round may not be enough: it may fire an earlier timer that has no call, it logs only a limited
+        // number of calls, and those calls can schedule more.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
             let first_call_time = self.leader.machine.due().call;
             if first_call_time <= self.clock {
@@ -322,9 +323,9 @@ impl<'a, D: Declaration> World<'a, D> {
         self.clients.check_all_closed()
     }
 
-    /// Fires the timer that is due first. If that timer has no call, this logs a tick, an entry that only
-    /// advances the time. Otherwise it logs the scheduled calls that are due.
+    /// Fires the timer that is due first, by logging a tick or the scheduled calls that are due.
     fn fire_first_timer(&mut self, report: &mut Report) -> Result<(), Found> {
+        // A timer without a call needs only a tick, which is an entry that just advances the time.
         if let Some(Firing::Tick(time)) = self.leader.machine.due().firing(self.clock) {
             report.ticks += 1;
             return self.append(Written::Other(Entry::Tick), time);
@@ -351,12 +352,13 @@ impl<'a, D: Declaration> World<'a, D> {
         Ok(())
     }
 
-    /// Logs one follow-up call, unless the log has it already. `origin` has the effect and the call's
-    /// *cause*: the entry that the effect was handling, and the call's index among those for that entry.
+    /// Logs a call that an effect has made to its own service, unless the log has that call already.
     fn log_follow_up(&mut self, origin: Origin, input: Vec<u8>, report: &mut Report) -> Result<(), Found> {
+        // `cause` identifies the call: the entry that the effect was handling, and the call's index for that
+        // entry.
         let Origin::Effect(effect, cause) = origin else { unreachable!("an effect has made the call") };
-        // An effect that runs again after a crash or a failover repeats its calls. An effect's causes ascend,
-        // so a call is a repeat unless its cause is beyond the last logged one.
+        // After a crash or a failover, an effect may run again and repeat its calls. The causes of an
+        // effect's calls ascend, so only a call beyond the last logged cause is new.
         let is_duplicate = self.last_logged_causes.get(&effect).is_some_and(|last| cause <= *last);
         if is_duplicate {
             return Ok(());
@@ -379,8 +381,8 @@ impl<'a, D: Declaration> World<'a, D> {
     /// had run the effects of at least the entries below `effects_done_below`.
     fn take_over(&mut self, effects_done_below: Sequence) -> Result<(), Found> {
         self.effects_done_below = self.effects_done_below.max(effects_done_below);
-        // A machine runs effects only while it leads. So apply the entries whose effects are done first, then
-        // make it lead, and then apply the rest.
+        // A replica runs effects only after `lead`. So first apply the entries whose effects are done, and
+        // call `lead` only before the rest.
         self.leader.apply_until(&self.disk.log, self.effects_done_below)?;
         self.leader.machine.lead();
         self.leader.apply_until(&self.disk.log, self.disk.log.len() as Sequence)?;
@@ -528,8 +530,9 @@ impl<D: Declaration> Simulated for World<'_, D> {
     ) -> Result<Position, Found> {
         let max_bytes = self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES);
         let accepted_until = self.channels().accepted_until(sender.as_str());
-        // `entries` is empty if the batch doesn't begin at `accepted_until`, as with a repeated batch. It is
-        // an error if the batch's first message is too large or can't be decoded.
+        // `entries` has two special results:
+        // - no entries, if the batch doesn't begin at `accepted_until`, as with a repeated batch
+        // - an error, if the batch's first message is too large or can't be decoded
         let entries = batch.entries::<D>(sender.as_str(), accepted_until, max_bytes);
         let refused =
             |reason| Found(Fault::Encoding, format!("A channel from `{}` is stuck: {reason}", sender.name()));

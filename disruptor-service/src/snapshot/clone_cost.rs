@@ -70,18 +70,17 @@ impl CloneCost {
         Self { last_snapshot_bytes: bytes, last_snapshot_usage: usage, ..Self::default() }
     }
 
-    /// Records whether a worker's initial state was slow to clone. `is_last_size_too_slow` falls back on that
-    /// when it has no estimate from an earlier snapshot's clone.
+    /// Records whether a worker's initial state was slow to clone. `time` is how long the clone took.
     pub(crate) fn note_initial_clone(&mut self, time: Duration) {
         self.is_initial_clone_slow |= time > MAX_PAUSE;
     }
 
-    /// Records a snapshot whose states were cloned. A failed replay of the log forces only one clone, so the
-    /// next snapshot may try a replay again.
+    /// Records a snapshot whose states were cloned.
     pub(crate) fn note_clone(&mut self, clone: Measurement, usage: Usage) {
         self.last_clone = Some(clone);
         self.last_snapshot_bytes = clone.bytes;
         self.last_snapshot_usage = usage;
+        // If a failed replay of the log has forced this clone, the next snapshot may try a replay again.
         self.has_replay_failed = false;
     }
 

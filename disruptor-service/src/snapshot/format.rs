@@ -103,8 +103,7 @@ enum Part {
 }
 
 impl Snapshot {
-    /// Creates a snapshot without samples, clients, sessions or channels. It leaves out the empty `states`,
-    /// which belong to new stages that haven't started.
+    /// Creates a snapshot without samples, clients, sessions or channels.
     pub(crate) fn new(
         cursor: Cursor,
         produced: Produced,
@@ -112,6 +111,7 @@ impl Snapshot {
         mut states: Vec<Saved>,
         manifest: &Manifest,
     ) -> Self {
+        // An empty state belongs to a new stage that hasn't started.
         states.retain(|saved| !saved.bytes.is_empty());
         Self {
             cursor,
@@ -148,11 +148,12 @@ impl Snapshot {
         bytes
     }
 
-    /// Encodes the first fields: the format, the snapshot's place in the log, and the outputs up to there.
+    /// Encodes the first fields: the format, the snapshot's place in the log (`cursor`), and how many outputs
+    /// the service has produced up to that place (`produced`).
     fn encode_head(&self) -> Vec<u8> {
         let Cursor { next, time, version } = self.cursor;
         let Produced { count, last } = self.produced;
-        // Without channels, keep the first format, so that a build that lacks channels can load the snapshot.
+        // Use `FORMAT` if possible, because a build that doesn't support channels rejects the other format.
         let format = if self.channels.is_empty() { FORMAT } else { FORMAT_WITH_CHANNELS };
         let mut bytes = format.to_le_bytes().to_vec();
         bytes.extend(next.to_le_bytes());
@@ -178,8 +179,9 @@ impl Snapshot {
             put_bytes(into, &self.clients);
         }
         if last_part >= Part::Sessions {
-            // The sessions' part begins with `inherited`: the caller and the session that the log's next call
-            // inherits if it doesn't name its client. An empty name stands for no caller.
+            // Of the calls that a client sends together, only the first names the client. A snapshot can fall
+            // between those calls, so store the caller and the session that the remaining calls inherit. An
+            // empty name stands for no caller.
             put_bytes(into, self.inherited.caller.as_ref().map_or("", Caller::as_str).as_bytes());
             into.extend(self.inherited.session.map_or(NO_SESSION, u64::from).to_le_bytes());
             put_bytes(into, &self.sessions);
@@ -201,8 +203,8 @@ impl Snapshot {
         }
     }
 
-    /// Decodes only the first fields of a snapshot: its place in the log, and the outputs up to there. `rest`
-    /// holds the remaining bytes.
+    /// Decodes only the first fields of a snapshot, which `encode_head` has written. `Head::rest` holds the
+    /// remaining bytes.
     pub(crate) fn decode_head(bytes: &[u8]) -> Result<Head<'_>, Failure> {
         let read = || {
             let mut fields = Fields(bytes);
@@ -245,8 +247,8 @@ impl Snapshot {
         Some(snapshot)
     }
 
-    /// Fills in the four parts that may follow the states: the manifest with the samples, the clients, the
-    /// sessions and the channels. The bytes may end before each part. Returns `None` if a part is malformed.
+    /// Decodes into `self` what `encode_optional_parts` has written. Each `if` reads one part, because the
+    /// bytes may end before any of them. Returns `None` if a part is malformed.
     fn decode_optional_parts(&mut self, mut fields: Fields<'_>) -> Option<()> {
         if !fields.0.is_empty() {
             self.manifest = Some(Manifest::decode(fields.bytes()?).ok()?);
@@ -258,8 +260,7 @@ impl Snapshot {
             self.clients = fields.bytes()?.to_vec();
         }
         if !fields.0.is_empty() {
-            // The sessions' part begins with the identity that the log's next call inherits if it doesn't
-            // name its client. An empty name parses as no caller.
+            // An empty name parses as no caller.
             self.inherited.caller = Caller::parse(&decode_text(&mut fields)?);
             self.inherited.session = match fields.u64()? {
                 NO_SESSION => None,

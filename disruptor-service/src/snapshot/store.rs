@@ -24,8 +24,8 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
     if has_whole_log && states_moved_at == 0 {
         return Ok(0);
     }
-    // A replica must start from one of the two stored snapshots, and can only compute the outputs after that
-    // snapshot. The older snapshot yields more outputs, but is useless if a reshard came after it.
+    // A new replica must start from one of the two stored snapshots, and can only compute the outputs after
+    // that snapshot. Prefer `older`, which yields more outputs, unless a reshard came after it.
     let produced = match usable_snapshots(log)?.as_slice() {
         [_newest, older] if older.leads_to_current_states(states_moved_at) => older.produced,
         [newest, ..] => newest.produced,
@@ -43,16 +43,18 @@ fn last_move_of_states(log: &Stream) -> Result<Sequence, Failure> {
     }
 }
 
-/// Returns the sequence at which a new replica's output stream must start, if the replica only needs the
-/// outputs from the sequence `needed` on. The replica can then start from the newest snapshot before that
-/// output, instead of replaying the whole log. If there is no such snapshot, the result is that of
-/// [`first_output`], and can be later than `needed`.
+/// Like [`first_output`], but for a new replica that only needs the outputs from the sequence `needed` on.
+///
+/// The result is the first output after the newest snapshot that ends before the output `needed`. The replica
+/// can start from that snapshot, instead of replaying the whole log. If there is no such snapshot, this
+/// returns what `first_output` returns, which can be later than `needed`.
 ///
 /// # Errors
 /// Fails like [`first_output`].
 pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Failure> {
     let states_moved_at = last_move_of_states(log)?;
     for snapshot in usable_snapshots(log)? {
+        // The loop goes from new to old. If a reshard came after this snapshot, it also came after the rest.
         if !snapshot.leads_to_current_states(states_moved_at) {
             break;
         }
@@ -157,8 +159,8 @@ impl Store {
         self.log.save_note(NOTES[note_index], bytes).map_err(Failure::storage)?;
         self.newest = Some(Stored { note_index, next });
         if let Some(previous) = previous {
-            // The previous snapshot needs the entries that follow it, and the detection of retried calls may
-            // need earlier entries.
+            // `previous` stays stored, so retention must keep the entries after it. Recognizing retried calls
+            // by their ids may need even earlier entries.
             let kept_from = previous.next.min(self.first_kept_for_ids(next));
             assert!(kept_from <= next, "retention keeps the entries that follow the new snapshot");
             self.retention_hold.advance(kept_from);
@@ -168,19 +170,17 @@ impl Store {
     }
 
     /// Returns the first entry that retention must keep so that retried calls are recognized by their ids.
-    /// After a restart, the log rereads the ids of its last `id_window` entries. `next` is the end of the new
-    /// snapshot.
+    /// `next` is the end of the new snapshot.
     fn first_kept_for_ids(&self, next: Sequence) -> Sequence {
-        // If entries must be removed at a certain age, none is kept longer just for its id.
+        // After a restart, the log rereads the ids of its last `id_window` entries, so keep that many. But if
+        // retention goes by age, the age limit wins, and no entry is kept just for its id.
         if self.log.retention_age().is_some() { next } else { next - self.log.id_window() }
     }
 
-    /// Finds the newest usable snapshot. Returns `None` if there is none, if the stored snapshots can't be
-    /// read, or if one of them has an unknown format.
-    ///
-    /// After `None`, `save` may overwrite a snapshot with an unknown format. That is safe, because the
-    /// service only runs despite such a snapshot if the operator has set `ignore_snapshots`.
+    /// Finds the newest usable snapshot. Returns `None` if there is none, or if reading the snapshots fails.
     fn read_newest(&self) -> Option<Stored> {
+        // A snapshot with an unknown format also gives `None`, and `save` may then overwrite it. That is
+        // safe: with such a snapshot, the service runs only if the operator has set `ignore_snapshots`.
         let candidates = usable_snapshots(&self.log).ok()?;
         candidates.first().map(|newest| Stored { note_index: newest.note_index, next: newest.recency.next })
     }

@@ -65,13 +65,14 @@ pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
     XxHash64::oneshot(0, saved)
 }
 
-/// Fails if `initial` has changed. Nothing handles calls on `initial`, so a change means that it shares data
-/// with the live state, such as an `Arc<Mutex<_>>`. A `load` or a replay on a clone of `initial` would then
+/// Fails if `initial`, a clone of the state from before the worker started, turns out to share data with the
+/// live state, as through an `Arc<Mutex<_>>`. A `load` or a replay on a clone of `initial` would then
 /// overwrite the live state.
 ///
 /// `initial_fingerprint` was taken before the worker started. `None` skips the check.
 pub(crate) fn check_unshared(initial: &impl State, initial_fingerprint: Option<u64>) -> Result<(), String> {
     let Some(expected) = initial_fingerprint else { return Ok(()) };
+    // No call is ever handled on `initial`, so only shared data can have changed it.
     let is_unchanged = save_unchecked(initial).is_ok_and(|saved| fingerprint(&saved) == expected);
     if !is_unchanged {
         return Err(
@@ -93,8 +94,8 @@ pub(crate) fn check_state<S: State>(
     check_unshared(initial, initial_fingerprint)?;
     let is_still_initial = initial_fingerprint == Some(fingerprint(saved));
     if is_still_initial {
-        // `check_unshared` can only detect shared data once the live state has changed. So `initial` may
-        // still share data with the live state, which a load would overwrite. Skip the load.
+        // The live state hasn't changed yet, so `check_unshared` couldn't have noticed shared data. If there
+        // is any, a load would overwrite the live state. So skip the load.
         return Ok(());
     }
     let mut loaded = initial.clone();

@@ -222,11 +222,11 @@ impl<D: Declaration> Collector<D> {
         self.ports.receive_from_stage_processes();
         self.is_side_run = self.begin_batch_and_check_side_run();
         if self.is_side_run {
-            // This run only finishes its effects. Another run answers the callers and writes the outputs.
+            // A side run only runs the effects. A second run answers the callers and writes the outputs.
             self.setup.writer.ignore_further_outputs();
         } else {
-            // A handler may have scheduled a call. The gate, which admits calls to the log, must know when
-            // the scheduled call is due before the handler's reply is passed on.
+            // A handler in this batch may have scheduled a call. `gate` holds back the calls that arrive
+            // after a scheduled call is due. So tell `gate` the due time before any caller gets its reply.
             let first_scheduled_call_due = self.ports.first_scheduled_call_due();
             self.setup.gate.take_callers(&mut self.callers, first_scheduled_call_due);
         }
@@ -285,8 +285,8 @@ impl<D: Declaration> Collector<D> {
     /// reconnects.
     #[inline(always)]
     fn store_for_client(&mut self, header: &Header, reply: Option<&D::Reply>, reply_bytes: usize) {
-        // When a client sends several calls together, only the first names the client. That name waits in the
-        // queue `client_calls`. For the other calls, `None` tells `push` to use the previous entry's client.
+        // When a client sends several calls together, only the first has `NAMES_CLIENT`, and an item in
+        // `client_calls` that identifies the client. Given `None`, `push` uses the previous entry's client.
         let client_call =
             if header.has(Header::NAMES_CLIENT) { lock(&self.ports.client_calls).pop_front() } else { None };
         self.setup.clients.push(client_call, header.stamp(), reply.cloned(), reply_bytes);
@@ -327,19 +327,20 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Warns that a reply can't be stored. Retries of its call will fail. Returns the reply's hash and size
-    /// all the same, or `Encoded::NONE` if the reply can't be encoded at all.
+    /// Warns that `reply` can't be stored for retries of its call, which will therefore fail.
+    ///
+    /// Returns the reply's hash and size, or `Encoded::NONE` if the reply can't be encoded at all.
     #[cold]
     fn give_up_storing(&mut self, sequence: Sequence, reply: &D::Reply, error: &str) -> Encoded {
         // The call has changed the states already, so this is only a warning.
         let reason = format!("the reply at sequence {sequence} can't be stored: {error}");
         self.ports.warn(Warning { stage: None, reason, count: 1 });
-        // The entry's hash must still cover the reply, so encode it without checking that it reads back.
+        // `error` may only mean that the encoded reply doesn't decode to the same value. The entry's hash
+        // must cover such a reply too, so encode it again without that check.
         encode_reply(&mut self.buffer, reply).map_or(Encoded::NONE, Encoded::of)
     }
 
-    /// Passes an entry's outputs to their recipients, if it has any, and stores the entry's hash, which
-    /// covers the reply and the outputs.
+    /// Passes the entry's outputs to their recipients, and stores one hash over its reply and outputs.
     #[inline(always)]
     fn finish_entry(&mut self, &Header { sequence, time, .. }: &Header, reply_hash: u64) {
         let has_outputs = self.next_entry_with_outputs <= sequence;
@@ -347,14 +348,15 @@ impl<D: Declaration> Collector<D> {
         self.hashes.push(sequence, hash);
     }
 
-    /// Takes an entry's outputs out of `inboxes`, which has one buffer for each worker, and passes them to
-    /// their recipients. Returns `hash` with these outputs added. Also updates `next_entry_with_outputs`.
+    /// Passes the outputs of the entry at `sequence` to their recipients. Returns `hash` with those outputs
+    /// mixed in.
     #[inline(never)]
     fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
         let Self { setup, ports, hashes, has_touched_sessions, has_sent_to_service, .. } = self;
         let mut recipients = Recipients { setup, ports, hashes, has_touched_sessions, has_sent_to_service };
         self.next_entry_with_outputs = Sequence::MAX;
-        // Take the outputs in the order of the workers, so that every replay writes them in the same order.
+        // Each worker has one inbox. Visit them in a fixed order, so that every replay writes the outputs in
+        // the same order.
         for inbox in &mut self.inboxes {
             while let Some((output, length)) = Output::decode(inbox.uncollected()) {
                 if output.sequence > sequence {
@@ -362,7 +364,7 @@ impl<D: Declaration> Collector<D> {
                     self.next_entry_with_outputs = self.next_entry_with_outputs.min(output.sequence);
                     break;
                 }
-                // Changes to the scheduled calls have a hash of their own.
+                // A `Schedule` output schedules or cancels a call. `deliver` adds it to a separate hash.
                 if output.recipient != Recipient::Schedule {
                     hash = hashes::add(hash, &inbox.uncollected()[..length]);
                 }
@@ -409,21 +411,21 @@ impl<D: Declaration> Collector<D> {
     /// Fails if this replica has diverged in those entries, unless the operator has accepted that.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
         let comparison = self.compare_with_leader(sequence);
-        // The comparison moves `first_uncovered` past the compared entries, even if it fails.
+        // `first_uncovered` is now just after the compared entries, even if the comparison has failed.
         let first_uncompared = self.hashes.first_uncovered();
-        // A mismatch is an entry for which this run has computed other outputs than an earlier run has
-        // stored. Clear the mismatches of the compared entries, because the leader's hashes decide for them.
+        // `writer` lists the entries whose outputs in this run differ from those that an earlier run has
+        // stored. Remove the compared entries from that list: `comparison` tells whether this run is right.
         let mismatches = self.setup.writer.take_mismatches_before(first_uncompared);
         let is_divergence_accepted = sequence < self.setup.accepted_below;
         if !is_divergence_accepted {
             comparison?;
         }
-        // A mismatch is still an error if a skipped call may have caused it.
+        // Even if this run is right, the stored outputs must not result from a skipped call.
         self.check_skipped_calls(&mismatches)
     }
 
-    /// Takes the leader's hashes that were logged at this sequence, and fails if this replica's differ.
-    /// Either way, this replica forgets its own hashes of the entries that the record covers.
+    /// Fails if this replica's hashes differ from the leader's hashes that were logged at `sequence`. Either
+    /// way, this replica then forgets the hashes that it has compared.
     fn compare_with_leader(&mut self, sequence: Sequence) -> Result<(), Failure> {
         // The slot doesn't hold the hashes. They wait in `hash_records`, in the order of the log.
         let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
@@ -441,21 +443,20 @@ impl<D: Declaration> Collector<D> {
         Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch))
     }
 
-    /// Returns the first skipped call that is neither before this run's first entry, nor in the part of the
-    /// log where an operator has accepted a divergence.
+    /// Returns the sequence of the first skipped call. Ignores the calls before this run's `first` entry, and
+    /// those below `accepted_below`, where an operator has accepted a divergence.
     fn first_relevant_skip(&self) -> Option<Sequence> {
         let from = self.setup.first.max(self.setup.accepted_below);
         self.setup.skipped.iter().copied().find(|skip| *skip >= from)
     }
 
-    /// Publishes the pending outputs, and sends the snapshots' thread the collector's part: copies of the
-    /// stored replies, the clients, the sessions and the outboxes, and how far the outputs have got.
+    /// Publishes the pending outputs. Then sends the collector's state to the thread that writes snapshots.
     fn contribute_to_snapshot(&mut self, header: &Header) -> Result<(), Failure> {
         self.flush_outputs()?;
         if header.has(Header::ENTRY) && self.ports.is_live.get() {
-            // An entry of the log has requested this snapshot, so the standbys take it too. The leader logs
-            // its hashes in records that each cover many entries. End the current record here, because a
-            // replica that starts from the snapshot can't fully check a record that begins earlier.
+            // The request for this snapshot is in the log, so the standbys take the snapshot too. A replica
+            // that starts from it has no hashes of earlier entries. That replica couldn't fully check a
+            // record of hashes that spans the snapshot, so log the pending hashes now.
             self.record_all_hashes();
         }
         let outboxes = lock(&self.ports.channels.outboxes).clone();
@@ -504,7 +505,8 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Answers the retries and the new connections that have waited for entries below `next`.
+    /// Answers each waiting retry and connection request whose awaited entry, `for_sequence`, is processed.
+    /// `next` is the first unprocessed entry.
     #[inline]
     fn answer_retries_and_connects(&mut self, next: Sequence) {
         let retries = self.callers.retries.extract_if(.., |retry| retry.for_sequence < next);
@@ -514,7 +516,8 @@ impl<D: Declaration> Collector<D> {
         let connects = self.callers.connects.extract_if(.., |connect| connect.for_sequence < next);
         for Waiting { request, .. } in connects {
             let Connect { client, since, promise } = request;
-            // The client may send its unanswered calls again. So give the connection their stored replies.
+            // A client that reconnects may send its unanswered calls again. `resumed` has the stored replies
+            // to those calls.
             let resumed = self.setup.clients.resume(client, since, next);
             let last_processed = next - 1;
             promise.complete(resumed.map(|resumed| Answer::new(last_processed, resumed)));
@@ -525,9 +528,8 @@ impl<D: Declaration> Collector<D> {
     #[inline]
     fn publish_progress(&mut self, next: Sequence, version: u32) {
         let ports = &self.ports;
-        // A mismatch is an entry whose replayed outputs differ from the stored ones. It is cleared once the
-        // entry is compared with the leader's hashes. A new leader fails if a mismatch is left after its
-        // replay.
+        // This is the first entry whose replayed outputs differ from the stored ones, among those that
+        // `verify_hashes` hasn't checked. A new leader fails if there is such an entry after its replay.
         let first_mismatch = self.setup.writer.first_mismatch(next);
         ports.first_mismatch.set(first_mismatch.unwrap_or(Sequence::MAX));
         ports.calls_and_ticks.set(self.calls_and_ticks);
@@ -541,24 +543,24 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Publishes that every entry below `next` is processed. Normally the gate, which admits the calls,
-    /// stores that position. But a *side run* only finishes its effects, while another run serves the gate.
+    /// Stores `next`, the sequence below which this run has processed every entry, and wakes waiting threads.
     #[inline]
     fn publish_position(&self, next: Sequence) {
         if self.is_side_run {
-            // The gate stores the other run's position, so leave it alone, and only wake the gate's waiters.
+            // A side run only runs the effects, while a second run answers the calls. `gate` holds the second
+            // run's position, so this run must not call `set_processed`.
             self.note_end_of_batch(next);
             self.setup.gate.changed.notify(usize::MAX);
         } else {
-            // Update the gate first. After `note_end_of_batch`, this run may become a side run, and then
-            // copies its initial position from the gate.
+            // Keep this order. Once the batch has ended, the supervisor may make this run a side run. It then
+            // reads this run's position from `gate`.
             self.setup.gate.set_processed(next);
             self.note_end_of_batch(next);
         }
     }
 
-    /// Returns true if this run is a *side run*, which only finishes its effects while another run answers
-    /// the calls. If the result is false, the run can't become a side run before the batch ends.
+    /// Notes that a batch begins. Returns true if this is a side run: one that only runs the effects, while a
+    /// second run answers the calls. The answer stays valid until the batch ends.
     #[inline]
     fn begin_batch_and_check_side_run(&self) -> bool {
         if self.ports.is_live.get() {
@@ -568,12 +570,11 @@ impl<D: Declaration> Collector<D> {
         self.ports.side_run.begin_batch()
     }
 
-    /// Records that a batch has ended, and that every entry below `next` is processed.
-    ///
-    /// A run that isn't live yet may be turned into a *side run*, which only finishes its effects. That must
-    /// happen between two batches, so `ports.side_run` tracks the batches of such a run.
+    /// Notes that a batch has ended, and that every entry below `next` is processed.
     #[inline]
     fn note_end_of_batch(&self, next: Sequence) {
+        // Until a run is live, the supervisor may make it a side run, which only runs the effects. The switch
+        // is allowed only between batches, so `side_run` must know when a batch ends.
         if !self.ports.is_live.get() {
             self.ports.side_run.end_batch(next);
         }
@@ -671,14 +672,14 @@ fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> 
 
 impl<D: Declaration> Drop for Collector<D> {
     fn drop(&mut self) {
-        // If a leader's run has failed after handling any calls or ticks, log their hashes, so that a build
-        // with a bug fix can be checked against those hashes.
+        // If a leader's run has failed, log the hashes of the entries that it has handled. A build with a bug
+        // fix can then be checked against those hashes.
         if self.ports.is_live.get() && self.calls_and_ticks > 0 && self.ports.error().is_some() {
             self.record_all_hashes();
         }
         // If the run ends in the middle of a batch, pass on the replies that were collected so far.
         self.answer_callers();
-        // The gate takes the remaining callers back, and fails them once the run has ended.
+        // The remaining callers get no reply. `gate` fails their calls once the run has ended.
         self.setup.gate.abandon(&mut self.callers);
     }
 }

@@ -47,9 +47,11 @@ struct Acting {
     first_unreleased: Sequence,
 }
 
-/// If this thread is inside the handler of an effect of this service, returns the first sequence whose slot
-/// the effect hasn't released. The ring can't reuse that slot until the handler returns, so a blocking call
-/// from the handler to its own service could wait forever.
+/// Returns the first ring slot that the effect on this thread hasn't released. Returns `None` unless this
+/// thread is inside the handler of an effect of the service that owns `signals`.
+///
+/// The ring can't reuse that slot until the handler returns. So a blocking call from the handler to its own
+/// service could wait forever.
 pub(crate) fn first_slot_held_by_own_effect(signals: &Arc<Signals>) -> Option<Sequence> {
     let acting = ACTING.get();
     if acting.service == Arc::as_ptr(signals).addr() { Some(acting.first_unreleased) } else { None }
@@ -114,13 +116,14 @@ impl<D: Declaration> Effect<D> {
         if self.has_handled(header.sequence) {
             return Ok(());
         }
-        // A run can end while this stage is stuck in its handler. The next run then handles the remaining
-        // calls, so this stage must not.
+        // While this stage is stuck in its handler, the service can end this run of its stages and start
+        // another. The new run then handles the remaining calls, so this stage must not.
         if self.ports.has_ended.get() {
             return Err(Fatal::new("the run has ended while the effect was stuck").into());
         }
         if self.skipped_failures.contains(&(header.sequence, FailureKind::Effect)) {
-            // The handler never sees this call, so the call neither begins nor ends a batch.
+            // An operator has chosen to skip this call. The handler never sees it, so `has_unfinished_batch`
+            // stays as it is.
             return self.advance_and_store(header.sequence + 1);
         }
         self.run_and_advance(header, handler)
@@ -182,11 +185,8 @@ impl<D: Declaration> Effect<D> {
         }
     }
 
-    /// Calls the handler, and returns the handler's own result. Fails with a reason if the handler panics, or
-    /// if the crash isolation in `guard` doesn't let it run.
-    ///
-    /// Meanwhile, `ACTING` marks the thread, so that the service can detect a blocking call from this
-    /// handler, which could wait forever.
+    /// Calls the handler, and returns the handler's own result in `Ok`. Returns `Err` with a reason if the
+    /// handler panics, or if `guard` doesn't let it run.
     #[inline(always)]
     fn run_guarded<R: Returns>(
         &mut self,
@@ -194,6 +194,8 @@ impl<D: Declaration> Effect<D> {
         handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> Result<HandlerResult, String> {
         let service = Arc::as_ptr(&self.ports.signals).addr();
+        // A blocking call from the handler to its own service could wait forever. Mark this thread in
+        // `ACTING`, so that the service can detect such a call.
         let outer = ACTING.replace(Acting { service, first_unreleased: self.first_unreleased });
         let timed_handler = || self.stopwatch.time(header, || handler(&mut self.follow_up)).into_result();
         let outcome = self.guard.run(header.sequence, FailureKind::Effect, timed_handler);
@@ -204,8 +206,8 @@ impl<D: Declaration> Effect<D> {
     /// Records an error that the handler has returned, and discards the follow-up calls of that attempt.
     #[cold]
     fn record_error(&mut self, header: &Header, error: &dyn std::fmt::Display) {
-        // If the handler works in batches, an error leaves the batch unfinished, even at its last call. No
-        // further call then counts as handled until the handler completes a batch.
+        // If the handler works in batches, an error leaves the batch unfinished, even at the batch's last
+        // call. The effect's position then stays until the handler completes a batch.
         self.has_unfinished_batch = self.works_in_batches;
         self.follow_up.inputs.clear();
         // This replaces any earlier error. The stage's `on_error` policy decides whether the service stops.
@@ -216,11 +218,11 @@ impl<D: Declaration> Effect<D> {
     /// `sequence`. The supervisor's thread writes them to the log.
     #[inline(never)]
     fn send_follow_ups(&mut self, sequence: Sequence) {
-        // Each follow-up is identified by a `Cause`. If the effect runs again for the same call, the causes
-        // show which follow-ups the log already has.
+        // A `Cause` identifies each follow-up. If the effect runs again for the same call, the service can
+        // thus tell which follow-ups are in the log already.
         let inputs = (0..).zip(self.follow_up.inputs.drain(..));
         let calls = inputs.map(|(index, input)| FollowUpCall { cause: Cause { sequence, index }, input });
-        // This marks only the entries below `sequence` as finished. `advance` marks the current entry later.
+        // Advance at most to `sequence`. The caller moves the position past the current call afterwards.
         self.ports.effects[self.port].queue_and_advance(calls, sequence);
         self.has_followed_up = true;
         self.ports.signals.supervisor.wake();
@@ -247,12 +249,12 @@ impl<D: Declaration> Effect<D> {
         }
     }
 
-    /// Keeps a standby from waiting forever for a leader to run this effect: moves past the call if there is
-    /// no leader, or if the leader's build lacks the effect.
+    /// Moves a standby past the call at `sequence` if no leader will run this effect for it. The standby
+    /// would otherwise wait forever.
     fn skip_if_no_leader_runs_effect(&mut self, sequence: Sequence) {
         let port = &self.ports.effects[self.port];
-        // Without a `stored_position`, this is the replay tool, a simulation, or a process that runs only
-        // stages. Of these, only the last has a leader.
+        // The replay tool and simulations have no leader, and no `stored_position`. A process that runs only
+        // stages lacks a `stored_position` too, but has a leader.
         let has_leader = port.stored_position.is_some() || self.ports.is_stage_process();
         if !has_leader {
             self.handled_below = sequence + 1;
@@ -272,16 +274,20 @@ impl<D: Declaration> Effect<D> {
             self.advance(header.sequence + 1);
         }
         if header.has(Header::SNAPSHOT) {
-            // Report that the effect has seen every call before the snapshot. If `has_unfinished_batch` is
-            // set, the snapshot isn't saved, because a recovery from it wouldn't repeat that batch's calls.
+            // Report that the effect has seen every call before the snapshot. A recovery from the snapshot
+            // wouldn't repeat the calls of an unfinished batch. So `has_unfinished_batch` keeps the snapshot
+            // from being saved.
             let part = Part::Effect { effect: self.port, has_unfinished_batch: self.has_unfinished_batch };
             self.ports.send_snapshot_part(part);
         }
         Ok(())
     }
 
-    /// A run is *live* once its replica leads and has replayed the log. A *side run* only runs the effects,
-    /// while a second run answers the calls.
+    /// Whether this run of the stages is one of these:
+    ///
+    /// - Live: its replica leads, and has replayed the log.
+    /// - A side run: an effect was stuck, so another run answers the calls, and this one only runs the
+    ///   effects.
     fn is_live_or_side_run(&self) -> bool {
         self.ports.is_live.get() || self.ports.is_side_run()
     }

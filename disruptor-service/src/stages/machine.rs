@@ -155,11 +155,11 @@ impl<D: Declaration> Machine<D> {
         Self::wire(recipe, config, snapshot, basis, left_out)
     }
 
-    /// Returns a machine that repeats a live run from the entry after `snapshot`, without its effects. The
-    /// live run has handled the entries below `end`.
+    /// Returns a machine without effects, for replaying entries that a live run has already handled: those
+    /// after `snapshot` and below `end`.
     ///
-    /// Call [`freeze`](Self::freeze) last, because it moves the states out of this machine instead of
-    /// cloning them.
+    /// On this machine, [`freeze`](Self::freeze) moves the states out instead of cloning them, so call
+    /// `freeze` last.
     pub(crate) fn repeating(
         recipe: &Recipe<D>,
         config: &Config,
@@ -220,10 +220,9 @@ impl<D: Declaration> Machine<D> {
         let skipped = basis.decisions.skipped_inputs();
         let manifest = basis.manifest.clone();
         let mut sequencer = Sequencer::new(loaded.cursor, loaded.inherited, config.version, skipped, &ports);
-        // After a rollback to an older build, the log may hold inputs with fields that this build would drop.
+        // After a rollback, the log may hold a newer build's inputs. The sequencer must then reject unknown
+        // fields, instead of silently dropping them.
         sequencer.checks_for_unknown_fields = manifest.schemas.newest_input_differs_from(&config.contract);
-        // From this sequence on, overdue timers fire in order, and outputs must decode to the same value.
-        // Earlier entries were answered without these rules, and so are replayed without them.
         sequencer.strict_from = manifest.strict_from;
 
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, loaded.states, config);
@@ -236,9 +235,9 @@ impl<D: Declaration> Machine<D> {
     }
 
     /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
-    /// result is empty if the input can't be decoded, or if a stage fails.
+    /// result is empty if the input can't be decoded, or if a stage fails. `self` must come from `router`.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        // This machine must come from `router`, whose stateful workers ignore every call that they get.
+        // In a router, a stateful worker that gets the call runs no handler, and sets `has_ignored_call`.
         let has_failed = self.run_call(input).is_err();
         let mut reached = Vec::new();
         for port in &self.ports.workers {
@@ -295,8 +294,8 @@ impl<D: Declaration> Machine<D> {
     /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `now`. A
     /// scheduled call is a call that a stage has set a timer for.
     pub(crate) fn due_calls(&mut self, now: u64, max_calls: usize) -> Result<Vec<OwnCall>, Failure> {
-        // This marker asks each worker for its calls that are due by the time in `timer`. The workers leave
-        // their answers in the ports.
+        // Send a slot without an entry through the stages. Its flag makes each worker list its due calls in
+        // `self.ports`.
         self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
         self.run_slot()?;
         Ok(self.ports.take_due_calls(now, self.next_sequence(), max_calls).unwrap_or_default())
@@ -328,9 +327,8 @@ impl<D: Declaration> Machine<D> {
 
     /// Runs an entry through all stages. After an error, the machine is unusable.
     pub(crate) fn apply(&mut self, stamp: Stamp, entry: Entry<'_>) -> Result<Results, Failure> {
-        // The leader may log several scheduled calls at once. One of them is *void* if an earlier one has
-        // cancelled it, or has set a timer that is due before it. A void call is replaced by a tick, which
-        // only advances the time.
+        // Earlier entries may have cancelled a scheduled call, or have set a timer that is due sooner.
+        // `replace_void_call` then turns the call into an `Entry::Tick`, which has no input.
         self.sequencer.fill(&mut self.slot, stamp, self.ports.replace_void_call(entry))?;
         // Each entry is a batch of its own, so an effect that works in batches completes its work at once.
         self.slot.header.flags |= Header::ENDS_BATCH;
@@ -373,13 +371,14 @@ impl<D: Declaration> Machine<D> {
         produced
     }
 
-    /// Applies the current entry if it changes a session (for example, opens one), or confirms a delivery to
-    /// another service. The header only has a flag for each case. The details are already queued.
+    /// Applies the change that the sequencer has queued for the current entry, if any.
     fn update_sessions_and_channels(&self, sessions: &mut Sessions) {
         let header = &self.slot.header;
+        // The entry opens or closes a session, or acknowledges messages to sessions.
         if header.has(Header::CHANGES_SESSIONS) {
             sessions.apply(header.stamp());
         }
+        // The entry confirms that another service has received messages, so they leave the outbox.
         if header.has(Header::DELIVERY) {
             self.ports.channels.apply_delivery();
         }
@@ -391,7 +390,7 @@ impl<D: Declaration> Machine<D> {
         match output.recipient {
             Recipient::Session(session) => sessions.push(session, header.stamp(), output.payload),
             Recipient::Service(target) => {
-                // The limit only decides whether `send` reports the outbox as full, which a machine ignores.
+                // `max_backlog` affects only the result of `send` (whether the outbox is full), unused here.
                 let max_backlog = usize::MAX;
                 self.ports.channels.send(target, header.time, output.payload, max_backlog);
             }

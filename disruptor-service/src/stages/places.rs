@@ -32,13 +32,14 @@ impl Places {
         Self { stages, is_shareable }
     }
 
-    /// Returns the indexes of the stages that this process doesn't run. If one stage of a thread runs
-    /// elsewhere, all stages of that thread do. Fails if the configuration selects a stage that doesn't
-    /// exist, or that can't run here.
+    /// Returns the indexes of the stages that this process doesn't run.
+    ///
+    /// Fails if `only_stages` names a stage that doesn't exist, or that can't run here.
     pub(crate) fn elsewhere(&self, stages: &[StageInfo], config: &Config) -> Result<Vec<usize>, String> {
         for name in config.only_stages.iter().flatten() {
             self.check_selected(name, stages, config)?;
         }
+        // A stage runs elsewhere if any stage on its thread can't run here.
         Ok((0..stages.len()).filter(|stage| self.find_obstacle(*stage, stages, config).is_some()).collect())
     }
 
@@ -48,17 +49,18 @@ impl Places {
             let known: Vec<_> = stages.iter().map(|stage| stage.name).collect();
             return Err(format!("there is no stage `{name}`: the stages are `{}`", known.join("`, `")));
         };
+        // `obstacle` is a stage on the same thread that can't run here. It may be `stage` itself.
         let Some(obstacle) = self.find_obstacle(stage, stages, config) else { return Ok(()) };
         let other = stages[obstacle].name;
-        // The stage is selected, so it can be its own obstacle only because this process lacks its handler.
         if other == name {
+            // The program has passed `Elsewhere` in place of this stage's handler.
             return Err(format!("`stages` selects `{name}`, which is `Elsewhere`"));
         }
         Err(format!("`{name}` shares a thread with `{other}`: run both in the same process"))
     }
 
-    /// Returns the first stage on the thread of `stage` that this process may not run, because it lacks the
-    /// handler or doesn't select the stage. That may be `stage` itself.
+    /// Returns the first stage that shares a thread with `stage`, but can't run in this process. The result
+    /// may be `stage` itself.
     fn find_obstacle(&self, stage: usize, stages: &[StageInfo], config: &Config) -> Option<usize> {
         let thread = self.stages[stage].thread;
         let shares_thread = |other: usize| self.stages[other].thread == thread;

@@ -69,8 +69,9 @@ pub struct Stateful<S> {
 }
 
 impl<S: State> Stateful<S> {
-    /// Fires the timers that are due, and calls the handler if the slot holds a call. Snapshots also happen
-    /// here, so they see the state between two entries.
+    /// Handles one slot of the ring: fires the timers that are due, and then runs `call`, the stage's
+    /// handler, if the slot holds a call. Snapshots also happen here, so they see the state between two log
+    /// entries.
     #[inline(always)]
     pub fn handle<R: Returns>(
         &mut self,
@@ -78,11 +79,10 @@ impl<S: State> Stateful<S> {
         end_of_batch: bool,
         call: impl FnOnce(&mut S, &mut Context) -> R,
     ) -> HandlerResult {
-        // Between two batches, the state is *parked*: lent to the queries. A batch's first slot takes it
-        // back.
+        // Between two batches, `park` lends the state to the queries. A batch's first slot takes it back.
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
-        // Even if no timer is due, a scheduled call's own timer must be removed.
+        // A `SCHEDULED` call was made by a timer. That timer must be removed, even if no timer is due.
         if self.is_timer_due(header) || header.has(Header::SCHEDULED) {
             self.advance_time_and_timers(&mut state)?;
         }
@@ -98,11 +98,11 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Whether one of this worker's timers is due at the slot's time. A slot that isn't an entry of the log
-    /// fires no timer, because a replay wouldn't see that slot.
+    /// Whether one of this worker's timers is due at `header.time`.
     #[inline(always)]
     fn is_timer_due(&self, header: &Header) -> bool {
         let first_due = self.context.timers.first_due().of_any_kind();
+        // Some slots hold no entry of the log. A replay wouldn't see them, so they must not fire timers.
         header.time >= first_due && header.has(Header::ENTRY)
     }
 
@@ -126,7 +126,7 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Passes over a call that belongs to another worker of the shard.
+    /// Skips a call that belongs to another worker of the shard.
     #[inline(always)]
     pub fn pass(&mut self, header: &Header, end_of_batch: bool) -> HandlerResult {
         if header.has(Header::SCHEDULED) {
@@ -146,8 +146,8 @@ impl<S: State> Stateful<S> {
     /// entry that the state includes.
     #[inline(never)]
     pub(crate) fn park(&mut self, sequence: Sequence) {
-        // If all calls of the batch belonged to other workers, the state is still parked. Take it back, in
-        // order to park it with the new `sequence`.
+        // If all calls of the batch belonged to other workers, the queries still have the state. Take it
+        // back, and lend it again with the new `sequence`.
         let state = self.state.take().unwrap_or_else(|| self.unpark());
         let port = &self.ports.workers[self.port];
         let batch_nanos = i64::try_from(self.unparked_at.elapsed().as_nanos()).unwrap_or(i64::MAX);
@@ -160,21 +160,23 @@ impl<S: State> Stateful<S> {
         }
     }
 
-    /// Checks now and then that clones of the state share no data: after each of the first `WATCHED_BATCHES`
-    /// batches with calls, and then ever more rarely.
+    /// Counts a batch with calls, and now and then checks that the live state shares no data with its clones.
     ///
-    /// If they do share data, a call that changes the live state changes the initial state too. Later calls
-    /// may undo that change, so checking only at snapshots isn't enough.
+    /// Shared data shows when a call to the live state also changes `self.initial`. A later call may undo
+    /// that change, so checking only at snapshots isn't enough.
     fn watch_for_shared_data(&mut self) {
         let Some(batches) = &mut self.watched_batches else { return };
         *batches += 1;
+        // Check after each of the first batches, and then ever more rarely.
         if *batches <= WATCHED_BATCHES || batches.is_power_of_two() {
             self.forbid_replays_if_shared();
         }
     }
 
-    /// A snapshot may compute the state by replaying the log on a clone of the initial state. If clones share
-    /// data, that replay would change the live state, so this function forbids such replays.
+    /// Forbids computing snapshots by a replay of the log, if clones of the state may share data.
+    ///
+    /// The replay would run on a clone of the initial state. Through the shared data, it would also change
+    /// the live state.
     fn forbid_replays_if_shared(&self) {
         // If the snapshots' thread holds the lock, that thread makes the same check itself.
         let Ok(initial) = self.initial.try_lock() else { return };
@@ -198,46 +200,48 @@ impl<S: State> Stateful<S> {
         state.expect("a worker gets no slot after its run has ended or it has failed")
     }
 
-    /// Removes the timer of the scheduled call that the current entry holds, and returns when the call was
-    /// due. Returns `None` if the entry isn't a call that this worker has scheduled.
+    /// If the current entry is a call that this worker has scheduled, removes the call's timer, and returns
+    /// when the call was due. Otherwise returns `None`.
     fn remove_timer_of_own_call(&mut self) -> Option<u64> {
         let Context { header, timers, seed, .. } = &mut self.context;
         if !header.has(Header::SCHEDULED) {
             return None;
         }
-        // Workers may use the same ids, so the log names a timer by `id ^ seed`. Another XOR gives the id
-        // back. For another worker's call, it gives an id that this worker doesn't have.
+        // Workers may use the same ids, so `header.timer` is the id XOR the worker's `seed`. Undo that XOR.
+        // For another worker's call, the result is an id that this worker doesn't have.
         let id = header.timer ^ *seed;
         let due = timers.remove_arrived_call(id)?;
-        // In a replay, a changed build may have scheduled the call for later than the entry's time. Its timer
-        // is removed all the same, or the call would arrive twice. `min` makes the call count as due at the
+        // If a changed build replays the log, it may have scheduled the call for later than the entry's time.
+        // The timer is gone all the same, so that the call doesn't happen twice. Count the call as due at the
         // entry's time.
         Some(due.min(header.time))
     }
 
-    /// Prepares for the current entry: removes its timer if it is a call that this worker has scheduled,
-    /// advances the worker's time, and calls `on_timer` for each timer that must fire before the entry.
+    /// Advances this worker's time to the current entry, and calls `on_timer` for each timer that must fire
+    /// before that entry.
     #[inline(never)]
     fn advance_time_and_timers(&mut self, state: &mut S) -> HandlerResult {
+        // If the entry is a call that this worker has scheduled, this is the call's due time.
         let own_call_due = self.remove_timer_of_own_call();
         let entry_time = self.context.header.time;
         self.advance_time(entry_time, own_call_due);
         while let Some(timer) = self.pop_due_timer(entry_time, own_call_due) {
             self.fire_timer(state, timer)?;
         }
-        // `chain_depths` tracks timers that set each other for the same instant. Such a chain doesn't carry
-        // over to the next entry.
+        // `firing` and `chain_depths` detect timers that keep setting each other. Reset both for the next
+        // entry.
         self.context.firing = None;
         self.context.chain_depths.clear();
         self.publish_changes(FailureKind::Input)
     }
 
-    /// Sets the time that this worker's handlers see for the current entry. That time never goes back.
-    /// If the entry is a call that this worker has scheduled, the time is at least `own_call_due`, the call's
-    /// due time.
+    /// Sets the time that this worker's handlers see for the current entry. If the entry is a call that this
+    /// worker has scheduled, `own_call_due` is the call's due time.
     #[inline]
     fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
         let previous_time = self.context.timers.time_floor;
+        // `reachable_time` is `entry_time`, but stops short of a scheduled call that is still to come. The
+        // time never goes back.
         let mut time = self.reachable_time(entry_time).max(previous_time);
         if let Some(due) = own_call_due {
             time = time.max(due);
@@ -246,22 +250,25 @@ impl<S: State> Stateful<S> {
         self.context.timers.time_floor = time;
     }
 
-    /// Removes and returns the next timer for which `on_timer` must be called before the current entry.
+    /// Removes and returns the next timer for which `on_timer` must be called before the current entry. If
+    /// the entry is a call that this worker has scheduled, `own_call_due` is the call's due time.
     #[inline]
     fn pop_due_timer(&mut self, entry_time: u64, own_call_due: Option<u64>) -> Option<Timer> {
         let until = match own_call_due {
-            // The entry is this worker's scheduled call, so only the timers up to its due time precede it.
+            // Only the timers that are due by then come before the call.
             Some(due) => due,
-            // This is computed anew for each timer, because `on_timer` may schedule or cancel calls.
+            // This limit depends on the scheduled calls, which `on_timer` may change. So compute it each
+            // time.
             None => self.reachable_time(entry_time),
         };
         self.context.timers.pop_due_plain(until)
     }
 
-    /// Returns `entry_time`, but at most the instant before this worker's first scheduled call is due.
+    /// Returns how far this worker's time may advance: to `entry_time`, but only to just before its first
+    /// scheduled call is due.
     ///
-    /// The leader may log entries with later times before it learns of that call. The limit holds the
-    /// worker's time back until the call arrives, so the worker still sees the call before any later time or
+    /// Suppose that a call is due at time 10. The leader may log an entry with time 12 before it logs that
+    /// call. The worker's time then stops at 9, so that the worker sees the call before any later time or
     /// timer.
     #[inline]
     fn reachable_time(&self, entry_time: u64) -> u64 {
@@ -303,20 +310,20 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Shows the other threads when this worker's first timers are due, how many timers it has, and which
-    /// scheduled call comes first.
+    /// Tells the other threads about this worker's timers: which scheduled call is next, the first due times,
+    /// and the number of timers.
     fn publish_timers(&self) {
         let Context { timers, seed, .. } = &self.context;
         if let Some((Timer { id, .. }, _)) = timers.calls().next() {
-            // Workers may use the same ids, so other threads know a timer by its id mixed with the seed.
+            // Workers may use the same ids. The XOR with this worker's `seed` tells their timers apart.
             let mixed_id = id ^ seed;
             self.ports.workers[self.port].first_call_timer.set(mixed_id.cast_signed());
         }
         self.ports.set_timers(self.port, timers.first_due(), timers.len());
     }
 
-    /// Hands the supervisor this worker's scheduled calls that are due by `until`, as many as fit into one
-    /// offer. The supervisor writes them to the log.
+    /// Passes this worker's scheduled calls that are due by `until` to the supervisor thread, which writes
+    /// them to the log. One `Offer` holds only a limited number of calls and bytes.
     fn offer_calls(&self, until: u64) {
         let Context { timers, seed, header, .. } = &self.context;
         let mut offer = Offer { until, next: header.sequence + 1, calls: Vec::new(), later: NEVER };
@@ -324,26 +331,26 @@ impl<S: State> Stateful<S> {
         for (Timer { due, id }, input) in timers.calls() {
             let is_offer_full = offer.calls.len() == MAX_DUE_CALLS || bytes >= MAX_DUE_BYTES;
             if due > until || is_offer_full {
-                // This is the first call that the offer leaves out. Timers must fire in order, so the
-                // supervisor must not yet log another worker's call that is due after `offer.later`.
+                // Report when the first omitted call is due. Calls must be logged in the order of their due
+                // times, so the supervisor holds back other workers' calls that are due after it.
                 offer.later = due;
                 break;
             }
             bytes += input.len();
-            // Workers may use the same ids, so the log names a timer by its id mixed with the seed.
+            // Workers may use the same ids. The XOR with this worker's `seed` tells their timers apart.
             offer.calls.push(DueCall { due, timer: id ^ seed, input: input.to_vec() });
         }
         *lock(&self.ports.workers[self.port].offer) = Some(offer);
         self.ports.signals.supervisor.wake();
     }
 
-    /// Reports that a handler has used its context wrongly. Returns an error if that stops the run.
+    /// Reports that a handler has used its `Context` wrongly. Returns an error if the service must stop.
     #[cold]
     fn report_fault(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
         match fault {
             Fault::Unstorable(reason) => Err(self.stop_at_unstorable(kind, reason)),
-            // The handler has called `method`, whose result depends on the worker, while replaying an entry
-            // from before the stage's last reshard.
+            // The entry is being replayed, and the stage's workers have changed since it was first handled.
+            // The handler has called `method`, whose result depends on the worker.
             Fault::Resharded(method) => {
                 let reason = format!(
                     "other workers first handled this entry, and `{method}` would give other results now; \
@@ -360,14 +367,15 @@ impl<S: State> Stateful<S> {
     fn stop_at_unstorable(&self, kind: FailureKind, reason: String) -> BoxError {
         let header = &self.context.header;
         let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
-        // `is_refusal` lets the leader skip the call without asking an operator. A call without `STRICT` must
-        // not be skipped like that: an earlier release has answered it, without checking its outputs.
+        // With `is_refusal`, the leader skips the call without asking an operator. That needs `STRICT`. A
+        // call without that flag was logged by an older release, which didn't check outputs, and so has
+        // already answered the call.
         let is_refusal = is_clients_call && header.has(Header::STRICT);
         stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })
     }
 
-    /// Reports that a timer has fired in a stage without `on_timer`. Under the *strict* rules, that stops the
-    /// run. But if an earlier release began the log, the run continues, because that release allowed it.
+    /// Reports that a timer has fired in a stage without `on_timer`. Returns an error if the service must
+    /// stop.
     #[cold]
     fn report_unhandled_timer(&self, kind: FailureKind) -> Result<(), BoxError> {
         let header = &self.context.header;
@@ -378,11 +386,13 @@ impl<S: State> Stateful<S> {
              `context.schedule`",
             type_name::<S>()
         );
+        // Older releases allowed unhandled timers. So stop only if no entry of the log is from such a
+        // release.
         let is_whole_log_strict = header.has(Header::ALL_STRICT);
         if is_whole_log_strict {
             return Err(stop(&self.ports, self.failure(kind, reason)));
         }
-        // The service may have had unhandled timers before its upgrade. Warn only about the newer entries.
+        // The service was upgraded from such a release. Go on, and warn only about entries since the upgrade.
         let is_written_since_upgrade = header.has(Header::STRICT);
         if is_written_since_upgrade {
             self.ports.warn(Warning { stage: Some(name.to_owned()), reason, count: 1 });
@@ -390,8 +400,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Handles a slot that has no call for the handler: the event of a session, a request for the scheduled
-    /// calls, a snapshot, or a call from before the stage's first sequence.
+    /// Handles a slot for which the stage's handler doesn't run. The flags in the slot's header say what to
+    /// do instead.
     #[inline(never)]
     fn handle_other(&mut self, state: &mut S) -> HandlerResult {
         if self.context.header.has(Header::SESSION_EVENT) {
@@ -400,12 +410,11 @@ impl<S: State> Stateful<S> {
         let header = &self.context.header;
         let port = &self.ports.workers[self.port];
         if header.is_call() {
-            // The call is from before the stage's first sequence.
+            // The call is from before `stage_starts_at`, when this stage was added to the service.
             port.has_ignored_call.set(true);
         }
         if header.has(Header::ASKS_FOR_CALLS) {
-            // The supervisor asks for the scheduled calls that are due. In such a slot, the field `timer`
-            // holds the time by which they must be due.
+            // The supervisor thread asks for the scheduled calls that are due by the time `header.timer`.
             let until = header.timer;
             let first_call_due = self.context.timers.first_due().call;
             if first_call_due <= until {
@@ -418,8 +427,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Tells the stage's session handlers that the current entry opens or closes a session, unless the entry
-    /// is from before the stage's first sequence.
+    /// Tells the stage's session handlers that the current entry opens or closes a session. Does nothing for
+    /// an entry from before this stage was added to the service.
     fn handle_session_event(&mut self, state: &mut S) -> HandlerResult {
         let sequence = self.context.header.sequence;
         if sequence < self.stage_starts_at || self.session_handlers.is_empty() {
@@ -445,26 +454,26 @@ impl<S: State> Stateful<S> {
         self.ports.send_snapshot_part(Part::State(FrozenState { worker: self.port, encode, pause }));
     }
 
-    /// Returns this worker's part of a snapshot when the states are computed by replaying the log. The part
-    /// is a function for the snapshots' thread to run. It checks that clones of the state share no data, and
-    /// returns no bytes.
+    /// Takes the place of `freeze` if the snapshot gets its states from a replay of the log. Returns a
+    /// function for the snapshots' thread to run, which only makes a check, and yields no bytes.
     fn part_without_state(&self) -> Frozen {
         let saver = self.saver();
         Box::new(move || {
-            // The replay starts from a clone of the initial state, and must not change the live state.
+            // The replay runs on a clone of the initial state. If that clone shared data with the live state,
+            // the replay would change the live state too.
             saver.check_unshared()?;
             Ok(Vec::new())
         })
     }
 
-    /// Copies the state, and returns a function for the snapshots' thread to run. That function encodes the
-    /// copy, checks that it loads again, and returns the bytes. The bytes are empty if the stage hasn't
-    /// started yet.
+    /// Copies the state, and returns a function that encodes the copy. The snapshots' thread runs that
+    /// function.
     fn freeze(&self, state: &mut S) -> Frozen {
         let id_counter = self.context.ids;
         let timers = self.context.timers.clone();
         let copy = self.guard.run_snapshot_code(|| self.copy_or_take(state));
         let saver = self.saver();
+        // A stage that was added to the service has nothing to save before its first sequence.
         let next_sequence = self.context.header.sequence + 1;
         let has_started = next_sequence >= self.stage_starts_at;
         Box::new(move || {
@@ -477,10 +486,10 @@ impl<S: State> Stateful<S> {
         })
     }
 
-    /// Returns the state for a snapshot, normally as a clone. If this worker belongs to a replay that runs
-    /// only to compute that snapshot, the state is moved out instead, which saves a copy. The worker is then
-    /// left with the initial state.
+    /// Returns the state for a snapshot, normally as a clone.
     fn copy_or_take(&self, state: &mut S) -> S {
+        // If this worker replays the log only to compute the snapshot, it needs its state no more. Moving the
+        // state out saves a copy.
         if self.ports.moves_states_into_snapshot.get() {
             std::mem::replace(state, lock(&self.initial).clone())
         } else {

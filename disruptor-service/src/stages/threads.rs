@@ -88,8 +88,8 @@ where
 {
     // Count the threads that have no `core` option. Each worker of a stage has its own thread.
     let unpinned_threads = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
-    // The feeder reads the log into the ring. If it also runs stages, its thread starts with the ring's
-    // threads, and waits until the feeder is sent to it.
+    // The feeder reads the log into the ring. If it also runs stages, `feeder_thread` starts with the ring's
+    // threads, and waits until it gets the feeder's loop through `feeder_sender`.
     let Placed { feeder_thread, feeder_sender, cores } =
         assign_threads(&wiring.placement, layout, unpinned_threads, D::NAME);
     let pipeline = if cores.is_empty() { pipeline } else { pipeline.cores(cores) };
@@ -110,8 +110,8 @@ struct Placed {
 fn assign_threads(placement: &Placement, layout: Layout, unpinned_threads: usize, name: &str) -> Placed {
     let taken_over = threads_taken_over(placement, layout, unpinned_threads);
     let cores = cores_of_other_threads(placement, layout, unpinned_threads - taken_over.len());
-    // `taken_over` and `layout.replicate` identify stages by their progress words: the counters that show how
-    // far each stage has got. `replicate` is a stage that only marks entries as committed.
+    // List what the feeder runs, each by the index of its progress word. Besides `taken_over`, that may be
+    // `replicate`, a stage that only marks entries as committed.
     let feeder_words: Vec<_> = layout.replicate.iter().chain(taken_over).copied().collect();
     if feeder_words.is_empty() {
         return Placed { feeder_thread: None, feeder_sender: None, cores };
@@ -123,10 +123,10 @@ fn assign_threads(placement: &Placement, layout: Layout, unpinned_threads: usize
 }
 
 /// Returns the threads whose stages the feeder (the thread that reads the log into the ring) runs itself.
-/// With enough cores, there are none. Otherwise the feeder takes all that it can run, `layout.fusable`. Each
-/// thread is identified by the index of its progress counter in the ring.
+/// Each thread is given as the index of its progress word.
 fn threads_taken_over(placement: &Placement, layout: Layout, unpinned_threads: usize) -> &'static [usize] {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
+    // With too few cores, the feeder takes over all threads that it can run.
     if placement.has_cores_for(unpinned_threads, machine_cores) { &[] } else { layout.fusable }
 }
 
@@ -140,9 +140,10 @@ fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize)
     other_cores[..threads].to_vec()
 }
 
-/// Describes the thread that reads the log into the ring, and also runs some stages. `words` identifies those
-/// stages, by the indexes of their progress counters. The thread waits until it gets its loop through the
-/// returned sender.
+/// Describes the feeder's thread, which reads the log into the ring and also runs some stages. `words` has
+/// the indexes of those stages' progress words.
+///
+/// The thread does nothing until the caller sends it the feeder's loop, through the returned sender.
 fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {
     let (sender, receiver) = channel::<HostWork>();
     let work = Box::new(move |guests: &mut Guests<'_>| {

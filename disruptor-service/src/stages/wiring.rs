@@ -148,8 +148,7 @@ impl<D: Declaration> Wiring<D> {
         Ok(stateful)
     }
 
-    /// Creates a worker with its initial `state`. `sharing` tells the worker how to detect that the clones of
-    /// `state` share data.
+    /// Creates a worker with its initial `state`. `sharing` comes from `prepare_sharing_check`.
     fn new_worker<S: State>(
         &self,
         stage: usize,
@@ -183,7 +182,6 @@ impl<D: Declaration> Wiring<D> {
             skipped_failures: self.basis.decisions.of_stage(&manifest_entry.id),
             session_handlers: self.config.session_handlers_of(stage),
         };
-        // Random numbers are seeded with an entry's time minus this shift. Only the simulator sets a shift.
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;
         stateful
     }
@@ -214,19 +212,18 @@ impl<D: Declaration> Wiring<D> {
         check_scheduled_calls::<D>(&stateful.context.timers)
     }
 
-    /// Takes the fingerprint of an initial `state`, so that the worker can later detect whether the state's
-    /// clones share data. The worker keeps one clone that no call touches. If the fingerprint of that clone
-    /// changes anyway, data is shared.
+    /// Takes the fingerprint of an initial `state`, with which the worker can later detect that clones of
+    /// `state` share data, as through an `Arc<Mutex<_>>`.
     ///
-    /// This matters because a snapshot can be made by replaying the log on a clone. With shared data, that
-    /// replay would change the live state.
+    /// A snapshot can be made by replaying the log on a clone. If the clone shares data with the live state,
+    /// that replay would change the live state.
     fn prepare_sharing_check<S: State>(&self, guard: &Guard, state: &S) -> SharingCheck {
         let Ok(Ok(saved)) = guard.run_snapshot_code(|| save_unchecked(state)) else {
             // Without a fingerprint, shared data can't be ruled out, so snapshots must not use a replay.
             lock(&self.ports.clone_cost).forbid_replays();
             return SharingCheck { fingerprint: None, is_watched: false };
         };
-        // Shared data matters only if this run of the service writes snapshots.
+        // Watch for shared data only if this run writes snapshots, and `state` is small enough.
         let writes_snapshots = self.collector.is_some();
         let is_watched = writes_snapshots && saved.len() <= MAX_WATCHED_BYTES;
         SharingCheck { fingerprint: Some(fingerprint(&saved)), is_watched }
@@ -259,8 +256,8 @@ impl<D: Declaration> Wiring<D> {
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
-            // If a stuck effect blocks recovery, the stages are started a second time. The first copy (the
-            // "side run") keeps executing the effects, so the second copy treats every call as handled.
+            // With `has_side_run`, an earlier run of the stages is still executing the effects. This run must
+            // not execute them too, so `MAX` marks every call as handled.
             handled_below: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
             first_unreleased: *first,
             works_in_batches: takes_end_of_batch,
@@ -329,10 +326,10 @@ impl<D: Declaration> Launched<D> {
         let (producer, running) = spawned.map_err(Failure::storage)?;
         let monitor = running.monitor();
         let join = Box::new(move |timeout| {
-            // Let the stages handle the remaining events, and halt them if that takes too long. If a handler
-            // never returns, its thread is abandoned. Stage failures are ignored here, because the monitor
-            // reports them. `may_be_idle` only turns off a warning about idle producers.
+            // Let the stages handle the remaining events. Ignore their failures, which `monitor` reports.
+            // `may_be_idle` only turns off a warning about idle producers.
             if let Err(JoinError::Overdue(overdue)) = running.may_be_idle().drain_within(timeout) {
+                // The stages took too long, so halt them. If a handler never returns, abandon its thread.
                 drop(overdue.running.halt_within(timeout));
             }
         });

@@ -38,12 +38,12 @@ pub(crate) struct Decisions {
 }
 
 /// Returns where the log ended when a divergence (a mismatch with the leader's hashes) was last accepted.
-///
-/// Only an acceptance that unifies the outputs counts: one that makes all replicas copy the outputs of one
-/// replica. Earlier releases didn't do that. Returns `None` if there is no such acceptance.
+/// Returns `None` if none was accepted, or if an earlier release recorded the acceptance.
 #[doc(hidden)]
 pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
     let decisions = Decisions::load(log)?;
+    // `unifies_outputs` says that the acceptance makes all replicas copy the outputs of one replica. Earlier
+    // releases didn't do that, so their acceptances don't count.
     Ok(if decisions.unifies_outputs { Some(decisions.accepted_below) } else { None })
 }
 
@@ -52,8 +52,8 @@ impl Decisions {
     /// exist, there are no decisions yet.
     pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
         let Some(note) = log.note(NOTE).map_err(Failure::storage)? else {
-            // Callers compare two results to detect a new decision. So this must equal a saved note without
-            // decisions, which has `format` set.
+            // Set `format` as `save` does. Callers detect a new decision by comparing two results of `load`,
+            // so a missing note must equal a saved note without decisions.
             return Ok(Self { format: FORMAT, ..Self::default() });
         };
         match serde_json::from_slice::<Self>(&note) {
@@ -85,8 +85,8 @@ impl Decisions {
     ) {
         match failure.sequence {
             Some(sequence) if failure.kind != FailureKind::Diverged => self.skip(sequence, failure, manifest),
-            // A divergence has no entry to skip, and neither has a failure without a sequence. Continue by
-            // no longer comparing the hashes that the leader has logged so far.
+            // The results differ from the leader's hashes, or the failure has no sequence. Either way, there
+            // is no entry to skip. Instead, stop comparing results with the hashes logged before `end`.
             _ => self.accept_divergence_below(end),
         }
     }

@@ -216,7 +216,8 @@ impl<'a> Entry<'a> {
         Self::decode_plain(event).or_else(|| Self::decode_fields(event))
     }
 
-    /// Decodes only the most frequent entries: calls that have no id, and don't name their client.
+    /// Decodes the most frequent entries: calls that have no id, and don't name their client. Returns `None`
+    /// for any other entry.
     #[inline(always)]
     pub(crate) fn decode_plain(event: &Event<'a>) -> Option<Self> {
         let origin = if !event.has_fields() {
@@ -234,8 +235,8 @@ impl<'a> Entry<'a> {
     #[inline(never)]
     fn decode_fields(event: &Event<'a>) -> Option<Self> {
         let payload = event.payload();
-        // The key names the caller. For a channel's message, that is the sending service. Any other entry
-        // may have only a client (a token or a user) as its caller.
+        // `key` names the caller. In a channel's message, `key` is the sending service. In any other entry,
+        // `key` counts only if it names a client (a token or a user).
         let key = event.key();
         let client = key.filter(|key| Caller::is_of_client(key));
         match event.kind() {

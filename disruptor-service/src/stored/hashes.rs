@@ -109,8 +109,8 @@ impl Hashes {
     /// Adds the hash of an entry's reply and outputs. Entries must be added in order.
     #[inline]
     pub(crate) fn push(&mut self, sequence: Sequence, hash: u64) {
-        // Each sequence needs a hash, so fill a gap with 0. A gap arises if someone publishes with a delay:
-        // that logs a timer event, which uses up a sequence but never reaches a consumer.
+        // Sequences can be missing: publishing with a delay logs a timer event, which takes a sequence but
+        // never reaches a consumer. `entry_hashes` is indexed by sequence, so fill the gap with zeros.
         while self.end() < sequence {
             self.entry_hashes.push_back(0);
         }
@@ -158,13 +158,13 @@ impl Hashes {
         self.entry_hashes[(sequence - self.first) as usize]
     }
 
-    /// Compares the leader's `record`, which is in the log at `sequence`, with this replica's hashes, and
-    /// fails if they differ. Either way, it forgets the hashes of the entries that the record covers.
+    /// Fails if the leader's hashes in `record` differ from this replica's. `sequence` is the record's own
+    /// place in the log.
     pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
         // A record that is too short to decode has no hashes to compare.
         let Some(leader) = LeaderHashes::decode(record) else { return Ok(()) };
         let comparison = self.compare(sequence, &leader);
-        // The record may reach beyond this replica's last hash.
+        // Forget the compared hashes, even if they differ. The record may reach beyond the last of them.
         let covered_end = leader.to.min(self.end());
         self.forget_before(covered_end);
         comparison
@@ -173,8 +173,8 @@ impl Hashes {
     /// Fails if this replica's hashes differ from the leader's, which are in the log at `logged_at`.
     fn compare(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         self.compare_each_entry(leader)?;
-        // The two other checks each compare one hash over all the entries `leader.from..leader.to`. This
-        // replica may lack the first of these entries if it started from a snapshot.
+        // The next two checks need this replica's hashes of all the entries `leader.from..leader.to`. A
+        // replica that has started from a snapshot may lack the earliest ones.
         let has_all_entries = self.first <= leader.from && leader.to <= self.end();
         if has_all_entries {
             self.compare_combined(leader)?;

@@ -133,8 +133,8 @@ impl Manifest {
         }
     }
 
-    /// Returns a manifest under which the stateful stages never start, and so handle no call. This allows a
-    /// dry run: a call passes through a copy of the stages, just to find out which workers it reaches.
+    /// Returns a manifest under which no stateful stage ever runs its handler. `Machine::router` uses it to
+    /// find out which workers a call would reach, without handling the call.
     pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
         let is_effect = false;
         // Each stage starts at the sequence `UNRECORDED`, which lies after every entry.
@@ -165,7 +165,8 @@ impl Manifest {
 
     /// Panics if a sequence is still `UNRECORDED`.
     fn assert_recorded(&self) {
-        // `UNRECORDED` is the highest sequence, so it is the only one that this cap lowers.
+        // `effective_by` lowers every sequence to at most its argument. `UNRECORDED` is `Sequence::MAX`, so
+        // `capped` differs from `self` only if a sequence is `UNRECORDED`.
         let capped = self.clone().effective_by(UNRECORDED - 1);
         assert_eq!(*self, capped, "a change has no sequence");
     }
@@ -173,7 +174,8 @@ impl Manifest {
     /// Returns the stateful stage or the effect with this name.
     ///
     /// # Panics
-    /// Panics if the manifest doesn't list it. A manifest that was planned for this build always does.
+    /// Panics if the manifest lacks the stage. A manifest that was planned for this build has all of the
+    /// build's stateful stages and effects.
     pub(crate) fn stage(&self, name: &str) -> &Stage {
         self.stages.iter().find(|stage| stage.name == name).expect("the plan lists the declared stages")
     }
@@ -182,22 +184,25 @@ impl Manifest {
         self.stages.iter().filter(|stage| stage.is_effect)
     }
 
-    /// Returns an upper bound for the sequence at which `reshard` last moved states to other workers, so 0
-    /// means that it never has. A replay from a snapshot before that move doesn't lead to the current states.
+    /// Returns the sequence at which a reshard last moved states to other workers, or 0 if none has. The
+    /// result may be too high, but is never too low.
+    ///
+    /// A replay from a snapshot before that move doesn't lead to the current states.
     pub(crate) fn states_moved_at(&self) -> Sequence {
         let workers_changed_at = self.stages.iter().map(|stage| stage.resharded_at).max().unwrap_or(0);
-        // A move raises both `resharded_at` and `replays_from` to its sequence. Either may have risen further
-        // since: `resharded_at` if the workers changed without a move, and `replays_from` if a stage was
-        // removed. So the lower of the two is closest to the move.
+        // A move raises both values to its sequence, but other changes can raise each of them further:
+        // - `workers_changed_at` also rises if the workers change and no states move.
+        // - `replays_from` also rises if a stage is removed.
+        // So the lower value is the better estimate.
         workers_changed_at.min(self.replays_from)
     }
 
-    /// Returns true if a replica whose current run began at `first_entry` must have the leader's states.
-    ///
-    /// Replicas are upgraded at different times. If the new build keeps extra data in its states, they can
-    /// therefore end up with different states. A leader whose states may differ like this sets `build_from`
-    /// when it goes live. Only a run that began after that sequence is sure to match the leader.
+    /// Whether a replica is sure to have the same states as the leader. `first_entry` is the sequence at
+    /// which the replica's current run began to read the log.
     pub(crate) fn run_shares_leaders_states(&self, first_entry: Sequence) -> bool {
+        // A new build may keep extra data in its states. Each replica collects that data only from its own
+        // upgrade on, so the states can differ. In that case, a new leader sets `build_from` to the end of
+        // the log. Only a run that began after `build_from` is sure to match that leader.
         let was_never_set = self.build_from == 0;
         was_never_set || first_entry > self.build_from
     }
@@ -212,9 +217,10 @@ impl Manifest {
 
     /// Lowers every sequence in the manifest to at most `end`, the end of the log.
     ///
-    /// Each sequence says where a change, such as a new stage, takes effect. A change that is only planned
-    /// has the highest sequence, `UNRECORDED`, and so now takes effect at `end`. A change that was recorded
-    /// earlier keeps its sequence, unless the log has become shorter since.
+    /// Each sequence says where a change, such as a new stage, takes effect:
+    ///
+    /// - A planned change has the sequence `UNRECORDED`, which is `Sequence::MAX`. It gets `end`.
+    /// - A recorded change keeps its sequence, unless the log has become shorter than that.
     pub(crate) fn effective_by(mut self, end: Sequence) -> Self {
         let of_stages = self.stages.iter_mut().flat_map(|stage| [&mut stage.first, &mut stage.resharded_at]);
         let of_manifest = [
@@ -231,10 +237,10 @@ impl Manifest {
         self
     }
 
-    /// Whether the stages would run the same under `other` as under this manifest. If so, running stages can
-    /// switch to `other` without a restart.
+    /// Whether the stages would run the same under `other` as under this manifest, so that they can switch to
+    /// `other` without a restart.
     ///
-    /// The field `strict_from` isn't compared here. The caller checks it with `has_same_rules_below`.
+    /// This ignores `strict_from`. The caller must compare that field too, with `has_same_rules_below`.
     pub(crate) fn runs_like(&self, other: &Self) -> bool {
         // For an effect, only the id and the name matter. A stateful stage must match in every field.
         let runs_the_same = |(ours, theirs): (&Stage, &Stage)| {

@@ -154,8 +154,8 @@ impl Timers {
     /// Sets a scheduled call, which replaces any timer with this id.
     pub(crate) fn set_call(&mut self, id: u64, due: u64, input: Vec<u8>) {
         self.cancel(id);
-        // `due` must be at least 1, because the worker computes `due - 1`: the latest time that its clock may
-        // reach while the call is pending.
+        // While the call is pending, the worker holds its clock at or below `due - 1`. Keep that subtraction
+        // from underflowing.
         let due = due.max(1);
         self.calls.insert(Timer { due, id }, input);
         self.due_by_id.insert(id, due);
@@ -212,7 +212,8 @@ impl Timers {
             Some(input) => other.set_call(id, due, input.clone()),
             None => other.set_plain(id, due),
         }
-        // A worker's clock never goes below its `time_floor`. Make this worker's bound apply to `other` too.
+        // The time that handlers see must never go back, and `time_floor` is its lower bound. `other` takes
+        // over this worker's timer, so it takes over the bound too.
         other.time_floor = other.time_floor.max(self.time_floor);
     }
 
@@ -222,12 +223,11 @@ impl Timers {
         self.due = Due { plain, call };
     }
 
-    /// Writes the number of plain timers, and then each plain timer.
-    ///
-    /// A second section follows if a scheduled call is pending or has ever arrived. It holds `time_floor`,
-    /// `latest_arrived_due` and the pending calls. The bit `HAS_CALLS` in the number of plain timers
-    /// announces it.
+    /// Appends the timers to `into`: first the plain ones, which carry no input, and then the scheduled
+    /// calls.
     pub(crate) fn encode(&self, into: &mut Vec<u8>) {
+        // The section for calls is written only if a call is pending, or has ever reached this worker. The
+        // bit `HAS_CALLS`, in the count of plain timers, tells `decode` that the section follows.
         let has_call_arrived = self.latest_arrived_due != 0;
         let has_call_state = !self.calls.is_empty() || has_call_arrived;
         let flag = if has_call_state { HAS_CALLS } else { 0 };
@@ -288,10 +288,9 @@ pub(crate) struct Offer {
     pub(crate) later: u64,
 }
 
-/// Turns the earliest of these due calls into entries for the log, at most `max_calls`.
+/// Turns at most `max_calls` of the scheduled `calls` into entries for the log, the earliest first.
 ///
-/// `first_other_timer_due` is the due time of the earliest timer that isn't in `calls`. Timers fire in order,
-/// so a call that is due after that time gets no entry yet.
+/// `first_other_timer_due` is the due time of the earliest timer that isn't in `calls`.
 pub(crate) fn to_entries(
     mut calls: Vec<DueCall>,
     first_other_timer_due: u64,
@@ -299,6 +298,7 @@ pub(crate) fn to_entries(
     max_calls: usize,
 ) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
+    // Timers fire in order, so a call that is due after that other timer must wait.
     calls.retain(|call| call.due <= first_other_timer_due);
     let mut calls = calls.into_iter().peekable();
     let mut entries = Vec::new();
@@ -310,9 +310,8 @@ pub(crate) fn to_entries(
             None => first_other_timer_due,
         };
         let time = entry_time(call.due, next_timer_due, now);
-        // The handler of an earlier call in `entries` might cancel this call, or set a timer that is due
-        // sooner. So every call but the first is tentative: when the worker reaches the entry, it runs the
-        // call only if the call is still its earliest timer.
+        // An earlier call in `entries` might cancel this call, or set a timer that is due sooner. So every
+        // call but the first is tentative: the worker runs it only if it is then still its earliest timer.
         let is_first = entries.is_empty();
         let origin = Origin::Timer { timer: call.timer, is_tentative: !is_first };
         entries.push(OwnCall { origin, time, input: call.input });

@@ -97,8 +97,8 @@ impl<R> Client<R> {
         let count = self.calls.partition_point(|call| call.number < below);
         let freed_bytes: usize = self.calls.drain(..count).map(|call| call.bytes).sum();
         self.bytes -= freed_bytes;
-        // Shrink the queue if a past burst of calls has left it far too large. Judge the client's need by
-        // `calls_before`, because even a busy client may have no calls left now.
+        // Shrink the queue if a past burst of calls has left it far too large. The limit depends on the
+        // length before the drain, because the drain may empty the queue even of a busy client.
         let max_kept_capacity = 64 + 8 * calls_before;
         if self.calls.capacity() > max_kept_capacity {
             self.calls.shrink_to_fit();
@@ -239,7 +239,7 @@ pub(crate) struct Resumed<R> {
 }
 
 impl<R: Clone> Resumed<R> {
-    /// Whether the log has certainly lost `call`, for which the client already has a reply. That can happen
+    /// Whether the log has certainly lost `call`, although the client has received its reply. That can happen
     /// when the log is restored from a backup.
     pub(crate) fn lacks(&self, call: LastReply) -> bool {
         let is_beyond_log = call.sequence >= self.log_end;
@@ -247,8 +247,8 @@ impl<R: Clone> Resumed<R> {
             return true;
         }
         let is_unknown = call.number >= self.first_new_number;
-        // The service forgets the calls of some clients. So an unknown call is certainly lost only if it is
-        // newer than every forgotten call.
+        // A call can also be unknown because the service has forgotten its client. That is possible only for
+        // calls up to the sequence `forgotten_up_to`.
         let may_be_forgotten = call.sequence <= self.forgotten_up_to;
         is_unknown && !may_be_forgotten
     }
@@ -308,11 +308,11 @@ impl<R> Clients<R> {
         Self { current: None, others: HashMap::new(), forgotten_up_to, stored_bytes: 0, next_expiry: 0 }
     }
 
-    /// Stores the reply to a client's call. `stamp` is the call's sequence and time. `reply` is `None` if the
-    /// call was skipped, and `reply_bytes` is the reply's encoded size.
+    /// Stores the reply to a client's call.
     ///
-    /// When a client sends several calls together, only the first has `client_info` in the log. Each of the
-    /// others belongs to the same client as the entry before it.
+    /// - `client_info` names the client. If a client sends several calls together, only the first has it.
+    /// - `stamp` is the call's sequence and time.
+    /// - `reply` is `None` if the call was skipped, and `reply_bytes` is the reply's encoded size.
     #[inline(always)]
     pub(crate) fn push(
         &mut self,
@@ -326,6 +326,7 @@ impl<R> Clients<R> {
             self.make_current(client_info, stamp);
         }
         match &mut self.current {
+            // A call without `client_info` belongs to the same client as the log entry before it.
             Some((_, client)) if names_client || client.has_called_just_before(stamp.sequence) => {
                 let reply = reply.ok_or(NoReply::Skipped);
                 let added_bytes = client.push_next(stamp, reply, reply_bytes);
@@ -336,9 +337,9 @@ impl<R> Clients<R> {
                     self.stored_bytes -= freed_bytes;
                 }
             }
-            // The call's client is unknown. The service has started from a snapshot that lacked the client,
-            // and only the entries before that snapshot name the client. So the reply can't be stored, and
-            // the call counts as forgotten.
+            // The service has started from a snapshot that lacked this call's client, and the entry that
+            // names the client precedes that snapshot. So the reply can't be stored, and the call counts as
+            // forgotten.
             _ => self.forgotten_up_to = stamp.sequence,
         }
     }
@@ -386,14 +387,14 @@ impl<R> Clients<R> {
     /// the longest silent first, as long as the table is nearly full. The current client always stays.
     #[cold]
     pub(crate) fn forget_silent_clients(&mut self, now: u64) {
-        // Do this first, so that small clients aren't forgotten to make room for the replies of large ones.
+        // Trim the large clients first. Otherwise small clients would be forgotten to make room for them.
         if self.stored_bytes > MAX_STORED_BYTES {
             self.drop_oldest_replies_of_large_clients();
         }
         for (last_call, id) in self.others_by_last_call() {
             let has_expired = now.saturating_sub(last_call.time) >= CLIENT_TIMEOUT_NANOS;
-            // Go on until the table isn't even nearly full. With that spare room, the costly sort in
-            // `others_by_last_call` isn't needed again soon.
+            // Continue until there is spare room. Otherwise the table would soon be full again, and the
+            // costly sort in `others_by_last_call` would be repeated.
             let must_forget = has_expired || self.is_nearly_full();
             if !must_forget {
                 break;
@@ -421,11 +422,13 @@ impl<R> Clients<R> {
         clients
     }
 
-    /// Returns what a new connection needs to answer the calls that the client `id` sends again. Fails if the
-    /// table doesn't know the client, but may have forgotten some of its unanswered calls.
+    /// Returns what a new connection needs to answer the calls that the client `id` sends again.
     ///
-    /// The client has sent its unanswered calls after it saw the sequence `since`, which is `None` if it has
-    /// no such calls. The table reflects the log's entries below `log_end`.
+    /// - `since` is a sequence that the client saw before it sent its unanswered calls. It is `None` if the
+    ///   client has no unanswered calls.
+    /// - `log_end` is the sequence after the last log entry that the table includes.
+    ///
+    /// Fails if the client is unknown, and the table may have forgotten some of its unanswered calls.
     pub(crate) fn resume(
         &self,
         id: u128,
@@ -448,8 +451,8 @@ impl<R> Clients<R> {
         let Some(client) = self.client(id) else {
             return if may_be_forgotten { Err(forgotten()) } else { Ok(as_new_client) };
         };
-        // Even a known client may have been forgotten once, and have become known again by a later call. The
-        // table then lacks the calls with numbers below `client.first_number`.
+        // The table may have forgotten the client, and then added it again at a later call. That call has the
+        // number `client.first_number`, and the calls before it are missing.
         let forgotten_below_number = if may_be_forgotten { client.first_number } else { 0 };
         let calls = client.calls.clone();
         Ok(Resumed { first_new_number: client.next_number, forgotten_below_number, calls, ..as_new_client })

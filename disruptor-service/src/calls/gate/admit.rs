@@ -168,8 +168,10 @@ impl<R> Inner<R> {
         self.last_connect = Some(receipt.clone());
     }
 
-    /// Makes `mailbox` the client's only connection, and closes any earlier one. Returns the receipt of the
-    /// log's last entry. Once that entry is processed, so are all calls of the client's earlier connections.
+    /// Makes `mailbox` the client's only connection, and closes any earlier one.
+    ///
+    /// Returns the receipt of the log's last entry. By waiting until the stages have processed that entry,
+    /// the caller waits for all calls of the client's earlier connections.
     fn replace_connection(&mut self, client: u128, mailbox: &Arc<Mailbox<R>>) -> Result<Receipt, CallError> {
         if !self.accepts_calls {
             return Err(CallError::Closed);
@@ -275,16 +277,16 @@ impl<R> Gate<R> {
         previous: &mut Receipt,
     ) -> Result<(), CallError> {
         let inner = &mut *lock(&self.inner);
-        // When the client reconnects, the new connection closes this mailbox, and then looks up which of the
-        // client's calls are logged. It would miss calls that are logged later. So a closed connection must
-        // publish nothing, and this check must happen under the lock.
+        // When a client reconnects, the new connection closes this mailbox under the same lock, and then
+        // looks up which of the client's calls are logged. That lookup would miss a call that is logged
+        // later. So a closed connection must publish nothing.
         if mailbox.is_closed() {
             // On a connection, this error tells the client to connect again.
             return Err(CallError::Recovering);
         }
         inner.check_may_publish(inputs.len(), Some(arrived), self.processed())?;
-        // Only the first call names its client: `causation` is a text with the client's id and the call's
-        // `number`. The other calls are marked `SAME_CLIENT`, which refers to the previous entry's client.
+        // The first call's `causation` holds the client's id and the call's `number`. The other calls just
+        // have the marker `SAME_CLIENT` in their `version`: their client is that of the previous entry.
         let calls = inputs.enumerate().map(|(index, input)| match index {
             0 => message(input, caller).causation(causation),
             _ => Message::new(input).version(SAME_CLIENT),
@@ -346,16 +348,16 @@ impl<R> Gate<R> {
 
 /// Returns the sequence of the call with this id, if the log knows the id.
 fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
-    // The log has no lookup by id, so ask whether an empty list of events would be a valid retry. No logged
-    // call equals that list. So if the log knows the id, it reports it as reused, with the call's sequence.
+    // The log has no lookup by id. But `check_key` fails if the id was used for other events, and its error
+    // has their sequence. Pass no events, which differs from every logged call.
     match log.check_key(IdempotencyKey::new(id), []) {
         Err(PublishError::KeyReused { sequence }) => Some(sequence),
         _ => None,
     }
 }
 
-/// Returns a receipt that shows whether a disk failure loses the call at `sequence`. A retry needs this while
-/// it waits for that call's reply. `last` is the receipt of the last call that was published.
+/// Returns a receipt for a retry that waits for the reply to the logged call at `sequence`. If a disk failure
+/// loses that call, the receipt shows it. `last` is the receipt of the last published call.
 fn receipt_for_retry(
     log: &mut Publisher,
     last: Option<&Receipt>,
@@ -369,8 +371,8 @@ fn receipt_for_retry(
     }
 }
 
-/// Publishes one call with the hash of its body, unless the log already has its id. `previous_time` is the
-/// time of the last call that was published this way, and is updated.
+/// Publishes one call, with the `hash` of its HTTP body, unless the log already has its `id`. `previous_time`
+/// is the time that this function gave to the previous call, and is updated.
 fn publish_with_hash<'a>(
     log: &mut Publisher,
     id: &str,
@@ -378,16 +380,16 @@ fn publish_with_hash<'a>(
     previous_time: &mut SystemTime,
     batch_of_one: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
-    // The log treats consecutive events as one batch if their times are equal and their ids look like `a` and
-    // `a/1`. Two separate calls can have such ids too, so give this call a different time.
+    // The log takes consecutive events for one batch if they have the same time, and ids like `a` and `a/1`.
+    // Clients can choose such ids for separate calls, so make the times differ.
     let time = now_other_than(*previous_time);
     let hashed_call = batch_of_one.clone().map(|event| {
         // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,
         // which must hold the hash.
         let event = event.id(id).time(time);
-        // The log ignores `version` when it compares a retry with the first call. In a field that the log
-        // compares, the hash would break retries: a leader that runs an earlier release adds no hash to a
-        // retry, so it would refuse even an exact retry.
+        // The hash goes into `version`, because the log ignores that field when it compares a retry with the
+        // first call. A leader on an earlier release adds no hash to a retry. If the hash were compared, that
+        // leader would refuse even an exact retry.
         event.version(hash)
     });
     let receipt = log.try_publish_batch(hashed_call)?;

@@ -17,8 +17,8 @@ use crate::base::identity::Caller;
 use crate::base::sync::{self, lock};
 use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
 
-/// Returns the encoded origin of each entry if the entries are messages from another service, which are
-/// logged as `Entry::Call`. Returns nothing if none of them is a message, and panics if only some are.
+/// Returns the encoded `origin` of each message from another service. In `entries`, such a message is an
+/// `Entry::Call`. Panics if `entries` mixes messages with other entries.
 fn encode_message_origins(entries: &[Entry<'_>]) -> Vec<String> {
     let mut origins = Vec::new();
     for entry in entries {
@@ -41,7 +41,8 @@ impl<R> Inner<R> {
     fn changes_end(&self) -> Sequence {
         let after_client_calls = self.last_call_receipt.as_ref().map_or(0, kept_end);
         let after_other_changes = self.last_change.as_ref().map_or(0, kept_end);
-        // Once `last_call_receipt` is lost and removed, `surviving_calls_end` stands in for it.
+        // `take_lost_receipt` may have removed `last_call_receipt`. `surviving_calls_end` then has the value
+        // that `after_client_calls` would have had.
         after_client_calls.max(after_other_changes).max(self.surviving_calls_end)
     }
 
@@ -69,8 +70,8 @@ impl<R> Gate<R> {
         let (kind, payload) = entry.encode();
         let mut message = message(&payload, entry.caller()).time(time);
         if let Entry::Hashes(Record { schedule_hash: Some(hash), .. }) = entry {
-            // `hash` covers which calls the service has scheduled or cancelled. It isn't part of `payload`.
-            // Store it in the field `version`, which older releases ignore.
+            // `hash` is a hash of the calls that the service has scheduled or cancelled. `payload` omits it.
+            // It goes into the event's field `version` instead, which older releases ignore.
             message = message.version(hash);
         }
         if let Some(kind) = kind {
@@ -89,12 +90,10 @@ impl<R> Gate<R> {
         lock(&self.inner).changes_end()
     }
 
-    /// Writes calls that timers have scheduled. The first of them was due at the time `due`. Other calls that
-    /// arrived after `due` must wait until `calls` are processed or lost.
+    /// Writes calls that timers have scheduled. The first of them was due at the time `due`.
     ///
-    /// `calls` were chosen when the stages had handled the entries below `handled_end`. If the log has a
-    /// later entry that can change a state, that entry might cancel `calls`. This then fails with
-    /// [`CallError::Busy`].
+    /// `calls` were chosen when the stages had handled the entries below `handled_end`. Fails with
+    /// [`CallError::Busy`] if a later entry can change a state, because that entry might cancel `calls`.
     pub(crate) fn append_scheduled(
         &self,
         calls: &[OwnCall],
@@ -107,21 +106,23 @@ impl<R> Gate<R> {
             return Err(CallError::Busy);
         }
         let receipt = inner.publish_own(calls)?;
+        // This holds back the calls that arrived after `due`, until `calls` are processed or lost.
         inner.scheduled_in_flight = Some(Scheduled { due, receipt });
         Ok(())
     }
 
-    /// Writes the follow-up calls of an effect. They are exempt from the limit on calls in flight, because
-    /// the calls in flight may be waiting for that effect. Fails with `Busy` if they must wait for a
-    /// scheduled call.
+    /// Writes the calls that an effect makes to its own service. Fails with `Busy` if an unfinished scheduled
+    /// call was already due at the time `arrived`.
+    ///
+    /// The limit on calls in flight doesn't apply, because the calls in flight may be waiting for the effect.
     pub(crate) fn append_follow_ups(
         &self,
         calls: &[OwnCall],
         arrived: Instant,
     ) -> Result<Receipt, CallError> {
         let mut inner = lock(&self.inner);
-        // A service that is stopping accepts no calls, and fires no more timers either. Follow-up calls then
-        // don't wait for scheduled calls, which would never be written.
+        // A service that is stopping accepts no calls, and fires no timers. Its scheduled calls would never
+        // be written, so don't wait for them.
         let fires_timers = inner.accepts_calls;
         if fires_timers && inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
@@ -129,11 +130,11 @@ impl<R> Gate<R> {
         inner.publish_own(calls)
     }
 
-    /// Writes a batch of channel entries: either messages from another service, or records of a channel's
-    /// progress, but never both. Fails with `Busy` while a backup keeps channel entries out of the log.
+    /// Writes a batch of entries for a channel between services. The entries are either all messages from
+    /// another service, or all records of the channel's progress.
     ///
-    /// Unlike clients' calls, these entries are accepted while a channel is full, because services that send
-    /// to each other could otherwise deadlock.
+    /// Fails with `Busy` while a backup keeps such entries out of the log. A full channel holds back clients'
+    /// calls, but not these entries: two services that send to each other could otherwise deadlock.
     pub(crate) fn append_for_channel(
         &self,
         entries: &[Entry<'_>],
@@ -161,9 +162,9 @@ impl<R> Gate<R> {
         Ok(receipt)
     }
 
-    /// Fails unless messages from another service may enter the log now. Messages are calls, so they need a
-    /// gate that accepts calls.
+    /// Fails unless messages from another service, received at the time `arrived`, may enter the log now.
     fn check_messages_may_enter(&self, inner: &mut Inner<R>, arrived: Instant) -> Result<(), CallError> {
+        // Messages are logged as calls.
         if !inner.accepts_calls {
             return Err(CallError::Closed);
         }
@@ -174,9 +175,11 @@ impl<R> Gate<R> {
         Ok(())
     }
 
-    /// Writes the entries that close sessions. They are exempt from the limit on calls in flight, because
-    /// busy clients could otherwise delay them forever. Fails with `Busy` if they must wait for a scheduled
-    /// call that was due at the time `arrived`.
+    /// Writes the entries that close sessions. Fails with `Busy` if an unfinished scheduled call was already
+    /// due at the time `arrived`.
+    ///
+    /// The limit on calls in flight doesn't apply, because busy clients could then delay these entries
+    /// forever.
     pub(crate) fn close_sessions(
         &self,
         closes: &[(SessionEntry, Option<Caller>)],

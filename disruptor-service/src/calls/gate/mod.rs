@@ -110,8 +110,8 @@ fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
     }
 }
 
-/// Returns the sequence after the receipt's entry. If a disk failure has lost that entry, returns the
-/// sequence after the entries that the log has kept.
+/// Returns the sequence after the receipt's entry. If a disk failure has lost that entry, returns the first
+/// lost sequence instead, which is where the surviving entries end.
 fn kept_end(receipt: &Receipt) -> Sequence {
     let end = receipt.sequence() + 1;
     match receipt.lost_from() {
@@ -138,14 +138,16 @@ impl<R> Inner<R> {
         });
         let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
         let receipt = self.note_if_full(published)?;
-        // A stage that handles these entries may cancel a scheduled call. So `append_scheduled` checks
-        // `last_change`, and writes nothing until the stages have handled these entries.
+        // A stage that handles these entries may cancel a scheduled call. `last_change` makes
+        // `append_scheduled` hold back the scheduled calls until the stages have handled these entries.
         self.last_change = Some(receipt.clone());
         Ok(receipt)
     }
 
-    /// Whether a new call must wait, because an unfinished scheduled call was already due when the new call
-    /// arrived. `arrived` is `None` for "just now". The stages have processed the entries below `processed`.
+    /// Whether a new call must wait for a scheduled call: one that was due when the new call arrived, and
+    /// that the stages haven't processed yet.
+    ///
+    /// `arrived` is `None` for "just now". The stages have processed the entries below `processed`.
     #[inline]
     fn must_wait_for_scheduled(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
         self.forget_finished_scheduled(processed);
@@ -174,7 +176,8 @@ impl<R> Inner<R> {
     fn take_lost_receipt(&mut self) -> bool {
         let lost_call = self.last_call_receipt.take_if(|receipt| receipt.is_lost());
         if let Some(receipt) = lost_call {
-            // `changes_end` still needs to know how far the calls reach that weren't lost.
+            // `changes_end` needs the receipt's `kept_end`. The receipt is being removed, so store that
+            // value.
             self.surviving_calls_end = kept_end(&receipt);
             return true;
         }
@@ -182,8 +185,9 @@ impl<R> Inner<R> {
         lost_connect.is_some()
     }
 
-    /// Passes on the result of publishing, and remembers whether the log was full. If it was, refused callers
-    /// retry after `FULL_LOG_RETRY_INTERVAL`, because nothing tells them when the log has room.
+    /// Converts the result of publishing, and notes in `is_log_full` whether the log was full.
+    ///
+    /// Nothing signals when a full log has room again, so `retry_interval` then makes refused callers poll.
     #[inline]
     fn note_if_full<T>(&mut self, published: Result<T, PublishError>) -> Result<T, CallError> {
         self.is_log_full = matches!(published, Err(PublishError::Full));
@@ -219,7 +223,8 @@ impl<R> Gate<R> {
         }
     }
 
-    /// Returns the sequence below which every entry has passed the collector.
+    /// Returns the sequence below which every entry has passed all stages, including the *collector*, which
+    /// answers the callers.
     #[inline]
     pub(crate) fn processed(&self) -> Sequence {
         // Acquire: pairs with the Release in `set_processed`, so that a later query sees those entries.
@@ -231,7 +236,7 @@ impl<R> Gate<R> {
         receipt.sequence() >= self.processed() && !receipt.is_lost()
     }
 
-    /// Records that every entry below `next` has passed the collector, and wakes all who wait for a change.
+    /// Records that the entries below `next` have passed all stages, and wakes all who wait for `changed`.
     pub(crate) fn set_processed(&self, next: Sequence) {
         // Release: pairs with the Acquire in `processed`.
         self.processed.store(next, Ordering::Release);
@@ -239,7 +244,7 @@ impl<R> Gate<R> {
     }
 
     /// Connects the gate to the log, so that the service can write its own entries. Clients' calls are
-    /// still refused.
+    /// refused until `start_accepting_calls`. `first_scheduled_due` is when the first scheduled call is due.
     pub(crate) fn connect(&self, log: &Stream, first_scheduled_due: u64) {
         let mut inner = lock(&self.inner);
         inner.first_scheduled_due = first_scheduled_due;
@@ -262,13 +267,13 @@ impl<R> Gate<R> {
         lock(&self.inner).accepts_calls = false;
     }
 
-    /// Makes clients' calls fail with this error. `None` admits their calls again. A change wakes the callers
-    /// that are waiting to be admitted, so that they try again.
+    /// Sets the error that clients' calls get while a channel is full. `None` admits their calls again.
     pub(crate) fn set_full_channel_error(&self, error: Option<CallError>) {
         let mut inner = lock(&self.inner);
         if inner.full_channel_error != error {
             inner.full_channel_error = error;
             drop(inner);
+            // Wake the callers that wait to be admitted, so that they try again.
             self.changed.notify(usize::MAX);
         }
     }
@@ -307,11 +312,11 @@ impl<R> Gate<R> {
         self.interrupt(reason, None);
     }
 
-    /// Fails all waiting callers, after the service has stopped or failed. If the service has refused a call
-    /// and skipped it, `refused` is that call's sequence.
+    /// Fails all waiting callers, after the service has stopped or failed. `refused` is the sequence of a
+    /// call that the service has skipped, if any. Its caller may be told that the call had no effect.
     pub(crate) fn interrupt(&self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let mut inner = lock(&self.inner);
-        // Keep the callers in sequence order: those in `abandoned` are older than those in `inner.callers`.
+        // `abandoned` has the callers of earlier calls. Put them first, to keep the sequence order.
         let mut callers = std::mem::replace(&mut inner.abandoned, Callers::new());
         callers.append(&mut inner.callers);
         drop(inner);
@@ -329,21 +334,21 @@ impl<R> Gate<R> {
         Changed { gate: Arc::clone(self), listener: self.changed.listen(), delay: None }
     }
 
-    /// Starts the timeouts of the latest calls. The collector, which is the stage that answers callers,
-    /// normally does that, but it may be stuck.
+    /// Starts the timeouts of the latest calls, and returns whether a disk failure has lost an entry for
+    /// which a caller or a new connection may be waiting.
     ///
-    /// Returns true if a disk failure has lost an entry for which a caller or a new connection may be
-    /// waiting. The collector must then run, so that it fails those callers.
+    /// After a loss, wake the *collector*, the stage that answers callers, so that it fails those callers.
     pub(crate) fn start_timeouts_and_check_for_loss(&self) -> bool {
         let mut inner = lock(&self.inner);
+        // The collector normally does this, but it may be stuck.
         inner.callers.close_block_and_start_timeouts();
         inner.take_lost_receipt()
     }
 
-    /// Moves all registered callers to `into`, and stores the time at which the first scheduled call is due.
+    /// Moves all registered callers to `into`, and stores when the first scheduled call is due.
     ///
-    /// Both happen under one lock. So if handling a call schedules another call, the gate knows the due time
-    /// before the first call's caller gets its reply.
+    /// Handling a call may schedule another call, which later calls must not overtake once it is due. So the
+    /// gate takes the due time here, under the same lock, before any of these callers gets its reply.
     pub(crate) fn take_callers(&self, into: &mut Callers<R>, first_scheduled_due: u64) {
         let mut inner = lock(&self.inner);
         inner.first_scheduled_due = first_scheduled_due;

@@ -56,20 +56,20 @@ impl Claim {
             || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, first_input))
     }
 
-    /// Returns true if this call came over HTTP, and its body has the same hash as the body of the first call
-    /// with this id. `first_input` and `first_body_hash` are what the log has stored for that first call.
+    /// Returns true if this call's HTTP body has the same hash as the body of the first call with this id.
+    /// `first_input` and `first_body_hash` are what the log has stored for that first call.
     fn has_same_body(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
         let Some(own_body) = &self.body else { return false };
         if let Some(hash) = first_body_hash {
             return body::has_hash(own_body, hash);
         }
-        // The first call has no hash, for example because an earlier release logged it.
+        // The first call has no hash, for example because an earlier release logged it. If this call has a
+        // valid input, leave the decision to `matches`, which compares the two inputs.
         if self.input.is_ok() {
-            // Don't guess the hash: `matches` can compare the two inputs.
             return false;
         }
-        // This call has no input to compare. But a logged input is often the same JSON as its request's body,
-        // so hash `first_input` as if it were the first call's body.
+        // This call's input is invalid, so only its body can be compared. A logged input is often the same
+        // JSON as its request's body. So guess that `first_input` was the first call's body.
         let guessed_hash = Body::json(first_input).hash();
         body::has_hash(own_body, guessed_hash)
     }
@@ -97,6 +97,7 @@ impl Claim {
         if entry.sequence != sequence || entry.id() != Some(&self.id) {
             return Err(CallError::interrupted("the log has lost the first call with this id"));
         }
+        // The log stores the caller as the event's key, and the body's hash as the event's version.
         let first_caller = entry.key();
         if self.has_other_caller(first_caller) {
             return Err(CallError::IdReused { sequence });

@@ -69,8 +69,8 @@ struct Completion<F: Fn()> {
 }
 
 impl<F: Fn()> Completion<F> {
-    /// Runs `compare` and stores its result, unless nobody waits for the result any more. The waiter is told
-    /// by the `Drop` of `self`, which runs when this returns.
+    /// Runs `compare` and stores its result, unless nobody waits for the result any more. This consumes
+    /// `self`, whose `Drop` then calls `on_done`.
     fn complete(self, compare: impl FnOnce() -> Compared) {
         if let Some(result) = self.result.upgrade() {
             result.get_or_init(compare);

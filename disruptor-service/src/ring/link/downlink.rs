@@ -197,7 +197,8 @@ impl Link {
         }
     }
 
-    /// Sends the run's status if it differs from `sent`, the status that the stage process has last received.
+    /// Sends the run's status to the stage process if it has changed. `sent` holds the status last sent.
+    ///
     /// Returns how soon to call this again, or `None` if the status can't change any more.
     fn report_status(&self, ports: &Ports, sent: &mut Status) -> Option<Duration> {
         // Once the replica is live, its status stays the same until the run ends.

@@ -33,8 +33,9 @@ pub(crate) struct Hello {
     pub(crate) stages: Vec<usize>,
 }
 
-/// Returns a text that describes this build. All processes of a service must have the same text. It omits the
-/// graph and the event's layout, because `disruptor-ipc` compares those.
+/// Returns a text that describes this build. All processes of a service must have the same text.
+///
+/// The text omits how the stages depend on each other, and the event's layout. `disruptor-ipc` compares both.
 pub(crate) fn describe_build<D: Declaration>(version: u32) -> String {
     let describe = |stage: &StageInfo| {
         let by_key = stage.shard_key.map_or(String::new(), |key| format!(", by {key}"));

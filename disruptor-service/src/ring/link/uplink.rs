@@ -81,8 +81,7 @@ impl Writer {
         }
     }
 
-    /// Buffers what is new for each worker: its outputs, a summary of its timers, and its offer. An offer
-    /// lists the worker's scheduled calls that are due. The worker makes one when the main process asks.
+    /// Buffers what is new for each worker: its outputs, a summary of its timers, and its offer.
     fn put_worker_changes(&mut self, ports: &Ports) {
         for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
             let mut outputs = lock(&port.outputs);
@@ -100,18 +99,20 @@ impl Writer {
                 let SentTimers { due, count, first_timer } = timers;
                 put(&mut self.frames, &Up::Timers { worker, due, first_timer, count }, &[]);
             }
+            // When the main process asks, the worker offers a list of its scheduled calls that are due.
             if let Some(offer) = lock(&port.offer).take() {
                 put(&mut self.frames, &Up::Offer { worker, offer }, &[]);
             }
         }
     }
 
-    /// Buffers each effect's new position, its error, and its *follow-ups*: the calls that the effect has
-    /// made to its own service. This takes the follow-ups out of the effect's outbox.
+    /// Buffers each effect's new position, its error, and the calls that it has made to its own service
+    /// (`follow_ups`).
     fn put_effect_changes(&mut self, ports: &Ports) {
         for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
             let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
-            // Queued follow-ups hold the position back, so read it only after emptying the outbox.
+            // Calls in the outbox hold the effect's position back. So read the position only after
+            // `change_outbox` has emptied the outbox.
             let next = port.position();
             if next > *sent_position || !follow_ups.is_empty() {
                 *sent_position = next;

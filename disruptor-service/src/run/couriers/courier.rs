@@ -106,8 +106,7 @@ impl<D: Declaration> Courier<'_, D> {
                     last_seen = self.report_and_wait(position);
                 }
                 Err(reason) => {
-                    // If the channel has halted, this error changes nothing: the halt remains the reported
-                    // problem.
+                    // A halted channel keeps reporting its halt, and not this error.
                     let is_halted = matches!(last_seen, LastSeen::HaltedAt(_));
                     if !is_halted {
                         // The receiver may or may not have got the batch, so ask for its position again.
@@ -121,7 +120,7 @@ impl<D: Declaration> Courier<'_, D> {
         }
     }
 
-    /// Records a successful delivery if the receiver's `position` is a place in the outbox, and otherwise
+    /// Records a successful delivery if the outbox can continue from the receiver's `position`, and otherwise
     /// halts the channel. Then waits for more work, for at most `IDLE_INTERVAL`.
     fn report_and_wait(&self, position: Position) -> LastSeen {
         match self.check_fit(position) {
@@ -141,21 +140,21 @@ impl<D: Declaration> Courier<'_, D> {
         }
     }
 
-    /// Delivers the next batch, and returns the receiver's new position. The position *fits* the outbox if
-    /// delivery can continue from it. Otherwise the caller will halt the channel.
+    /// Delivers the next batch, and returns the receiver's new position. If the outbox can't continue from
+    /// that position (`check_fit`), the caller will halt the channel.
     fn deliver_and_check(&self, last_seen: LastSeen) -> Answer {
         let position = match last_seen {
             LastSeen::Fits(start) => self.deliver_from(start)?,
             LastSeen::Unknown | LastSeen::HaltedAt(_) => self.ask_position_and_deliver()?,
         };
         let fits_outbox = self.check_fit(position).is_ok();
-        // If the channel has already halted at this position, both sides have proved then that they lead.
+        // If the channel has already halted at this position, don't ask for the proof below again.
         let has_halted_there = last_seen == LastSeen::HaltedAt(position);
         if fits_outbox || has_halted_there {
             return Ok(position);
         }
-        // The position doesn't fit, but perhaps nothing is lost: the sender or the receiver might be a former
-        // leader with outdated state. So before the channel halts, both must prove that they still lead.
+        // The position doesn't fit, but the sender or the receiver might just be a former leader with
+        // outdated state. So before the channel halts, both must prove that they still lead.
         self.confirm_leads_and_ask_position()
     }
 
@@ -254,8 +253,8 @@ impl<D: Declaration> Courier<'_, D> {
         self.wake_if_full();
     }
 
-    /// Wakes the supervisor if the channel is full. The supervisor logs the confirmed deliveries, which makes
-    /// room in the outbox, and decides whether clients' calls wait or fail.
+    /// Wakes the service's supervisor if the channel is full. The supervisor makes room in the outbox, by
+    /// logging the confirmed deliveries. It also decides whether clients' calls wait or fail.
     fn wake_if_full(&self) {
         if self.with_outbox(|outbox| is_full(outbox, self.shared.config.max_backlog)) {
             self.ports.signals.supervisor.wake();

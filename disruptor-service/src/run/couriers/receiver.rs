@@ -45,9 +45,9 @@ pub(crate) fn receive<D: Declaration>(shared: &Shared<D>, request: &[u8]) -> Vec
 fn answer<D: Declaration>(shared: &Shared<D>, request: &Request<'_>) -> Answer {
     let unavailable = |error: CallError| format!("the receiver takes no messages: {error}");
     let writer = Writer::new(shared).map_err(unavailable)?;
-    // This request may repeat one that has timed out, whose entries are logged but not handled yet. The
-    // position advances only when they are handled, so wait for that. Otherwise, while the stages are stuck,
-    // each repeat would log the same messages again.
+    // A sender repeats a request that has timed out. The first attempt's entries may then be logged, but not
+    // handled yet, so the position doesn't include them. Wait until they are handled, or each repeat would
+    // log the same messages again.
     writer.wait_for_earlier_entries(request.sender).map_err(unavailable)?;
     let entries = writer.entries_for(request)?;
     if !entries.is_empty() {
@@ -85,8 +85,8 @@ impl<'a, D: Declaration> Writer<'a, D> {
         })
     }
 
-    /// Fails unless this replica still leads, and so has all of its service's history. The proof is the
-    /// commit of an entry that changes nothing.
+    /// Fails unless this replica still leads, and so has all of its service's history. To find out, this
+    /// appends an entry that changes nothing, which only a leader can commit.
     pub(super) fn confirm_lead(&self) -> Result<(), CallError> {
         self.wait_until_processed(&self.append(&[Entry::Channel(ChannelEntry::NOTHING)])?)
     }
@@ -122,7 +122,7 @@ impl<'a, D: Declaration> Writer<'a, D> {
     /// Logs a sender's entries, and waits until the stages have handled them.
     fn log_and_wait(&self, sender: &str, entries: &[Entry<'_>]) -> Result<(), CallError> {
         let receipt = self.append(entries)?;
-        // The sender's next request waits for this receipt too.
+        // If the wait below times out, the sender's next request resumes it, in `wait_for_earlier_entries`.
         lock(&self.ports.channels.last_receipts).insert(sender.to_owned(), receipt.clone());
         self.wait_until_processed(&receipt)
     }
@@ -136,13 +136,12 @@ impl<'a, D: Declaration> Writer<'a, D> {
         })
     }
 
-    /// Waits until the receipt's entry has passed the collector, the stage that releases replies. Fails if
-    /// the entry is lost.
+    /// Waits until the receipt's entry has passed all stages. Fails if a disk failure has lost the entry.
     fn wait_until_processed(&self, receipt: &Receipt) -> Result<(), CallError> {
         self.poll(|| {
-            // This alone is no proof, because another entry may have taken the sequence: after a disk failure
-            // (`is_lost`), or in the service's next run (`has_ended`). Those two checks are valid only if
-            // they come after this read.
+            // The processed entry with this sequence could be another one. Sequences are used again after a
+            // disk failure (`is_lost`), and after the service restarts (`has_ended`). Read `processed` first,
+            // so that the two checks below cover everything that happened up to this read.
             let is_sequence_processed = self.shared.gate.processed() > receipt.sequence();
             if receipt.is_lost() {
                 return Some(Err(CallError::lost()));
@@ -169,18 +168,19 @@ impl<'a, D: Declaration> Writer<'a, D> {
     }
 }
 
-/// For a backup, *holds* the channels: keeps their entries out of the service's log for up to `MAX_HOLD`.
-/// Then waits, for at most half of that time, until the entries that are already in the log are processed.
+/// Keeps the entries of channels out of the service's log for up to `MAX_HOLD`, so that a backup's copies of
+/// several services fit together.
 ///
-/// A backup copies the logs of several services, and a channel's entries depend on another service's log:
+/// A channel's entries depend on another service's log:
 /// - A message in the receiver's log depends on the call that sent it, in the sender's log.
-/// - A delivery in the sender's log depends on the messages that it confirms, in the receiver's log.
+/// - A confirmation of delivery in the sender's log depends on the messages in the receiver's log.
 ///
-/// So the backup first holds the channels of all services, and then reads where each log ends. If no hold
-/// expires meanwhile, every copied message or delivery was committed before the first end was read. So the
-/// copies include everything that their entries depend on.
+/// So the backup first calls this for all services, and only then reads where each log ends. Unless a hold
+/// expires meanwhile, all copied entries of channels were committed before the first end is read. What they
+/// depend on is older still, and so is copied too.
 pub(crate) fn hold_channels<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Instant::now() + MAX_HOLD);
+    // Wait until the entries that are already in the log are processed, but for at most half of the hold.
     let end = log.next_sequence();
     shared.wait_until(Instant::now() + MAX_HOLD / 2, || shared.gate.processed() >= end);
 }

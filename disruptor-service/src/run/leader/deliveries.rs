@@ -23,12 +23,12 @@ pub(crate) struct DeliveryWriter {
 }
 
 impl DeliveryWriter {
-    /// Logs how many messages the receivers have confirmed, if that is due. It also makes the gate refuse the
-    /// calls of clients while a channel is full, and admit them again once none is.
+    /// Logs how many messages the receivers have confirmed, if that is due. Also makes the gate refuse
+    /// clients' calls for as long as a channel is full.
     pub(crate) fn write_and_limit_backlog<R>(&mut self, gate: &Gate<R>, ports: &Ports, max_backlog: usize) {
         let error_for_clients = ports.channels.full_channel_error(max_backlog);
         let is_channel_full = error_for_clients.is_some();
-        // A channel keeps each message until its delivery is logged, so a full channel makes a write due.
+        // A channel keeps its messages until their delivery is logged. So if one is full, log at once.
         let is_due = is_channel_full || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
         gate.set_full_channel_error(error_for_clients);
         // Wait until the previous write is processed or lost, or the same deliveries would be logged again.
@@ -50,7 +50,7 @@ impl DeliveryWriter {
         if deliveries.is_empty() {
             return None;
         }
-        // Each entry also records `handled`, as proof of how far the stages have got in the log.
+        // After a failure, `is_handled_in_log` reads `handled` to tell which entries the stages had handled.
         let handled = gate.processed();
         let mut entries = Vec::new();
         for (target, count) in &deliveries {

@@ -29,13 +29,15 @@ impl<'a, D: Declaration> Leading<'a, D> {
         Self { gate: &shared.gate, handle, log }
     }
 
-    /// Makes the collector wake the supervisor once every entry below `end` is processed. Returns how long
-    /// the supervisor may sleep: zero if those entries are processed already, and otherwise `max_sleep`.
+    /// Requests a wake-up of the supervisor thread for when every entry below `end` is processed.
+    ///
+    /// Returns how long the supervisor may sleep: zero if those entries are processed already, and otherwise
+    /// `max_sleep`.
     pub(super) fn wake_after(&self, end: Sequence, max_sleep: Duration) -> Duration {
         let wake_at = &self.handle.ports.wake_at_sequence;
-        // `wake_at` holds a single sequence, so keep an earlier one that the supervisor has asked for.
+        // If the supervisor has already requested a wake-up at a lower sequence, keep that request.
         wake_at.set(wake_at.get().min(end));
-        // The collector may have passed `end` before `wake_at` was set, and then sends no wake-up.
+        // The `Collector` sends the wake-up. If it passed `end` before `wake_at` was set, no wake-up comes.
         if self.gate.processed() >= end { Duration::ZERO } else { max_sleep }
     }
 }

@@ -100,16 +100,16 @@ impl Changes {
         Self { end, are_in_flight: leading.gate.processed() < end }
     }
 
-    /// Asks for the supervisor to be woken once the stages have processed all entries that can change a
-    /// state, even those written since `self` was read. Returns how long the supervisor may sleep.
+    /// Asks for the supervisor to be woken once the stages have processed every entry that can change a
+    /// state. Returns how long the supervisor may sleep.
     fn wake_when_processed<D: Declaration>(self, leading: &Leading<'_, D>, max_sleep: Duration) -> Duration {
+        // More such entries may have been written since `self` was read.
         let current_end = leading.gate.changes_end();
         let has_new_changes = current_end > self.end;
         if self.are_in_flight || has_new_changes {
             leading.wake_after(current_end, max_sleep)
         } else {
-            // Everything is processed, so `wake_after` would return zero, and the supervisor would never
-            // sleep.
+            // There is nothing to wait for. `wake_after` would return zero here, and cause a busy loop.
             max_sleep
         }
     }
@@ -141,16 +141,15 @@ impl OwnCalls {
         let latest_wake_up = now.saturating_add(duration_nanos(max_sleep));
         // From now on, a timer that is set for earlier than `latest_wake_up` wakes the supervisor.
         ports.announce_sleep_until(latest_wake_up);
-        // `changes` says whether the stages have yet to process an entry that could set or cancel a timer.
-        // Read `changes` before `due`, so that `due` is up to date whenever no such entry is in flight.
+        // An entry that the stages haven't processed yet can still set or cancel a timer. Read `changes`
+        // before `due`, so that `due` is up to date if `changes.are_in_flight` is false.
         let changes = Changes::read(leading);
         let due = ports.due();
         match due.firing(now) {
             None => Ok(Duration::from_nanos(due.of_any_kind() - now).min(max_sleep)),
             Some(Firing::Tick(at)) => {
-                // A tick fires the plain timers: those without a call. The first of them is due at
-                // `due.plain`, and stays due until its tick is processed. Don't write a second tick for that
-                // timer.
+                // A tick fires the plain timers, which are those without a call. `due.plain` stays due until
+                // the stages have processed the tick, so don't write a second tick meanwhile.
                 let is_tick_in_flight = changes.are_in_flight && self.last_tick_reaches(due.plain);
                 if !is_tick_in_flight {
                     self.write_tick(leading, at);
@@ -169,7 +168,8 @@ impl OwnCalls {
 
     /// Writes the due scheduled calls, once the workers have listed them. Returns how long to sleep.
     ///
-    /// `first_due` is the earliest call's due time. `changes` describes the entries that can change a state.
+    /// `first_due` is the earliest call's due time. `changes` describes the log's entries that can change a
+    /// state, and so can cancel a scheduled call.
     fn write_scheduled_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -179,13 +179,13 @@ impl OwnCalls {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         if changes.are_in_flight {
-            // An unprocessed entry may cancel the scheduled calls, so wait. New calls can't prolong this wait
-            // forever, because the gate holds back all calls that arrive after a scheduled call is due.
+            // Wait until the stages have processed those entries. New calls can't prolong this wait forever,
+            // because `leading.gate` holds back every call that arrives after a scheduled call is due.
             return Ok(changes.wake_when_processed(leading, max_sleep));
         }
-        // This asks the workers for their due calls. Sleep until they answer, which wakes the supervisor.
+        // On `None`, sleep. The workers wake the supervisor when they have listed their due calls.
         let Some(calls) = self.take_due_calls(leading, now, changes.end) else { return Ok(max_sleep) };
-        // The gate refuses the calls if an entry that could cancel them was written since `changes` was read.
+        // This fails with `Busy` if another entry that can change a state was written from `changes.end` on.
         match leading.gate.append_scheduled(&calls, changes.end, first_due) {
             Ok(()) => Ok(changes.wake_when_processed(leading, max_sleep)),
             Err(error) => retry_after(error, max_sleep),
@@ -197,9 +197,10 @@ impl OwnCalls {
         self.tick.as_ref().is_some_and(|tick| !tick.receipt.is_lost() && tick.time >= due)
     }
 
-    /// Asks the workers which scheduled calls are due, unless that question is already pending. The workers
-    /// answer once they have processed the entries below `end`. Returns a batch of the due calls, or `None`
-    /// if there is none yet.
+    /// Returns a batch of the scheduled calls that are due, or `None` if there is none yet.
+    ///
+    /// If no question is pending, this only asks the workers which calls are due. They answer once they have
+    /// processed the entries below `end`.
     fn take_due_calls<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -214,29 +215,28 @@ impl OwnCalls {
         None
     }
 
-    /// Returns the question that the workers were last asked, about which scheduled calls are due. Returns
-    /// `None` if no question is open, or if it is outdated. `end` is the sequence after the last entry that
-    /// can change a state.
+    /// Returns the open question to the workers ("which scheduled calls are due?"), unless it is outdated.
+    /// `end` is the sequence after the last entry that can change a state.
     fn pending_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Question> {
         let question = self.open_question?;
         let has_new_entries = question.end != end;
         if has_new_entries {
             return None;
         }
-        // Only a worker with a due call answers. So if no call is due any more, no answer will come.
+        // A worker answers only if it has a due call. So the question is outdated once no call is due.
         let is_any_call_due = leading.handle.ports.first_scheduled_call_due() <= question.due_by;
         if is_any_call_due { Some(question) } else { None }
     }
 
-    /// `question` has asked the workers which scheduled calls are due. Takes one batch of calls from their
-    /// answers. Returns `None` while an answer is missing, or if no call can be logged yet.
+    /// Takes one batch of due scheduled calls from the workers' answers to `question`. Returns `None` while
+    /// an answer is missing, or if another timer must fire first.
     fn take_answers<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
         question: Question,
     ) -> Option<Vec<OwnCall>> {
         let ports = &leading.handle.ports;
-        // A void call was logged but didn't count, as when an earlier call of its batch has cancelled it.
+        // `void_calls` counts the scheduled calls that were logged but didn't run.
         let void_calls = ports.void_calls.get();
         let wanted_calls = self.next_batch_size(void_calls);
         let batch_limit = MAX_DUE_CALLS.min(leading.log.ring_size());
@@ -249,19 +249,19 @@ impl OwnCalls {
         Some(calls)
     }
 
-    /// Returns how many scheduled calls may be written together. Batches double in size until one has a
-    /// *void* call: a call that was logged but didn't count, as when an earlier call has cancelled it.
+    /// Returns how many scheduled calls may be written together: normally twice as many as last time.
+    ///
+    /// A call is *void* if it was logged but didn't run, as when an earlier call of its batch cancelled it.
     fn next_batch_size(&self, void_calls_so_far: i64) -> usize {
         let last_batch_had_void_call = void_calls_so_far > self.void_calls_before_last_batch;
         if last_batch_had_void_call {
-            // A single call can't be void, because only an earlier call of the same batch can make it so.
+            // A batch of one is safe, because it has no earlier call that could make its call void.
             return 1;
         }
         (2 * self.last_batch_size).max(MIN_BATCH_CALLS)
     }
 
-    /// Writes the effects' follow-up calls. Each effect has only one batch in flight, so that the log never
-    /// keeps a later batch after losing an earlier one. Returns how long the supervisor may sleep.
+    /// Writes the effects' follow-up calls. Returns how long the supervisor may sleep.
     pub(crate) fn write_follow_ups<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -273,8 +273,8 @@ impl OwnCalls {
             let retry_delay = follow_ups.write_next_batch(leading, port)?;
             sleep = sleep.min(retry_delay);
             if let Some(batch) = &follow_ups.in_flight {
-                // Ask for a wake-up once the batch is processed. If it already is, `wake_after` returns zero.
-                // That causes no busy loop, because the next `write_next_batch` forgets the committed batch.
+                // Wake up once the batch is processed. If it already is, `sleep` becomes zero, but only once:
+                // the next `write_next_batch` finds the batch committed, and takes it out of `in_flight`.
                 let batch_end = batch.receipt.sequence() + 1;
                 sleep = leading.wake_after(batch_end, sleep);
             }
@@ -284,21 +284,23 @@ impl OwnCalls {
 }
 
 impl FollowUps {
-    /// Writes an effect's next batch, once its previous batch is committed. Returns how long the
-    /// supervisor may sleep, which is limited only if a refused batch needs a retry.
+    /// Writes an effect's next batch of follow-up calls. Returns how long the supervisor may sleep, which is
+    /// limited only if a refused batch needs a retry.
     fn write_next_batch<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
         port: &EffectPort,
     ) -> Result<Duration, Failure> {
+        // Keep only one batch in flight, so that the log never keeps a later batch after losing an earlier
+        // one.
         if let Some(previous) = &self.in_flight
             && !previous.is_committed()?
         {
             return Ok(NO_SLEEP_LIMIT);
         }
         let committed_batch = self.in_flight.take();
-        // Committed calls stay in the outbox until the step below removes them. So an empty outbox means that
-        // there is nothing to remove, and nothing to write.
+        // The calls of `committed_batch` stay in the outbox until they are removed below. So if the outbox is
+        // empty, there is nothing to remove either.
         if lock(&port.outbox).calls.is_empty() {
             return Ok(NO_SLEEP_LIMIT);
         }
@@ -319,8 +321,8 @@ impl FollowUps {
         leading: &Leading<'_, D>,
         calls: &[OwnCall],
     ) -> Result<(), CallError> {
-        // The gate refuses this batch until the scheduled calls that were due by `first_attempt_at` are
-        // processed. Retries reuse that instant, so that they don't also wait for later scheduled calls.
+        // `append_follow_ups` fails until the scheduled calls that were due by `first_attempt_at` are
+        // processed. A retry passes the same instant, so that it doesn't also wait for later scheduled calls.
         let first_attempt_at = *self.first_attempt_at.get_or_insert_with(Instant::now);
         let receipt = leading.gate.append_follow_ups(calls, first_attempt_at)?;
         self.first_attempt_at = None;
@@ -329,8 +331,8 @@ impl FollowUps {
     }
 }
 
-/// Returns an effect's next batch of follow-up calls, after removing from its outbox the calls that are in
-/// the log already. `committed` is the number of calls in the batch that has just been committed.
+/// Removes the calls that the log already has from an effect's outbox, and returns a copy of the next batch.
+/// `committed` is the number of calls in the batch that has just been committed.
 fn remove_logged_and_copy_next_batch<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,
@@ -342,18 +344,19 @@ fn remove_logged_and_copy_next_batch<D: Declaration>(
         // The batch is a copy, because its calls stay in the outbox until they are committed.
         outbox.calls.iter().take(max_calls).cloned().collect()
     });
-    // The effect's position in the log can't advance past an entry whose calls are still in the outbox. Some
-    // calls may just have been removed, so write the position again.
+    // Calls in the outbox hold back the effect's position in the log. After the removal, `change_outbox` may
+    // have advanced the position, so write it.
     if let Some(position) = &port.stored_position {
         position.write().map_err(Failure::storage)?;
     }
     Ok(follow_up_entries(leading, port, calls))
 }
 
-/// Removes from the outbox the calls that the log already has: the batch that has just been committed, and
-/// duplicates from an effect that has run again for the same entry.
+/// Removes from the outbox the calls that the log already has. The first `committed_calls` have just been
+/// committed.
 fn remove_logged_calls(outbox: &mut Outbox, committed_calls: usize) {
-    // A call's `cause` is the entry for which the effect ran, plus an index. The outbox is sorted by cause.
+    // An effect can run again for the same entry, and then repeats its calls. The outbox is sorted by
+    // `cause` (that entry, plus an index), so the calls up to `last_logged_cause` are the duplicates.
     let duplicate_calls = match outbox.last_logged_cause {
         Some(last_logged) => outbox.calls.partition_point(|call| call.cause <= last_logged),
         None => 0,

@@ -55,15 +55,16 @@ impl SessionWriter {
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// A disconnected client has a grace period in which to reconnect. The time since this method last ran
-    /// doesn't count if the process was frozen, the clock was set, or the server accepts no more connections.
-    /// In those cases, this shifts the end of each grace period by that time.
+    /// Extends the grace periods by any time in which no client could connect. A grace period is the time
+    /// that a disconnected client has to reconnect.
     fn extend_grace_periods_if_paused(&mut self, ports: &Ports, now: u64) {
         let last_round = self.last_round_at.unwrap_or(now);
         self.last_round_at = Some(now);
         // This is negative if the clock was set back.
         let elapsed = now.wrapping_sub(last_round).cast_signed();
+        // The supervisor calls this often. A long or negative `elapsed` therefore means an interruption.
         let was_frozen_or_clock_set = !(0..MAX_PAUSE_NANOS).contains(&elapsed);
+        // `are_grace_periods_paused` is set once the server accepts no more connections.
         if was_frozen_or_clock_set || ports.signals.are_grace_periods_paused.get() {
             lock(&ports.sessions).postpone_grace_periods(elapsed);
         }
@@ -97,8 +98,8 @@ impl SessionWriter {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         let Leading { gate, handle, log } = leading;
-        // Wait until the previous batch is processed or lost. A session stays due until its closing entry is
-        // processed, so it would otherwise get a second such entry.
+        // A session stays due until its closing entry is processed. So wait until the previous batch is
+        // processed or lost, or its sessions would get a second closing entry.
         if let Some(closing) = &self.closing
             && gate.is_in_flight(closing)
         {
@@ -113,9 +114,8 @@ impl SessionWriter {
             return Ok(time_to_next_deadline(&handle.ports, now, max_sleep));
         }
 
-        // The gate rejects the batch as `Busy` until the scheduled calls that were due by `first_attempt_at`
-        // have finished. Retries reuse `first_attempt_at`, so that later scheduled calls can't delay the
-        // batch forever.
+        // Scheduled calls that were due by `first_attempt_at` go first: `close_sessions` returns `Busy` until
+        // they have finished. Retries pass the same time, so that later calls can't delay the batch forever.
         let first_attempt_at = *self.first_attempt_at.get_or_insert_with(Instant::now);
         match gate.close_sessions(&closing_entries, first_attempt_at) {
             Ok(receipt) => {

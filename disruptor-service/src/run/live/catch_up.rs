@@ -35,15 +35,16 @@ use crate::stored::entry::Entry;
 use crate::stored::source::Source;
 
 impl<D: Declaration> Run<D> {
-    /// One turn of a run that isn't live. Once the replay has reached `target.end`, the run goes live if this
-    /// replica leads, and otherwise becomes a standby. Returns how long the supervisor may sleep.
+    /// Checks on the replay of a run that isn't live, and returns how long the supervisor may sleep before it
+    /// calls this again. Once the replay has reached `target.end`, the run goes live if this replica leads,
+    /// and otherwise becomes a standby.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
         self.retarget_if_elected();
         self.apply_leaders_notes()?;
         self.renew_target();
         if self.shared.gate.processed() < self.target.end {
-            // The collector wakes the supervisor at `target.end`. A marker, which is an empty slot, makes the
-            // collector check that sequence even if no further entry arrives.
+            // `renew_target` has asked for a wake-up at `target.end`, but the stage that sends the wake-up
+            // may be idle. A marker (an empty slot) makes that stage run, even if no further entry arrives.
             self.handle.send_marker();
             return Ok(POLL_INTERVAL);
         }
@@ -53,15 +54,15 @@ impl<D: Declaration> Run<D> {
             return Ok(Duration::ZERO);
         }
         self.replan_to_adopt_snapshot()?;
-        // A standby gets here in every turn, and `update` wakes all waiters, so call it only for a change.
+        // A standby gets here in every call, and `update` wakes all waiters, so update only on a change.
         if lock(&self.shared.current).status.phase != Phase::Standby {
             self.shared.update(|current| current.status.phase = Phase::Standby);
         }
         Ok(POLL_INTERVAL)
     }
 
-    /// Moves the replay's target to the end of the log if this replica has just become the leader. Until
-    /// then, the target is what was committed when the run started.
+    /// If this replica has just become the leader, extends the replay to the end of the log. A standby's
+    /// `target.end` covers only what was committed when the run started.
     fn retarget_if_elected(&mut self) {
         if !self.target.leads && self.handle.ports.signals.leads.get() {
             self.target = Target { leads: true, end: self.log.next_sequence() };
@@ -72,8 +73,8 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Applies what the leader has stored in the log's notes: its list of effects, its manifest, and the
-    /// calls that it skips. Fails with `Replan` if the run can't go on with those.
+    /// Applies what the leader has stored in the log's notes: its list of effects, its manifest, and its
+    /// decisions to skip calls. Fails with `Replan` if a change in those notes requires a new run.
     fn apply_leaders_notes(&self) -> Result<(), RunError> {
         let ports = &self.handle.ports;
         let mut watch = lock(&self.handle.watch);
@@ -82,23 +83,23 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Tells the collector to wake the supervisor once the replay has reached `target.end`.
+    /// Arranges for the supervisor to be woken once the replay has reached `target.end`.
     fn renew_target(&mut self) {
         // A disk failure may have shortened the log since `target.end` was set.
         self.target.end = self.log.next_sequence().min(self.target.end);
         self.handle.ports.wake_at_sequence.set(self.target.end);
     }
 
-    /// Cancels the supervisor's wake-up at the end of the replay. Also tells the service's `Isolation`, if it
-    /// has one, that the recovery has ended. A server uses the `Isolation` to trace crashes of its process.
+    /// Ends the replay: cancels the wake-up that `renew_target` has arranged, and tells the service's
+    /// `Isolation`, if it has one, that the recovery is over.
     fn end_replay(&self) {
         let ports = &self.handle.ports;
         ports.cancel_wake_at_sequence();
         ports.signals.with_isolation(|it| it.end_recovery());
     }
 
-    /// Ends a standby's run with [`RunError::Replan`] once the leader of a new build has stored a snapshot,
-    /// so that the next run starts from the leader's states.
+    /// After an upgrade, makes a standby adopt the leader's states. Once the leader has stored a suitable
+    /// snapshot, this ends the run with [`RunError::Replan`], and the next run loads that snapshot.
     fn replan_to_adopt_snapshot(&mut self) -> Result<(), RunError> {
         let Some(new_build_from) = self.standby_needs_snapshot_after() else { return Ok(()) };
         // With `ignores_snapshots`, the next run wouldn't load the snapshot anyway.
@@ -115,8 +116,8 @@ impl<D: Declaration> Run<D> {
         if self.shared.gate.processed() < snapshot_end {
             return Ok(());
         }
-        // If an earlier run has ended in order to adopt the same snapshot, that snapshot was unusable. Wait
-        // for a newer snapshot then.
+        // If an earlier run has already ended for this snapshot, the snapshot must be unusable. So wait for a
+        // newer one.
         let was_already_tried = current.last_adopted_snapshot_end == snapshot_end;
         if was_already_tried {
             return Ok(());
@@ -125,16 +126,15 @@ impl<D: Declaration> Run<D> {
         Err(RunError::Replan)
     }
 
-    /// After an upgrade to this build, the replicas' states may differ. The standbys must then adopt the
-    /// leader's states from a snapshot. Returns the sequence after which the leader must take that snapshot,
-    /// or `None` if there is nothing to adopt.
+    /// Returns `Some(sequence)` if an upgrade may have left the replicas with different states. The leader
+    /// must then take a snapshot after `sequence`, and the standbys must load that snapshot.
     fn standby_needs_snapshot_after(&self) -> Option<Sequence> {
         lock(&self.handle.watch).standby_needs_snapshot_after(self.shared.config.version)
     }
 
-    /// Returns the sequence at which the newest stored snapshot ends. The log stores its snapshots in the
-    /// notes named `NOTES`, so the result is cached until the version of one of those notes changes.
+    /// Returns the sequence at which the newest stored snapshot ends.
     fn newest_snapshot_end(&mut self) -> Result<Sequence, Failure> {
+        // The snapshots are stored in these notes, so the cached result is valid until a note changes.
         let note_versions = NOTES.map(|name| self.log.note_version(name));
         let end = match self.cached_snapshot {
             Some(cached) if cached.note_versions == note_versions => cached.end,
@@ -151,7 +151,8 @@ impl<D: Declaration> Run<D> {
         self.record_manifest(end)?;
         self.allow_own_entries(end);
         self.save_new_states();
-        // A marker, which is an empty slot, moves the effects' positions past the entries that aren't calls.
+        // The log may end with entries that aren't calls. A marker (an empty slot) makes the effects run, so
+        // that their positions move past those entries.
         self.handle.send_marker();
         self.write_first_entries()?;
         self.start_sessions_and_channels()?;
@@ -163,14 +164,14 @@ impl<D: Declaration> Run<D> {
     /// Lets the service write its own entries to the log, which ends at `end`, and marks the run as live.
     fn allow_own_entries(&self, end: Sequence) {
         let ports = &self.handle.ports;
-        // The gate needs to know when the first scheduled call is due, and a stage in another process may
-        // have scheduled that call.
+        // `connect` needs the due time of the first scheduled call. A stage in another process may have
+        // scheduled that call, so first receive what those stages have sent.
         ports.receive_from_stage_processes();
         self.shared.gate.connect(&self.log, ports.first_scheduled_call_due());
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
-        // No other replica answers the calls from `end` on. If an earlier run has recorded such a sequence,
-        // keep it. `supervise` clears the field whenever another replica may have led in between.
+        // Record that only this replica answers the calls from `end` on. A value from an earlier run is still
+        // valid, because `supervise` clears the field whenever another replica may have led since.
         lock(&self.shared.current).sole_leader_from.get_or_insert(end);
     }
 
@@ -179,8 +180,8 @@ impl<D: Declaration> Run<D> {
         let ports = &self.handle.ports;
         // Each open session gets a whole grace period to reconnect.
         lock(&ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
-        // The limit on the channels' backlogs must apply before the first call arrives. This only applies
-        // that limit, because there is nothing to write yet.
+        // If a channel is full, even the first call must be refused. So apply `max_backlog` here. Despite its
+        // name, the method has nothing to write yet.
         self.deliveries.write_and_limit_backlog(&self.shared.gate, ports, self.shared.config.max_backlog);
         courier::start(&self.shared, ports).map_err(Failure::no_thread)?;
         Ok(())
@@ -205,15 +206,14 @@ impl<D: Declaration> Run<D> {
     }
 
     /// Stores the manifest and the list of effects as notes of the log, and waits until the standbys have
-    /// both, so that no call depends on a note that a failover could lose. Fails if the manifest doesn't fit
-    /// the log, which ends at `end`.
+    /// both. Otherwise a call could depend on a note that a failover loses. `end` is the end of the log.
     fn record_manifest(&self, end: Sequence) -> Result<(), RunError> {
         let mut watch = lock(&self.handle.watch);
         self.check_plan(&watch, end)?;
         let has_changed = self.store_plan(&mut watch)?;
         drop(watch);
-        // Even without a change, the standbys may lack a note: a stop may have cut the last wait short, or an
-        // operator may have forced a skip since that wait.
+        // Even without a change, the standbys may lack a note. A stop may have interrupted an earlier wait,
+        // or an operator may have forced the service to skip a call, which is stored in a note too.
         let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
         if !must_wait {
             return Ok(());
@@ -228,15 +228,16 @@ impl<D: Declaration> Run<D> {
 
     /// Fails unless the run may go live with the manifest `watch.planned`. The log ends at `end`.
     fn check_plan(&self, watch: &Watch, end: Sequence) -> Result<(), RunError> {
-        // A newly planned change, such as a new stateful stage, must take effect at `end`. The manifest may
-        // have another sequence if this replica planned as a standby, or if the log's end has moved since.
+        // A newly planned change, such as a new stateful stage, must take effect at the sequence `end`. The
+        // manifest can name another sequence if it was planned on a standby, or if the log's end has moved
+        // since the planning.
         if watch.needs_new_plan(end) {
             return Err(RunError::Replan);
         }
         let was_planned_as_standby = watch.planned_for_log_end.is_none();
         if was_planned_as_standby {
-            // Check that the manifest drops no effect with unhandled calls by mistake. A standby can't check
-            // that, because its record of the effects' progress lags behind the leader's.
+            // Fail if the manifest accidentally drops an effect that still has calls to handle. A standby's
+            // planning skips this check, because its copies of the effects' positions lag behind.
             let pending = self.log.pending_effects()?;
             check_dropped_effects(&watch.stored, &watch.planned, &pending, &self.shared.config)?;
         }
@@ -253,15 +254,15 @@ impl<D: Declaration> Run<D> {
         Ok(has_list_changed || has_manifest_changed)
     }
 
-    /// Writes or requests a snapshot, if the states with which the run goes live need one.
+    /// Writes or requests a snapshot of the stages' states, if the run needs one as it goes live.
     fn save_new_states(&mut self) {
         let standbys_need_snapshot = self.standby_needs_snapshot_after().is_some();
         if self.preconditions.has_resharded {
-            // This run has divided a shard's states among other workers, with this build's `reshard`. A later
-            // build couldn't repeat that, so write the states now, and wait for the write.
+            // This build's `reshard` function has divided the states among new workers. A later build
+            // couldn't repeat that division, so write the snapshot now, and wait for the write.
             self.write_unlogged_snapshot(Instant::now().checked_add(self.shared.config.timeout));
         } else if self.preconditions.needs_snapshot {
-            // No stored snapshot has the run's states. The leader requests a snapshot in a later turn.
+            // No stored snapshot has these states. The flag makes the leader take a snapshot later.
             lock(&self.shared.commands).wants_snapshot = true;
         }
         if standbys_need_snapshot {
@@ -275,20 +276,21 @@ impl<D: Declaration> Run<D> {
     fn write_first_entries(&mut self) -> Result<(), Failure> {
         let gate = &self.shared.gate;
         let version = self.shared.config.version;
-        // A new log starts at the build's version, because it has no old entries to stay compatible with. If
-        // this entry is lost, the operator can call `upgrade` to write it again.
+        // An empty log starts at the build's version, because it has no old entries to stay compatible with.
+        // If the `Version` entry is lost, the operator can call `upgrade` to write it again.
         if version > 1 && self.log.next_sequence() == 0 {
             drop(gate.append(Entry::Version(version), SystemTime::now()));
         }
         let has_channels = !D::TARGETS.is_empty();
         let has_overdue_call = || self.handle.ports.first_scheduled_call_due() <= nanos(SystemTime::now());
         if has_channels && has_overdue_call() {
-            // Without this tick, which moves the log's time to the present, the overdue call's messages would
-            // carry the call's old due time. They could then be lost after a restore from a backup: a halted
-            // channel that resumes skips every message that is no newer than the receiver's last one.
+            // The overdue call may send messages, which carry the log's time. The tick moves that time to the
+            // present; otherwise it would be the call's old due time. Messages with an old time can be lost:
+            // when a channel resumes after a restore from a backup, it delivers only the messages that are
+            // newer than the receiver's last one.
             drop(gate.append(Entry::Tick, SystemTime::now()));
         }
-        // Overdue timers of all workers fire before the first call.
+        // Write the entries for the overdue timers of all workers, so that they fire before the first call.
         self.own_calls.write(&Leading::new(&self.shared, &self.handle, &self.log), POLL_INTERVAL)?;
         Ok(())
     }

@@ -27,14 +27,14 @@ impl<D: Declaration> Run<D> {
     pub(super) fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
         let has_lost_entry = self.shared.gate.start_timeouts_and_check_for_loss();
         if has_lost_entry {
-            // A disk failure has lost an entry for which a caller may be waiting. A marker, which is an empty
-            // slot, makes the collector run and fail such callers.
+            // A caller may be waiting for an entry that a disk failure has lost. Send an empty slot through
+            // the ring, so that the stage that answers callers runs, and fails that caller.
             self.handle.send_marker();
         }
         self.request_snapshot();
         if self.last_checkpoint.at.elapsed() >= CHECKPOINT_INTERVAL {
             self.make_checkpoint()?;
-            // The run works, so a later failure is retried after the shortest delay.
+            // The service works, so a later failure should be retried after the shortest delay.
             backoff.reset();
         }
         let max_backlog = self.shared.config.max_backlog;
@@ -55,7 +55,7 @@ impl<D: Declaration> Run<D> {
         {
             self.snapshot_request_in_flight = None;
         }
-        // Cancel the wake-up that the previous turn may have asked the collector for.
+        // Cancel any wake-up that an earlier call of this function has set.
         ports.wake_at_calls_and_ticks.set(i64::MAX);
         let is_in_progress = self.snapshot_request_in_flight.is_some() || ports.is_snapshotting.get();
         if is_in_progress {
@@ -66,6 +66,7 @@ impl<D: Declaration> Run<D> {
         if is_wanted {
             self.log_snapshot_request(calls_and_ticks);
         } else {
+            // Ask to be woken once `calls_and_ticks` is high enough for the next snapshot.
             ports.wake_at_calls_and_ticks.set(self.snapshot_due_at_count());
         }
     }
@@ -83,10 +84,10 @@ impl<D: Declaration> Run<D> {
         is_late || calls_and_ticks >= self.snapshot_due_at_count() || self.is_snapshot_due_for_retention()
     }
 
-    /// Appends a request for a snapshot to the log, and remembers the time and `calls_and_ticks`, from which
-    /// the next due snapshot is determined.
+    /// Appends a request for a snapshot to the log. `calls_and_ticks` is the current count, from which the
+    /// distance to the next snapshot is measured.
     fn log_snapshot_request(&mut self, calls_and_ticks: i64) {
-        // If the log refuses the entry, the next turn tries again.
+        // If the log refuses the entry, the next call of `request_snapshot` tries again.
         let Ok(receipt) = self.shared.gate.append(Entry::Snapshot, SystemTime::now()) else { return };
         lock(&self.shared.commands).wants_snapshot = false;
         self.snapshot_request_in_flight = Some(receipt);
@@ -96,8 +97,8 @@ impl<D: Declaration> Run<D> {
 
     /// Whether retention by age needs a new snapshot, so that it can remove old data.
     ///
-    /// Retention needs new snapshots even without new calls. A service stores its last two snapshots, and
-    /// they keep old data on the disk: both contain replies, and the older one needs the log that follows it.
+    /// The last two snapshots are stored. Both contain old replies, and the older one needs the log that
+    /// follows it. So even an idle service must keep replacing its snapshots.
     fn is_snapshot_due_for_retention(&self) -> bool {
         let Some(age) = self.retention_age else { return false };
         let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
@@ -114,12 +115,13 @@ impl<D: Declaration> Run<D> {
         newest.time.elapsed().is_ok_and(|elapsed| elapsed >= age)
     }
 
-    /// Asks the collector to log the hashes of any new calls, and syncs the positions of the effects.
+    /// Asks the collector, the stage that hashes the calls' results, to log any new hashes. Also syncs the
+    /// positions of the effects.
     fn make_checkpoint(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
         let calls_and_ticks = ports.calls_and_ticks.get();
         let has_new_work = calls_and_ticks > self.last_checkpoint.calls_and_ticks;
-        // The collector clears the flag once it has logged all hashes. If the flag is still set, for example
+        // The collector clears `must_log_all_hashes` once it is done. If the flag is still set, for example
         // because the log had no room, make the collector try again.
         if has_new_work || ports.must_log_all_hashes.get() {
             ports.must_log_all_hashes.set(true);

@@ -164,8 +164,8 @@ impl<D: Declaration> Run<D> {
     pub(super) fn has_failed(&self) -> bool {
         self.record_failures();
         match self.handle.ports.error() {
-            // A call's failure counts only once the call is committed. Until then, a new leader may replace
-            // the call, so it must not be reported or skipped.
+            // A call has failed. Until the call is committed, a new leader may replace it. So its failure
+            // counts only after the commit, or a call that isn't in the log could be reported or skipped.
             Some(RunError::Failed(Failure {
                 kind: FailureKind::Input, sequence: Some(sequence), ..
             })) => sequence < self.log.committed(),
@@ -173,12 +173,12 @@ impl<D: Declaration> Run<D> {
         }
     }
 
-    /// Checks the side run, the outputs' disk and the ring for failures, and records them in this run's
-    /// ports. The stages record their own failures.
+    /// Records in `ports` the failures that no stage records itself: a failed side run, a failed disk under
+    /// the outputs, or a stopped ring.
     fn record_failures(&self) {
         let ports = &self.handle.ports;
-        // A side run is a second run, which runs the effects for this one because an effect was stuck. If it
-        // fails, this run fails too.
+        // If an effect was stuck, a second run (`side_run`) runs the effects for this run. Its failure fails
+        // this run too.
         if let Some(side_run) = &self.side_run
             && side_run.has_failed()
         {
@@ -187,8 +187,8 @@ impl<D: Declaration> Run<D> {
         if lock(&ports.last_output_receipt).as_ref().is_some_and(Receipt::is_lost) {
             ports.fail(outputs::unavailable("its disk failed"));
         }
-        // Keep this order: a stage in another process first sends its failure, and then stops the ring. So if
-        // the ring has stopped, the reason is received too.
+        // A stage in another process first sends its failure, and then stops the ring. So check the ring
+        // first, and receive second. If `stopped` is `Some`, that stage's failure is then in `ports`.
         let stopped = self.handle.monitor.failure();
         ports.receive_from_stage_processes();
         if let Some(stopped) = stopped
@@ -203,15 +203,15 @@ impl<D: Declaration> Run<D> {
     /// effect has returned an error, a stage's process has died, or a hook has panicked.
     fn explain_stopped_ring(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
         let effect_error = self.take_effect_error(stopped.stage());
-        // `effect_error` is the effect's last error, which didn't necessarily stop the ring. If the stage has
-        // panicked, the panic is the cause.
+        // An effect may have left an error behind, and panicked later. Then the panic has stopped the ring,
+        // not `effect_error`.
         if let Some(error) = effect_error
             && !stopped.is_panic()
         {
             return error;
         }
         let has_process_died = self.handle.ports.peers.get().is_some_and(|peers| peers.is_death(stopped));
-        // A panic in a hook counts as a failed effect.
+        // The only other cause is a panic, which counts as `Effect` whatever the kind of the stage.
         let kind = if has_process_died { FailureKind::Process } else { FailureKind::Effect };
         Failure::new(kind, stopped.cause()).in_stage(stopped.stage())
     }
@@ -237,8 +237,10 @@ impl<D: Declaration> Run<D> {
         });
     }
 
-    /// Waits until `is_done` returns true, the deadline passes or the run fails. With `FollowUps::Write`, it
-    /// keeps logging the effects' follow-up calls meanwhile, because effects and snapshots wait for those.
+    /// Waits until `is_done` returns true, the deadline passes or the run fails.
+    ///
+    /// With `FollowUps::Write`, this keeps logging the follow-up calls, which effects make to their own
+    /// service. Effects and snapshots wait until those calls are logged.
     fn wait(&mut self, deadline: Option<Instant>, follow_ups: FollowUps, is_done: &dyn Fn() -> bool) {
         let is_past_deadline = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
         loop {

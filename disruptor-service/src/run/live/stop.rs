@@ -95,8 +95,8 @@ impl<D: Declaration> Run<D> {
         let are_stages_done = || gate.processed() >= end;
         self.wait(deadline, FollowUps::Write, &|| are_stages_done() || watchdog.is_stuck());
 
-        // If the last entries aren't calls, an effect's position may stop short of `end`. A marker, which is
-        // a slot without an entry, moves the effects past those entries.
+        // If the last entries aren't calls, an effect's position may stop short of `end`. Send a marker, an
+        // empty slot, through the ring. It moves the effects' positions past those entries.
         self.handle.send_marker();
         let are_effects_done = || is_all_handled(gate, ports, end);
         self.wait(deadline, FollowUps::Write, &|| are_effects_done() || watchdog.is_stuck());
@@ -118,11 +118,11 @@ impl<D: Declaration> Run<D> {
         self.wait(Some(earlier_deadline), FollowUps::Write, &is_done);
     }
 
-    /// Logs how many messages the receivers of this service's channels have confirmed, and waits until those
-    /// entries are handled.
+    /// Logs which messages to other services have been delivered, and waits until the stages have handled the
+    /// new entries.
     fn log_channel_deliveries(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
-        // The service keeps each message until its delivery is logged. Leave no delivered message behind,
-        // because the next start may run a build that lacks the message's receiver, or renames this service.
+        // A message stays in its outbox until its delivery is logged. The next start may run a build that
+        // lacks the receiver, or that renames this service. So remove the delivered messages now.
         let Some(end) = self.deliveries.write_now(gate, ports) else { return };
         self.wait(deadline, FollowUps::Write, &|| gate.processed() >= end);
     }
@@ -131,26 +131,27 @@ impl<D: Declaration> Run<D> {
     fn write_snapshot_and_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
         // This only sets a flag for the collector. `wait_for_hashes` makes the collector run.
         self.ask_for_new_hashes(ports);
-        // An earlier snapshot may still be computing its states by replaying the log. The wait for that
-        // replay doesn't count against the deadline, so the deadline moves by as much.
+        // An earlier snapshot may still be replaying the log to compute its states. Wait for that replay, and
+        // extend the deadline by the time spent.
         let replay_time = self.wait_for_snapshot_replay(ports);
         let deadline = deadline.and_then(|deadline| deadline.checked_add(replay_time));
         self.write_last_snapshot(ports, deadline);
         self.wait_for_hashes(ports, deadline);
     }
 
-    /// Asks the collector to log its hashes if there were calls or ticks since the last checkpoint. An
-    /// earlier request stays in force.
+    /// Asks the collector stage to log its pending hashes, if there were calls or ticks since
+    /// `make_checkpoint` last ran. Never withdraws an earlier request.
     fn ask_for_new_hashes(&self, ports: &Ports) {
         let has_new_work = ports.calls_and_ticks.get() > self.last_checkpoint.calls_and_ticks;
         ports.must_log_all_hashes.set(has_new_work || ports.must_log_all_hashes.get());
     }
 
-    /// Waits while a snapshot in progress replays the log to compute its states. Returns how long that took.
+    /// A snapshot in progress may be replaying the log to compute its states. This waits until that replay
+    /// ends, and returns how long it has waited.
     fn wait_for_snapshot_replay(&mut self, ports: &Ports) -> Duration {
         let wait_began = Instant::now();
-        // This wait has no deadline, because the replay can't be interrupted while it loads the snapshot from
-        // which it starts. After that, the replay gives up at its next entry if the service is stopping.
+        // There is no deadline (`None`), because the replay's first step, loading an older snapshot, can't be
+        // interrupted. After that step, a stop of the service ends the replay at its next entry.
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
         wait_began.elapsed()
     }
@@ -165,7 +166,8 @@ impl<D: Declaration> Run<D> {
 
     /// Waits until the collector has logged the hashes that it was asked for.
     fn wait_for_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
-        // A marker is an empty slot. It makes the collector run, log the hashes, and clear the flag.
+        // The collector runs only when a slot reaches it, so send a marker, which is an empty slot. The
+        // collector clears `must_log_all_hashes` once it has logged them.
         self.handle.send_marker();
         self.wait(deadline, FollowUps::Write, &|| !ports.must_log_all_hashes.get());
     }
@@ -173,8 +175,8 @@ impl<D: Declaration> Run<D> {
     /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
     /// error if the run has failed.
     pub(super) fn end(self) -> Result<(), RunError> {
-        // `side_run` is an earlier run that was held up by a stuck effect, and still runs the effects. If an
-        // effect is stuck now, the side run won't finish its slots, so wait for it only briefly.
+        // `side_run`, if any, is an earlier run that stays alive only to run the effects. If an effect is
+        // stuck, that run can't finish, so wait for it only briefly.
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
@@ -193,8 +195,8 @@ impl<D: Declaration> Run<D> {
             current.run = None;
             current.status = status;
         });
-        // From here on, the gate rejects the service's own entries too. This also closes the clients'
-        // connections.
+        // `gate` already refuses clients' calls. From here on, it refuses the service's own entries too. This
+        // also closes the clients' connections.
         shared.gate.disconnect();
         match error {
             Some(error) => Err(error),
@@ -219,8 +221,10 @@ fn store_effect_positions(ports: &Ports) {
     }
 }
 
-/// Logs the last calls that the effects have made, and waits up to `FOLLOW_UP_TIMEOUT` for their commit. If
-/// such a follow-up call isn't in the log, the next run repeats its effect.
+/// Logs the remaining follow-ups, which are calls that effects have made to their own service. Waits up to
+/// `FOLLOW_UP_TIMEOUT` for their commit.
+///
+/// If a follow-up doesn't reach the log, the next run repeats the effect that made it.
 fn write_last_follow_ups<D: Declaration>(own_calls: &mut OwnCalls, leading: &Leading<'_, D>, ports: &Ports) {
     let deadline = Instant::now() + FOLLOW_UP_TIMEOUT;
     // Only a live leader logs calls, so a standby or a recovering run never enters this loop.

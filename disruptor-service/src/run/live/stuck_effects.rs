@@ -52,26 +52,23 @@ impl<D: Declaration> Run<D> {
 
     /// If a stuck effect holds up the recovery, tries to turn this run into a side run, which only runs the
     /// effects. On success, returns the effects' ports, with which the caller must start a new main run.
-    ///
-    /// If the run's recovery plan is outdated, this makes the run fail with `Replan` instead, and returns
-    /// `None`.
     pub(crate) fn become_side_run_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         if !self.is_recovery_held_up() {
             return None;
         }
         let ports = &self.handle.ports;
-        // A planned change, such as a new stateful stage or a reshard, must take effect at the end of the
-        // log. If the plan names another sequence, it is outdated, and the run can't go live.
+        // The recovery may have planned a change, such as a new stateful stage, for a certain sequence. The
+        // run can go live only if that sequence is the end of the log.
         let needs_new_plan = lock(&self.handle.watch).needs_new_plan(self.log.next_sequence());
         if needs_new_plan {
-            // The supervisor then plans the recovery again.
+            // End this run, so that the supervisor plans the recovery again.
             ports.fail(RunError::Replan);
             return None;
         }
         let has_become_side_run = ports.side_run.set_aside(|| self.shared.gate.processed());
         if !has_become_side_run {
-            // Either this is a side run already, or its collector is in the middle of a batch. The switch
-            // happens only between batches, so that two runs' collectors never answer calls at once.
+            // Either this is a side run already, or its collector stage, which answers the calls, is in the
+            // middle of a batch. The batch must end first, so that two runs never answer calls at once.
             return None;
         }
         // Stop this run's snapshots, because the new main run stores them from now on.
@@ -85,10 +82,8 @@ impl<D: Declaration> Run<D> {
         Self { side_run: Some(Box::new(side_run)), ..self }
     }
 
-    /// Whether the effects, which a separate side run executes, have caught up with this live run. Call this
-    /// once in each turn of the supervisor's loop.
-    ///
-    /// This run keeps moving, so the effects need only have reached where it was at the previous check.
+    /// Whether the effects in `side_run` have caught up with this live run. Call this once in each turn of
+    /// the supervisor's loop.
     pub(crate) fn has_side_run_caught_up(&mut self) -> bool {
         let ports = &self.handle.ports;
         if self.side_run.is_none() || !ports.is_live.get() {
@@ -98,6 +93,7 @@ impl<D: Declaration> Run<D> {
         let Some(previously_processed) = self.processed_at_last_check.replace(processed) else {
             return false;
         };
+        // This run keeps moving, so the effects need only reach where it was at the previous check.
         ports.effects.iter().all(|effect| effect.position() >= previously_processed)
     }
 

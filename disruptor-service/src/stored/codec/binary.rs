@@ -99,10 +99,11 @@ impl Binary {
     }
 }
 
-/// Encodes the value, only to see which types with `stored_as_binary!(unchecked: …)` skip their read-back
-/// check along the way. Returns the name of the last such type, or `""` if there is none.
+/// Encodes the value, and returns the name of the last type with `stored_as_binary!(unchecked: …)` that was
+/// encoded along the way. Returns `""` if there was none.
 fn last_unchecked_type_when_encoding(value: &impl Encode) -> &'static str {
-    // `Encode` has no way to ask for this, so the `encode` of such a type leaves its name in a thread-local.
+    // The `encode` of an unchecked type writes its name to this thread-local, because the `Encode` trait has
+    // no other way to report it.
     LAST_UNCHECKED_BINARY.set("");
     // Only that name matters, so ignore the bytes, an error and a panic.
     let _ = catch_panic(|| with_read_back(|| EncodeBuffer::new().encode(value).is_ok()));
@@ -147,8 +148,9 @@ impl Format for Binary {
     }
 
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        // Limit the stack only while a new value is checked. A stored value has passed that check, and must
-        // load in a build with larger stack frames too.
+        // `Mode::Checked` means that a newly written value is being read back as a check. Limit the stack
+        // only then. A stored value has passed that check, and must also load in a build with larger stack
+        // frames.
         let max_stack_bytes = if MODE.get() == Mode::Checked { MAX_STACK_BYTES } else { usize::MAX };
         read_with(bytes, max_stack_bytes, |from| T::deserialize(from))
     }

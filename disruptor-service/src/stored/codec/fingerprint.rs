@@ -148,18 +148,20 @@ impl Walk {
         Self { keeps_order: true, ..self }
     }
 
-    /// Returns the value's hash. It ignores the order of a map's entries. By default, it also ignores the
-    /// order of a sequence's elements, because to serde a `HashSet` is a sequence too. Call `keeping_order`
-    /// first to make the order of elements count.
+    /// Returns the value's hash, which ignores the order of a map's entries.
+    ///
+    /// To serde, a `HashSet` is a sequence like a `Vec`. So the order within every sequence is ignored too,
+    /// unless `keeping_order` was called.
     #[inline(always)]
     pub(super) fn fingerprint(mut self, value: &impl Serialize) -> Hashed {
         self.hash_nested(None, value)
     }
 
-    /// Hashes the value field by field, so that an error can name the field that doesn't read back. If
-    /// serializing fails, the trace has the fields up to that point.
+    /// Returns a hash and other facts for each field of `value`. An error message uses them to name a field
+    /// that has changed after encoding and decoding.
     pub(super) fn trace(mut self, value: &impl Serialize) -> Trace {
         self.trace = Some(Box::default());
+        // This fills `self.trace`. If serializing fails, the trace has the fields up to that point.
         drop(self.hash_nested(None, value));
         *self.trace.unwrap_or_default()
     }
@@ -300,8 +302,8 @@ impl<'a> Serializer for &'a mut Walk {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
-        // JSON stores `Some(None)` as `null`, which reads back as `None`. Count each field's `Some`s, so that
-        // an error message can name a field that has fewer of them after it was read back.
+        // JSON stores `Some(None)` as `null`, which reads back as `None`. Count the field's `Some`s, so that
+        // an error message can name the field that has lost one.
         self.update_trace(|field| field.some_count += 1);
         Ok(mix(Kind::Some as u64, self.hash_nested(None, value)?))
     }
@@ -342,8 +344,8 @@ impl<'a> Serializer for &'a mut Walk {
 
     /// Hashes a sequence. The standard collections call this method with themselves as `elements`.
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Hashed {
-        // A hash set, whose order must not count, is recognised by `type_name`. So far, that may name a
-        // wrapper such as a `Box`, so replace it with the name of the collection itself.
+        // `open_container` recognises a hash set by `self.type_name`, and then ignores the order. That name
+        // may still be a wrapper's, such as `Box<HashSet<T>>`, so replace it with the collection's own.
         self.type_name = type_name::<I>();
         let mut parts = self.open_container(Kind::Sequence, "")?;
         elements.into_iter().try_for_each(|element| parts.element(&element))?;
@@ -506,12 +508,12 @@ impl ser::SerializeMap for Parts<'_> {
     type Error = Refusal;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refusal> {
-        // The only way to learn whether the key is a number or a `bool` is to hash it, which sets this flag.
+        // Hashing the key sets this flag if the key is a number or a `bool`. Nothing else reveals its type.
         self.walk.saw_number_or_bool = false;
         self.key_hash = self.walk.hash_nested(None, key)?;
         let is_number = self.walk.saw_number_or_bool;
-        // Serde can't read such keys from JSON inside `tag`, `untagged` or `flatten`. Mark the map, so that
-        // an error message can name it.
+        // Serde can't read number or `bool` keys from JSON inside `#[serde(tag)]`, `untagged` or `flatten`.
+        // Mark the map's field, so that an error message can name it.
         self.walk.update_trace(|field| field.has_number_keys |= is_number);
         Ok(())
     }

@@ -148,16 +148,16 @@ struct Encoded<'b> {
     is_known_to_decode: bool,
 }
 
-/// Encodes an input. An error or a panic becomes the reason why the input can't be stored.
+/// Encodes an input. If the encoder fails or panics, the error says why the input can't be stored.
 ///
-/// A macro-generated `encode` can also check that the value reads back the same, but a hand-written `encode`
-/// doesn't. The result says whether the input has passed that check.
+/// The result's `is_known_to_decode` is true if `encode` has checked that the bytes read back as the same
+/// value. A macro-generated `encode` can make that check, but a hand-written one doesn't.
 #[inline]
 fn encode_checked<'b, D: Declaration>(
     buffer: &'b mut EncodeBuffer,
     input: &D::Input,
 ) -> Result<Encoded<'b>, String> {
-    // An `encode` whose check passes leaves its type's name in this thread-local. Clear any earlier name.
+    // After a successful check, `encode` stores its type's name in this thread-local. Clear any earlier name.
     LAST_CHECKED_TYPE.set("");
     let bytes = match catch_panic(|| with_read_back(|| buffer.encode(input))) {
         Ok(Ok(bytes)) => bytes,

@@ -138,20 +138,20 @@ fn note_if_json<F: Format>() {
     }
 }
 
-/// Implements `Encode::encode` for a type that has opted out of checking that its values read back the same.
+/// Implements `Encode::encode` for a type that has opted out of the check that its values read back the same.
 #[inline]
 pub fn encode_unchecked<F: Format, T: Serialize + DeserializeOwned>(
     value: &T,
     into: &mut Encoder<'_>,
 ) -> Result<(), BoxError> {
-    // Only `Mode::Checked` has a check to skip. A simulation checks even the types that have opted out.
+    // The opt-out matters only in `Mode::Checked`. A simulation overrides it with `CHECKS_ALL_TYPES`.
     let skips_check = MODE.get() == Mode::Checked && !CHECKS_ALL_TYPES.get();
     if !skips_check {
         return encode::<F, T>(value, into);
     }
     note_if_json::<F>();
     if !F::IS_HUMAN_READABLE {
-        // `Binary::is_stored_unchecked` reads this name.
+        // Leave the type's name for `Binary::is_stored_unchecked`, which detects the opt-out that way.
         LAST_UNCHECKED_BINARY.set(type_name::<T>());
     }
     F::write(value, into)
@@ -190,6 +190,7 @@ fn encode_with_check<F: Format, T: Serialize + DeserializeOwned>(
     if buffer.capacity() <= MAX_KEPT_BUFFER_BYTES {
         BUFFER.set(buffer);
     }
+    // `input::encode_checked` reads this name, to learn that the check has covered the whole input.
     LAST_CHECKED_TYPE.set(type_name::<T>());
     Ok(())
 }

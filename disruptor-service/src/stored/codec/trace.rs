@@ -70,8 +70,8 @@ impl Trace {
             let Some(as_read) = read.fields.get(path) else { continue };
             let differs = as_read.hash_sum != as_written.hash_sum;
             if differs && path.len() >= longest.path.len() {
-                // JSON stores a value such as `Some(None)` as `null`, which reads back as `None`. The error
-                // message has its own advice for that case.
+                // JSON can lose a `Some`: it stores `Some(None)` as `null`, which reads back as `None`.
+                // `has_lost_some` selects the error message for that case.
                 longest = Difference { path, has_lost_some: as_read.some_count < as_written.some_count };
             }
         }

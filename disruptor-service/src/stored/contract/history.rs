@@ -62,11 +62,11 @@ impl History {
         own_type != newest_recorded.stored
     }
 
-    /// Adds a build's stored types, its `contract`, to the history. Fails if one of them can't read the data
-    /// of an earlier type, unless the build has confirmed that change with `accept_type_change`. `key_of`
-    /// turns a name in the contract, such as `input`, into its key in the history.
+    /// Adds the types in a build's `contract` to the history. `key_of` turns a name in the contract, such as
+    /// `input`, into its key in the history.
     ///
-    /// The types are added even on failure, so a refused build's history must not be stored.
+    /// Fails if a type can't read the data of an earlier type, and the build hasn't confirmed that change
+    /// with `accept_type_change`. The types are added even then, so don't store the history after a failure.
     pub(crate) fn admit(
         &mut self,
         contract: &Contract,
@@ -107,7 +107,8 @@ impl NewType<'_> {
 
     /// Returns the changes that keep this type from reading the data of the type `old`.
     ///
-    /// If `old` comes directly before this type in the history, possible renames of fields are reported too.
+    /// `is_direct_predecessor` means that `old` comes directly before this type in the history. A field that
+    /// may have been renamed then counts as such a change too.
     fn breaks(&self, old: &StoredType, is_direct_predecessor: bool) -> Breaks {
         let mut breaks = Breaks::new();
         if *old != self.written {
@@ -140,21 +141,25 @@ impl Admission<'_> {
         }
     }
 
-    /// Returns the old `types` (oldest first) whose data the `new` type must be able to read. Usually these
-    /// are all of them. But in a rollback, `new` equals an old type, and the later types may be left out.
+    /// Returns the old `types` (oldest first) whose data the `new` type must be able to read.
+    ///
+    /// Usually these are all of them. The exception is a rollback: if the history is A, B, C, and `new` is B
+    /// again, it can be enough to compare with A.
     fn types_to_compare<'t>(
         &self,
         new: &NewType<'_>,
         types: &'t mut [RecordedType],
     ) -> &'t mut [RecordedType] {
-        // Leaving types out relies on recovery, which decodes the log and stops at a value that this build
-        // can't read. That doesn't cover a raw input (JSON inside bytes or text), which only a stage parses.
+        // The later types can be left out only if recovery checks their data instead: it decodes the log, and
+        // stops at a value that this build can't read. Recovery doesn't decode a raw input (JSON inside bytes
+        // or text), which only a stage parses.
         let recovery_checks_data = self.rollback == Rollback::JudgedByData && !new.is_raw_input();
         if !recovery_checks_data {
             return types;
         }
-        // If the user has confirmed a change that breaks `old`'s data, this build could misread later data
-        // without an error. Otherwise the later types only allow more values, so the rollback is safe.
+        // If `old` has `confirmed_breaks`, a later type is incompatible with it. This build could then
+        // misread that type's data, and recovery would see no error. Without `confirmed_breaks`, the later
+        // types only allow more values.
         let is_safe_rollback =
             |old: &RecordedType| old.stored == new.written && old.confirmed_breaks.is_empty();
         match types.iter().position(is_safe_rollback) {
@@ -163,7 +168,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Records each of the `breaks` of `old`'s data as either confirmed or refused.
+    /// Judges the `breaks`, which are the changes that keep the new type from reading `old`'s data. A break
+    /// that the user has confirmed goes to `old.confirmed_breaks`, and any other to `self.refused`.
     ///
     /// `all_confirmed` has the path and the reason of each break that earlier builds have confirmed.
     fn judge(&mut self, breaks: Breaks, old: &mut RecordedType, all_confirmed: &BTreeSet<(String, String)>) {
@@ -180,15 +186,15 @@ impl Admission<'_> {
     }
 }
 
-/// Records in `types`, the history of one stored type, that the `new` version is written from now on.
+/// Records that data of the `new` type is written from now on. `types` lists the type's earlier versions.
 fn record_as_current(new: NewType<'_>, types: &mut Vec<RecordedType>) {
     if !new.is_among(types) {
         types.push(RecordedType { stored: new.written, confirmed_breaks: Breaks::new() });
         return;
     }
     for old in types.iter_mut().filter(|old| old.stored == new.written) {
-        // This is a rollback to `old`, so more data of that type will be written. The user has confirmed
-        // breaking changes only for the data so far, so a later build must confirm them again.
+        // This is a rollback to `old`, so more data of that type will be written. The user's confirmations
+        // cover only the data written so far, so a later build must confirm its breaks again.
         old.confirmed_breaks.clear();
     }
 }
@@ -200,12 +206,15 @@ struct Refused {
     confirmation: String,
 }
 
-/// Returns what `accept_type_change` must be given for a change: `PATH` for the first change at its path,
-/// `PATH#2` for the second, and so on. `confirmed` has the path and the reason of each confirmed change.
+/// Returns the text that the user must pass to `accept_type_change` to confirm a change.
+///
+/// The text is `PATH` for the first change at `path`, `PATH#2` for the second, and so on. `confirmed` has the
+/// path and the reason of each change that is already confirmed.
 fn required_confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String, String)>) -> String {
     let at_path = confirmed.iter().filter(|(confirmed_path, _)| confirmed_path == path);
     let other_changes = at_path.filter(|(_, confirmed_reason)| confirmed_reason != reason).count();
-    // Without the number, an old `accept_type_change` in the user's code would accept a new change too.
+    // The call that confirmed an earlier change may still be in the user's code. The number keeps that call
+    // from confirming this change too.
     let number = other_changes + 1;
     if number == 1 { path.to_owned() } else { format!("{path}#{number}") }
 }

@@ -146,8 +146,9 @@ impl Form {
         Self { variant, ..self }
     }
 
-    /// Returns the range of the integers that the form holds exactly: the limits of its `format`, such as
-    /// `uint8`, narrowed by its `minimum` and `maximum`.
+    /// Returns the range in which this numeric form can hold every integer exactly.
+    ///
+    /// The `format`, such as `uint8`, sets the outer limits. A `const`, `minimum` or `maximum` narrows them.
     fn range(&self) -> RangeInclusive<f64> {
         let (format_min, format_max) = limits_of_format(self.get("format").as_str().unwrap_or_default());
         let (minimum, maximum) = match self.get("const").as_f64() {
@@ -182,8 +183,10 @@ impl Form {
         if fields.next().is_none() { Some(name.as_str()) } else { None }
     }
 
-    /// Returns the variant's name if it is stored as a value, as in `{"type": "A"}` or `"A"`. Returns `None`
-    /// if the name is a field, as in `{"A": ...}`, or if the form isn't a named variant.
+    /// Returns the name of this enum variant, if the JSON holds the name as a value: `{"type": "A"}` or
+    /// `"A"`.
+    ///
+    /// Returns `None` if the name is a key, as in `{"A": ...}`, or if the form isn't a named variant.
     fn name_from_tag(&self) -> Option<&str> {
         self.variant.as_deref().filter(|name| self.field(name).is_none())
     }
@@ -246,15 +249,17 @@ fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
     root.pointer(str::from_utf8(&pointer).ok()?)
 }
 
-/// Expands a schema's references and unions, and returns its forms in the order in which serde tries them.
+/// Returns a schema's forms, which are the alternatives that a value can take, in the order in which serde
+/// tries them. For example, `Option<u8>` has two forms: a number and a null.
+///
 /// `root` is the whole schema, in which references are looked up. `depth` counts the references and unions
 /// that have led here.
 fn forms(root: &Value, schema: &Value, depth: usize) -> Vec<Form> {
     let Some(mut keywords) = own_keywords(schema, depth) else { return Vec::new() };
     let unions = take_unions(root, &mut keywords, depth);
     let mut forms = combinations(Form { keywords, variant: None }, &unions);
-    // Drop impossible combinations. An optional enum has the types "string" and "null", and values such as
-    // "A" and null. These also combine to a string that is null, and to a null that is "A".
+    // Drop impossible combinations. An optional enum has `type: ["string", "null"]` and `enum: ["A", null]`.
+    // Of the four combinations, only the string "A" and the plain null can exist.
     forms.retain(|form| !form.disagrees_about_null());
     // A variant without fields is stored as its name, so a constant string names the variant.
     for form in &mut forms {
@@ -367,9 +372,10 @@ struct Buffered {
 }
 
 impl Buffered {
-    /// Returns whether serde buffers the content of `form`, in the old type and in the new type. `olds` and
-    /// `news` are all the forms of these two types, and `form` is one of `olds`. Everything inside buffered
-    /// content is buffered too.
+    /// Returns whether serde buffers the content of `form`, in the old type and in the new type.
+    ///
+    /// `self` says whether the value is already inside buffered content. `olds` and `news` are all the forms
+    /// of the two types, and `form` is one of `olds`.
     fn for_content_of(self, form: &Form, olds: &[Form], news: &[Form]) -> Self {
         // Serde buffers the content of an untagged enum, and of an enum with a tag field, as in
         // `{"type": "A"}`. The new type is assumed to have the same tag, so `has_tag_field` applies to both.
@@ -426,11 +432,10 @@ fn counterpart_by_order(old: &Form, earlier_olds: &[Form], news: &[Form]) -> Opt
     alike_new_indices.nth(alike_before_old)
 }
 
-/// Finds a plain form in `news` that accepts the JSON type of `old`. A form is plain if it isn't a named
-/// variant of an enum.
+/// Returns the index of a form in `news` that accepts the JSON type of `old`, and isn't a named variant.
 fn plain_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
-    // A plain form may take the data of an old variant only if the whole enum was replaced, for example by a
-    // `String`.
+    // If `old` is a named variant, an unnamed form may read its data only if the whole enum was replaced, for
+    // example by a `String`.
     let is_still_enum = news.iter().any(|new| new.variant.is_some());
     if old.variant.is_some() && is_still_enum {
         return None;
@@ -439,8 +444,9 @@ fn plain_counterpart(old: &Form, news: &[Form]) -> Option<usize> {
 }
 
 /// Returns true if serde could read the data of the form `old` as the form `new`, judging by their JSON
-/// types. Two named variants can't be confused, because serde chooses between them by their tags.
+/// types.
 fn could_take_data(new: &Form, old: &Form) -> bool {
+    // Serde never confuses two named variants, because it chooses between them by their tags.
     let are_both_tagged = new.variant.is_some() && old.variant.is_some();
     new.takes_kind_of(old) && !are_both_tagged
 }
@@ -473,7 +479,7 @@ impl Comparison<'_> {
     /// Compares each form of the old schema with its counterpart in the new one.
     fn compare_schemas(&mut self, old: &Value, new: &Value, path: &str, buffered: Buffered) {
         let pair = || Pair { old: old.to_string(), new: new.to_string(), buffered };
-        // Skip a pair that has been seen, or a recursive type would be compared forever.
+        // Skip a pair that is already in `seen`. Otherwise a recursive type would be compared forever.
         let is_new_pair = self.seen.insert(pair());
         if !is_new_pair {
             return;
@@ -485,7 +491,8 @@ impl Comparison<'_> {
         }
         let may_be_recursive = old.to_string().contains("$ref");
         if !may_be_recursive {
-            // The pair may occur at other paths too. Forget it, so that its breaks are reported at each.
+            // This pair needs no guard against recursion. Remove it, so that it is compared again if it
+            // occurs at another path, and its breaks are reported there too.
             self.seen.remove(&pair());
         }
     }
@@ -527,10 +534,11 @@ impl Comparison<'_> {
         }
     }
 
-    /// Returns true if serde could read the data of the old `form` as the wrong variant of the new type.
+    /// Returns true if serde could read the data of the old `form` as the wrong variant of the new type. That
+    /// can happen in an untagged enum, where serde picks the first variant that fits.
     ///
-    /// Serde picks the first untagged variant that fits. The old type tried `earlier_olds` before `form`. The
-    /// new type tries `earlier_news` before the variant that is meant to read the data.
+    /// - `earlier_olds` are the old type's variants before `form`.
+    /// - `earlier_news` are the new type's variants before the one that is meant to read the data.
     fn may_be_intercepted(&self, form: &Form, earlier_olds: &[Form], earlier_news: &[Form]) -> bool {
         // An unchanged variant is harmless, because the old type tried it before `form` too.
         let is_unchanged = |new: &Form| earlier_olds.iter().any(|old| self.is_same(old, new));
@@ -542,8 +550,8 @@ impl Comparison<'_> {
         old.keywords == new.keywords && !self.refers_to_changed_type(old)
     }
 
-    /// Follows all references in a form, and those in their targets. Returns true if one of them has
-    /// different targets in the old and the new schema.
+    /// Returns true if `form` refers, directly or indirectly, to a type whose definition differs between the
+    /// old and the new schema.
     fn refers_to_changed_type(&self, form: &Form) -> bool {
         let mut unvisited = vec![Value::Object(form.keywords.clone())];
         let mut followed: HashSet<String> = HashSet::new();
@@ -587,16 +595,17 @@ impl Comparison<'_> {
     }
 
     /// Refuses each added or changed JSON Schema keyword that isn't in `UNDERSTOOD`, because stored data may
-    /// not meet it. The two exceptions are a number's range and the pattern of a `Caller`.
+    /// not meet it.
     fn check_other_keywords(&mut self, old: &Form, new: &Form, path: &str) {
         for (keyword, value) in &new.keywords {
             if UNDERSTOOD.contains(&keyword.as_str()) || old.get(keyword) == value {
                 continue;
             }
-            // `compare_numbers` checks the range.
+            // A number's range is exempt, because `compare_numbers` checks it.
             let is_range =
                 new.kind() == "number" && ["format", "minimum", "maximum"].contains(&keyword.as_str());
-            // The pattern of a `Caller` can gain the prefix `service:`. Stored callers still match it then.
+            // The pattern of the type `Caller` is exempt too, if it only adds `service:` to the allowed
+            // prefixes. Stored callers still match the new pattern.
             let widens_caller = old.get(keyword) == PATTERN_WITHOUT_SERVICES && value == PATTERN;
             if !is_range && !widens_caller {
                 self.refuse(path, format!("now has `{keyword}: {value}`, which stored data may not meet"));
@@ -640,10 +649,10 @@ impl Comparison<'_> {
         }
     }
 
-    /// Compares the fields of two structs, or the keys and values of two maps. It first checks for two
-    /// changes that break the object as a whole.
+    /// Compares the fields of two structs, or the keys and values of two maps.
     fn compare_objects(&mut self, old: &Form, new: &Form, path: &str, buffered: Buffered) {
         // Serde buffers the content of some enums, and can't read integer keys from that buffer.
+        // `becomes_buffered` means that the object is inside such an enum only in the new type.
         let becomes_buffered = buffered.new && !buffered.old;
         let may_have_unknown_fields = self.data.is_written_by_clients && old.ignores_unknown_fields();
         if becomes_buffered && new.has_integer_keys() {
@@ -686,7 +695,8 @@ impl Comparison<'_> {
             } else if self.data.is_direct_predecessor
                 && let Some((added, _)) = first_added
             {
-                // Removing a field is allowed. But the same build has added a field, so this may be a rename.
+                // Removing a field is allowed. But `new` directly follows `old` in the type's history, so one
+                // build has removed this field and added another. That may be a rename.
                 self.refuse(
                     &path,
                     format!("is gone and `{added}` is new; if it was renamed, its value would be lost"),

@@ -52,8 +52,8 @@ impl std::error::Error for Node {}
 
 impl de::Error for Node {
     fn custom<T: fmt::Display>(_: T) -> Self {
-        // A `Node` error normally describes a part of the type. But this error comes from the type's own
-        // `Deserialize`, before that part was reached, so the part stays unknown.
+        // The type's own `Deserialize` has failed, for example by rejecting a made-up value. So the probe
+        // hasn't reached the part that it was to describe.
         Self::unknown()
     }
 }
@@ -91,11 +91,9 @@ struct Parts<'a> {
 }
 
 impl<'a> Probe<'a> {
-    /// Steps into a value whose fields or variants have these `names`. `kind` is, for example, `enum` or
-    /// `u32`. `own_type` is the type's name, for a struct or an enum.
+    /// Steps into a value, and returns its parts: the fields or variants with these `names`.
     ///
-    /// `self.path` holds the indices that lead from here to the value that must be described. If no index is
-    /// left, this is that value, and the description is returned as an error to stop the deserialization.
+    /// `kind` is, for example, `enum` or `u32`. `own_type` is the type's name, for a struct or an enum.
     fn enter(
         mut self,
         kind: &str,
@@ -105,7 +103,9 @@ impl<'a> Probe<'a> {
         if self.enclosing_types.len() >= MAX_DEPTH {
             return Err(Node::unknown());
         }
+        // `self.path` holds the indices that lead from here to the value that must be described.
         let (target, rest_of_path) = match self.path {
+            // The path ends here. Return the description as an error, to stop the deserialization.
             Some([]) => return Err(self.describe(kind, names, own_type)),
             Some([target, rest @ ..]) => (Some(*target), Some(rest)),
             // This value is off the path. The visitor only needs a made-up value, so that it can continue.
@@ -117,8 +117,9 @@ impl<'a> Probe<'a> {
     }
 
     /// Describes the value at which the path ends, by its `kind` and the `names` of its fields or variants.
-    /// If its type is recursive, the description only points to the enclosing value of the same type.
     fn describe(&self, kind: &str, names: Vec<String>, own_type: Option<&'static str>) -> Node {
+        // If the value is nested in another value of the same type, the type is recursive. Then only say how
+        // far up that other value is.
         if let Some(own_type) = own_type
             && let Some(levels_between) = self.enclosing_types.iter().rev().position(|it| *it == own_type)
         {
@@ -128,8 +129,7 @@ impl<'a> Probe<'a> {
         Node { kind: kind.to_owned(), names }
     }
 
-    /// Visits a tuple, whose fields are named by their indices. At most one field is of interest, but a
-    /// visitor takes a tuple's fields only in order. So the visitor gets made-up values for earlier fields.
+    /// Visits a tuple, whose fields are named by their indices.
     fn visit_tuple<'de, V: Visitor<'de>>(
         self,
         length: usize,
@@ -137,6 +137,8 @@ impl<'a> Probe<'a> {
         visitor: V,
     ) -> Result<V::Value, Node> {
         let positions = (0..length).map(|at| at.to_string()).collect();
+        // A visitor takes a tuple's fields only in order. So it gets a made-up value for each field before
+        // the one into which `self.path` leads.
         visitor.visit_seq(self.enter("fields", positions, own_type)?)
     }
 
@@ -338,13 +340,14 @@ impl<'de> MapAccess<'de> for Entries<'_> {
         seed.deserialize(self.0.probe_for(VALUE_PART))
     }
 
-    /// Inspects the type of the map's keys or of its values, as `target` says. A `Probe` returns its findings
-    /// as an error, so this never returns an entry. Without a `target`, the map is empty.
+    /// Describes the part of the map's key type or value type to which the path leads. The description is
+    /// returned as an error, so this never returns an entry.
     fn next_entry_seed<K: DeserializeSeed<'de>, S: DeserializeSeed<'de>>(
         &mut self,
         key: K,
         value: S,
     ) -> Result<Option<(K::Value, S::Value)>, Node> {
+        // If the path doesn't lead into the map, the visitor sees an empty map.
         let Some(target) = self.0.target else { return Ok(None) };
         if target == KEY_PART {
             key.deserialize(self.0.probe_for(KEY_PART))?;
@@ -352,7 +355,7 @@ impl<'de> MapAccess<'de> for Entries<'_> {
             // Go straight to the value, because the key's type might reject a made-up key.
             value.deserialize(self.0.probe_for(VALUE_PART))?;
         }
-        // There was no error, so the probe has found nothing to report.
+        // The deserialization has succeeded, so the probe has given no description.
         Err(Node::unknown())
     }
 }
