@@ -124,8 +124,8 @@ impl Builder {
         self.data = data.unwrap_or(self.data);
         self.logs |= log_requests;
         self.cluster_options.peers = peers.or(self.cluster_options.peers);
-        // `--node` without `--cluster` is valid only if peers or the configuration define a cluster. The
-        // configuration isn't read yet, so that is checked later.
+        // `--node` needs a cluster, from `--cluster`, from peers or from the configuration. The configuration
+        // isn't read yet, so set a flag for `with_cluster_settings` to check later.
         self.is_node_given_without_cluster |= node.is_some() && !cluster;
         let joins_cluster = cluster || node.is_some() || self.cluster_options.peers.is_some();
         if joins_cluster {

@@ -60,8 +60,8 @@ fn hash<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::
 }
 
 impl Token {
-    /// Creates a random token, and returns it together with its configuration entry. The token can't be
-    /// recovered from the entry, so give the token to its holder now.
+    /// Creates a random token. Returns its secret, and the `Token` that goes into the configuration. The
+    /// secret can't be recovered from the `Token`, so give the secret to its holder now.
     ///
     /// # Errors
     /// Returns an error if the OS provides no random numbers.
@@ -101,8 +101,10 @@ pub(crate) struct Grant {
     pub(crate) user: Option<(Caller, SystemTime)>,
 }
 
-/// Deserializes `null` as an empty list instead of `None`. In YAML, a key whose entries are all commented out
-/// is null, and that mistake must not give the token access to all pipelines.
+/// Deserializes a token's list of pipelines, and reads `null` as an empty list.
+///
+/// In YAML, a key whose entries are all commented out is null. As `None`, that mistake would give the token
+/// access to all pipelines.
 fn present<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }

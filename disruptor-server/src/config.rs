@@ -71,7 +71,8 @@ impl Config {
         let keys: BTreeMap<String, IgnoredAny> = document.get()?;
         let has = |key: &str| keys.contains_key(key);
         let has_server_tables = ["server", "allow", "defaults"].into_iter().any(has);
-        // Only a pipeline's definition has a `name` at the top.
+        // A file without `pipelines` is a configuration too if it has a server's tables, unless it has a
+        // top-level `name`. Only a pipeline's definition has that key.
         let is_configuration = has("pipelines") || (has_server_tables && !has("name"));
         if is_configuration {
             let config = Self::read(document.clone(), kinds)?;
@@ -92,7 +93,7 @@ impl Config {
     /// document may use the keys of BadBatch, another server. The error lists all problems, each with its
     /// line in the file.
     fn read(mut document: Document, kinds: &mut StageKinds) -> Result<Self, Error> {
-        // Check this first, because `translate_badbatch` replaces BadBatch's keys with this server's.
+        // Look for BadBatch's keys in `defaults` before `translate_badbatch` replaces them.
         let has_badbatch_defaults = badbatch::has_defaults(&document);
         for warning in translate_badbatch(&mut document)? {
             log(format_args!("warning: {warning}"));
@@ -102,8 +103,8 @@ impl Config {
         let pipelines = file.pipelines.into_iter().map(|it| it.with_defaults(&file.defaults)).collect();
         let mut config = Self { server, options, cluster_options, pipelines };
         if has_badbatch_defaults {
-            // BadBatch applies its defaults to all new pipelines, and not only to those in the file. So also
-            // store them in `options.defaults`, which is for the pipelines that clients create.
+            // `file.defaults` applies only to the file's pipelines. But BadBatch also applies its defaults to
+            // the pipelines that clients create, so copy them to `options.defaults`, which does that.
             let Defaults { size, producers, wait_strategy, .. } = file.defaults;
             config.options.defaults = build!(Defaults { size, producers, wait_strategy });
         }
@@ -124,9 +125,8 @@ impl Config {
         add(crate::auth::check_scopes(&self.options.grants), "/server/tokens");
         add(crate::tickets::check_secret(self.options.ticket_secret.as_ref()), "/server/ticket_secret");
         if self.pipelines.is_empty() {
-            // The defaults are normally checked as part of the file's pipelines, but this file has none.
-            // Pipelines that clients create get `options.defaults`, so check those defaults on a dummy
-            // pipeline.
+            // Pipelines that clients create get `options.defaults`. Checking the file's pipelines normally
+            // reveals invalid defaults, but this file has no pipeline. So check a dummy one.
             let dummy = Definition::new("new").with_defaults(&self.options.defaults);
             add(crate::pipeline::own_problems(&dummy), "/defaults");
         }

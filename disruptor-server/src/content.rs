@@ -66,14 +66,12 @@ fn is_cloud_event(data: &[u8]) -> bool {
 }
 
 /// Returns the media type of an event's data, or `None` if the type is unknown.
-///
-/// The type that the publisher declared may no longer fit. A stage that maps the event or runs a program
-/// replaces the data but keeps the attributes, and so does the correction of a dead letter.
 pub(crate) fn content_type<'a>(event: &Event<'a>) -> Option<&'a str> {
     let declared = event.attribute(Attributes::CONTENT_TYPE)?;
+    // `declared` can be outdated, because the data can be replaced while the attributes stay. That happens in
+    // a stage that maps the event or runs a program, and when a dead letter is corrected.
     if declared == CLOUD_EVENT && !is_cloud_event(event.payload()) {
-        // The data is declared as a CloudEvent but isn't one, so it was replaced. Its new type is known only
-        // if it is JSON.
+        // The data was replaced. Its new type is known only if it is JSON.
         return if event.is_json() { Some(JSON) } else { None };
     }
     Some(if event.is_json() { type_of_json(declared) } else { declared })
@@ -105,10 +103,10 @@ fn may_be_mislabelled_json(event: &Event<'_>) -> bool {
 }
 
 impl<'a> Data<'a> {
-    /// Classifies bytes of an unknown type. They are JSON if they are one value on one line. JSON is shown
-    /// unchanged, so a line break in it would split a line of NDJSON.
+    /// Classifies bytes of an unknown type as JSON, text or binary data.
     pub(crate) fn guess(bytes: &'a [u8]) -> Self {
         let Ok(text) = str::from_utf8(bytes) else { return Self::Binary(bytes) };
+        // `Json` is copied unchanged into responses, where a line break would split a line of NDJSON.
         let is_one_line = !text.contains(['\n', '\r']);
         let is_json = is_one_line && serde_json::from_str::<IgnoredAny>(text).is_ok();
         if is_json { Self::Json(bytes) } else { Self::Text(text) }
@@ -123,8 +121,8 @@ impl<'a> Data<'a> {
         if is_unreliable(media) {
             return Self::guess(bytes);
         }
-        // Text in a charset other than UTF-8 can be shown as text only if it is plain ASCII. Zero bytes are
-        // excluded, because UTF-16 text can pass `is_ascii` too, and its zero bytes give it away.
+        // In a charset other than UTF-8, only plain ASCII can be shown as text. UTF-16 can pass `is_ascii`
+        // too, but has zero bytes.
         let is_ascii_text = || bytes.is_ascii() && !bytes.contains(&0);
         if has_foreign_charset(media) && !is_ascii_text() {
             return Self::Binary(bytes);

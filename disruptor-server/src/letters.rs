@@ -196,7 +196,7 @@ fn covers(scope: &str, letter_scope: &str) -> bool {
 
 impl Note {
     /// Appends `new_lines` to this note's text, `self.stored`, and saves the text in the stream. `index` is
-    /// this note's number. Each new settlement must be both in `new_lines` and in `self.settlements`.
+    /// this note's number. The caller must already have added the new settlements to `self.settlements`.
     fn save(&mut self, stream: &Stream, index: usize, new_lines: &str) -> io::Result<()> {
         if self.has_unsaved_from_file {
             // Some settlements were imported from a file that an earlier release wrote, and may be missing in
@@ -272,13 +272,13 @@ impl Settlements {
         Ok(settlements)
     }
 
-    /// If `old_file` has a settlement for `letter`, records that settlement in memory. Also flags the note
-    /// that the settlement belongs in, so that the note's next `save` writes it to the stream.
+    /// If `old_file` has a settlement for `letter`, records that settlement in memory.
     fn add_from_file(&mut self, old_file: &OldFile, letter: &DeadLetter<'_>) {
         let Some(settlement) = old_file.find(letter) else { return };
         let sequence = letter.event.sequence;
         let stage_scope = letter.consumer;
         self.add(stage_scope, Subject { sequence, time: None }, settlement);
+        // Make the note's next `save` write the settlement to the stream.
         self.notes[note_index(sequence)].has_unsaved_from_file = true;
     }
 
@@ -335,8 +335,8 @@ impl Settlements {
         self.remove_open_letters(scope, subject);
     }
 
-    /// Removes from the open (unsettled) dead letters those that belong to the event `subject`, and that
-    /// `scope` covers.
+    /// Removes the dead letters that a settlement covers from `open`. `subject` is the settlement's event,
+    /// and `scope` selects among that event's letters.
     fn remove_open_letters(&mut self, scope: &str, subject: Subject) {
         let Subject { sequence, time } = subject;
         // A failover can reuse a sequence, so `time` tells events apart. Earlier releases stored settlements
@@ -393,7 +393,7 @@ impl Settlements {
         }
     }
 
-    /// Reads the new dead letters, and adds those without a settlement to the open letters.
+    /// Reads the new dead letters, and adds those that aren't settled (resent or dismissed) to `open`.
     fn read_new_letters(&mut self, letters: &DeadLetters) -> io::Result<()> {
         if self.read_count == letters.len() as Sequence {
             return Ok(());
@@ -401,8 +401,8 @@ impl Settlements {
         let read = letters.read(self.read_count, |letter| {
             self.read_count = letter.number + 1;
             let EventId { sequence, time } = EventId::of(letter);
-            // Update `first_times` before calling `find`. `find` needs it for the settlements of earlier
-            // releases, which lack the event's time.
+            // Earlier releases stored settlements without the event's time. `find` matches those through
+            // `first_times`, so update it first.
             self.first_times.entry(sequence).or_insert(time);
             if self.find(letter).is_none() {
                 let open = OpenLetter { scope: scope(letter), time, number: letter.number };
@@ -493,8 +493,8 @@ impl SettlementCache {
         Ok(read(self.lock_and_refresh(letters)?.as_ref().expect("it was just read")))
     }
 
-    /// Records that dead letters of `event` were resent or dismissed, and saves that in the stream. Each of
-    /// the `scopes` selects one of the event's dead letters, or several.
+    /// Records that dead letters of `event` were resent or dismissed, and saves that in the stream. An event
+    /// can have several dead letters, and `scopes` selects which of them are settled.
     pub(crate) fn settle(
         &self,
         letters: &DeadLetters,

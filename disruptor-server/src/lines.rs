@@ -101,9 +101,9 @@ impl Writer {
         if self.frame == Frame::ServerSent {
             put(into, &[b"id: ", digits, b"\ndata: "]);
         } else if self.frame == Frame::Array {
-            // A comma precedes every event but the array's first. That event is recognized by its sequence,
-            // because it may be written twice, and must get the same bytes. This happens if the caller frees
-            // the buffer of a partly sent event, and writes the event again to send the rest.
+            // A comma precedes every event but the array's first. The caller may write an event twice, if it
+            // has freed the buffer when only a part was sent. The event must get the same bytes both times,
+            // so recognize the first event by its sequence.
             let first = *self.first.get_or_insert(sequence);
             if sequence != first {
                 into.extend_from_slice(b",");
@@ -197,9 +197,8 @@ fn write_fields(event: &Event<'_>, into: &mut BytesMut) {
     }
 }
 
-/// Appends a comma and the member `attributes`. `media` is the media type that fits the event's data. It is
-/// shown instead of the type that the publisher has declared, because a stage may have replaced the data
-/// since.
+/// Appends a comma and the JSON member `attributes`. `media` is the media type of the event's current data,
+/// if known.
 #[cold]
 fn write_attributes(event: &Event<'_>, media: Option<&str>, into: &mut BytesMut) {
     into.extend_from_slice(b",\"attributes\":{");
@@ -209,6 +208,7 @@ fn write_attributes(event: &Event<'_>, media: Option<&str>, into: &mut BytesMut)
         }
         write_text(name, into);
         into.extend_from_slice(b":");
+        // A stage may have replaced the data since the publisher declared its type, so prefer `media`.
         let shown = if name == Attributes::CONTENT_TYPE { media.unwrap_or(value) } else { value };
         write_text(shown, into);
     }

@@ -89,8 +89,8 @@ pub(crate) fn check_secret(secret: Option<&Secret>) -> Vec<Problem> {
     vec![Problem::new(text).at("").help("generate a secret with: openssl rand -hex 32")]
 }
 
-/// Derives the signing key from a secret. Other protocols, such as gossip, may use the same secret. With a
-/// derived key, a ticket's signature is of no use to an attacker there.
+/// Derives the signing key from a secret. Other protocols, such as gossip, may use the same secret. Signing
+/// with a derived key keeps an attacker from reusing a ticket's signature in those protocols.
 fn key(secret: &str) -> hmac::Key {
     let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), b"disruptor tickets 1");
     hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
@@ -106,8 +106,8 @@ fn signed_text(expiry: u64, token: &Grant, pipeline: &str, user: Option<&str>) -
     let token_hash = &token.sha256;
     match user {
         None => format!("{expiry}.{token_hash}.{pipeline}"),
-        // No other ticket gets this text. The word `user` can't be mistaken for an expiry, and base64 has no
-        // dot, so it is clear where the user ends.
+        // Two different tickets must never get the same text. The prefix `user` differs from any `expiry`
+        // that begins the text above. And base64 has no dot, so it is clear where `user` ends.
         Some(user) => format!("user.{user}.{expiry}.{token_hash}.{pipeline}"),
     }
 }
@@ -130,24 +130,23 @@ pub(crate) fn names_user(ticket: &str) -> bool {
 }
 
 impl TicketKeys {
-    /// Derives the keys from the `configured` secret, or else from the cluster's gossip secrets in `cluster`.
-    /// A single server has no `cluster`. Without a configured secret, it keeps a generated secret in the
-    /// directory `data`.
+    /// Derives the keys for tickets from the `configured` secret, or else from the cluster's gossip secrets.
+    /// `cluster` is `None` on a single server.
     pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
         let keys = match (configured, cluster) {
             (Some(secret), _) => vec![key(secret.reveal())],
-            // A cluster without secrets runs on one machine. Its servers need the same key, so they use a
-            // fixed key. Anyone who knows a token's hash can then sign tickets for that token.
+            // A cluster without secrets runs on one machine. Its servers must accept each other's tickets, so
+            // they use a fixed key. Anyone who knows a token's hash can then sign tickets for it.
             (None, Some([])) => vec![key("")],
             (None, Some(secrets)) => secrets.iter().map(|it| key(it.reveal())).collect(),
-            // A single server reads or generates its secret when it first needs a key.
+            // When a single server first needs a key, `Self::keys` reads or generates a secret in `file`.
             (None, None) => Vec::new(),
         };
         Self { keys: Mutex::new(keys), file: data.join(SECRET_FILE) }
     }
 
-    /// Returns the keys. If there are none yet, this derives a key from the secret in `self.file`. If no
-    /// secret is stored either, it generates and stores one if `may_create`, and otherwise returns no keys.
+    /// Returns the keys for signing and checking tickets. The list is empty if the server has no secret yet,
+    /// unless `may_create` allows generating and storing one.
     fn keys(&self, may_create: bool) -> io::Result<Vec<hmac::Key>> {
         let mut keys = lock(&self.keys);
         if keys.is_empty() {

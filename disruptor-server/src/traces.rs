@@ -51,8 +51,8 @@ fn is_set_to(name: &str, wanted: &str) -> bool {
 
 /// Returns the URL to which the spans are sent.
 fn traces_url(collector: &str) -> String {
-    // `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` overrides `collector` only if `collector` comes from the
-    // environment too, and not from a flag or the program. Only its value shows where it comes from.
+    // This variable overrides a `collector` from the environment, but not one from a flag or the program. The
+    // origin of `collector` isn't known here, so compare it with the variables' values.
     if let Some(url) = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
         let is_collector_from_environment =
             url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector);

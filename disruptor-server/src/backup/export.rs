@@ -50,14 +50,15 @@ pub(crate) fn targets(definition: &Definition) -> Vec<String> {
     targets
 }
 
-/// Whether a consumer's data belongs in a backup. `consumer` may also stand for a note, which is a small
-/// named value in the stream: the note `NAME` is stored as the state of a consumer `_note-NAME`.
+/// Whether a consumer's data belongs in a backup.
 fn belongs_in_backup(consumer: &str, is_replicated: bool) -> bool {
+    // A note is a small named value. The stream stores the note `NAME` as a consumer called `_note-NAME`.
     match consumer.strip_prefix("_note-") {
         // These notes hold the positions of inputs, which a backup has as `Kind::Input` records instead.
         Some(note) if note.starts_with(POSITIONS_NOTE_PREFIX) => false,
-        // The stages that read a service's outputs store their progress in the outputs' pipeline. These notes
-        // are only copies for a failover. A copy may lag behind, so restoring it would rewind its stage.
+        // These notes hold copies, for a failover, of the progress of the stages that read a service's
+        // outputs. The originals are in the outputs' pipeline. A copy may lag, so restoring it would rewind
+        // its stage.
         Some(note) if note.starts_with("outputs-") => false,
         Some(_) => true,
         None => {
@@ -120,12 +121,11 @@ pub(crate) enum ChannelPause {
     End(Sequence),
 }
 
-/// Returns the records with the positions of the pipeline's inputs, and then one with the bounds at which the
-/// backup ends. `identity` has the fields of the bounds that identify the pipeline and its leader.
+/// Returns the last part of a backup, as records: the position of each input, and then the bounds at which
+/// the backup ends. `identity` has the fields of the bounds that identify the pipeline and its leader.
 ///
-/// `pause` matters only for a service. It begins or ends a pause of the channels, which add messages from
-/// other services to this service's log. A pause can time out early. So when `pause` is `End`, this sets
-/// `bounds.channels_moved` if a channel has added a message since the pause began.
+/// For a service, `pause` begins or ends a pause of its channels, so that other services' messages stay out
+/// of its log.
 pub(crate) fn end(hosted: &Hosted, identity: Bounds, pause: ChannelPause) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();
@@ -142,6 +142,7 @@ pub(crate) fn end(hosted: &Hosted, identity: Bounds, pause: ChannelPause) -> Res
     let defined_micros = defined_micros(pipeline.directory());
     let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..identity });
     if let (Some(service), ChannelPause::End(paused_at)) = (pipeline.service(), pause) {
+        // The pause may have timed out early. So report whether a channel has written to the log meanwhile.
         let released = service.backend.release_channels(stream, paused_at..next);
         let stood_still = released.map_err(|failure| unreadable(hosted, std::io::Error::other(failure)))?;
         bounds.channels_moved = !stood_still;
@@ -153,16 +154,13 @@ pub(crate) fn end(hosted: &Hosted, identity: Bounds, pause: ChannelPause) -> Res
 type InputPositions = Vec<(String, Vec<u8>)>;
 
 /// Returns the positions of the pipeline's inputs, and the end of its committed events.
-///
-/// An input adds a new file to its positions before it publishes the file's events. If a backup had those
-/// events, but older positions without that file, the restored input would publish the events again. So the
-/// positions must still be current when the end is read.
 fn read_inputs_and_end(hosted: &Hosted) -> Result<(InputPositions, Sequence), Error> {
     let stream = hosted.pipeline.stream();
     let mut inputs = read_inputs(hosted)?;
     let mut end = stream.committed();
-    // Check that the positions haven't changed while `end` was read, and start over if they have. After the
-    // last attempt, return the latest values anyway.
+    // An input can add a new file to its positions, and publish the file's events, between the two reads
+    // above. The backup would have those events but not the file's position, so the restored input would
+    // publish them again. So repeat until the positions stay the same, or the attempts run out.
     for _ in 0..MAX_INPUT_ATTEMPTS {
         let reread = read_inputs(hosted)?;
         if reread == inputs {
@@ -216,9 +214,8 @@ impl Wanted {
         Ok(oldest..end)
     }
 
-    /// Opens a reader for the events in `range`. If the client's last event is in `range` and has the same
-    /// checksum here, the reader starts after that event. Otherwise it starts at `range.start`. The checksum
-    /// matters because, after a failover, the same sequence may name another event.
+    /// Opens a reader for the events in `range`. The reader starts after the client's last event if the
+    /// stream has that event, and otherwise at `range.start`.
     fn open_at_start(
         self,
         stream: &Stream,
@@ -229,7 +226,8 @@ impl Wanted {
             && range.contains(&last)
         {
             let mut events = self.open(stream, last..range.end)?;
-            // This consumes the event `last`, so `events` then continues at `last + 1`.
+            // After a failover, `last` may name another event, so compare the checksums. Reading the checksum
+            // moves `events` on to `last + 1`.
             if read_checksum(&mut events, buffer)? == Some(checksum) {
                 return Ok(Start { first: last + 1, continues: true, events });
             }

@@ -38,8 +38,8 @@ impl DataDirectory {
         Self { options: Options { is_stopped }, ..self }
     }
 
-    /// Whether the directory has this pipeline. Any other entry with its name doesn't count, but makes
-    /// [`restore`](Self::restore) fail.
+    /// Whether the directory has this pipeline. If a file or subdirectory has the name but holds no pipeline,
+    /// this returns false, but [`restore`](Self::restore) still fails.
     #[must_use]
     pub fn has(&self, pipeline: &str) -> bool {
         has_pipeline(&self.path.join(pipeline))

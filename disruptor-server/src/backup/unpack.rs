@@ -57,15 +57,14 @@ fn stream_failed(error: Error) -> Refusal {
     if matches!(error, Error::Name { .. }) { invalid(error) } else { failed(error) }
 }
 
-/// Appends a record's events to a stream that begins at `first`, and skips those before `first`. Fails if the
-/// record repeats an event. The caller has checked that the record leaves no gap.
+/// Appends a record's events to `stream`, whose events begin at `first`. Skips the events before `first`, and
+/// fails if the record repeats an event. The caller has checked that the record leaves no gap.
 fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result<(), Refusal> {
     let events = record.events().map_err(invalid)?;
     // `record.sequence` is the sequence of the record's first event.
     let events_to_skip = stream.next_sequence() - record.sequence;
-    // While `stream` is empty, skipping is normal: a backup file may still have events before `first`, which
-    // retention has since removed from the original pipeline. Once `stream` has events, an event to skip is a
-    // duplicate.
+    // A backup file may begin before `first`, with events that the pipeline's retention has removed since. So
+    // skipping is normal while `stream` is empty. After that, an event to skip is a duplicate.
     let has_events = stream.next_sequence() > first;
     if events_to_skip > 0 && has_events {
         return Err(invalid(format_args!("event {} occurs twice", record.sequence)));
@@ -101,8 +100,10 @@ fn has_valid_input(definition: Option<&Definition>, name: &str) -> bool {
 }
 
 impl Unpacker {
-    /// Prepares to restore the pipeline with this name. A backup begins with its bounds and its definition.
-    /// Adding those two records creates no file, so the caller can check the definition first.
+    /// Prepares to restore the pipeline `name` in the data directory `data`.
+    ///
+    /// A backup's first two records are its bounds and its definition. Adding them creates no file, so the
+    /// caller can check the definition before anything is written.
     pub(crate) fn new(data: &Path, name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -203,8 +204,7 @@ impl Unpacker {
     }
 
     /// Checks that the backup is complete, and writes the remaining files to the temporary directory. Returns
-    /// the definition as the backup has it. The definition in the directory is changed to a local one, even
-    /// if the pipeline was replicated.
+    /// the pipeline's definition as the backup has it.
     pub(crate) fn finish(&mut self, options: Options) -> Result<Definition, Refusal> {
         let (Some(bounds), Some(definition)) = (self.bounds.clone(), self.definition.take()) else {
             return Err(invalid("the definition is missing"));
@@ -224,17 +224,18 @@ impl Unpacker {
                 self.dead_letters
             )));
         }
-        // Save a note (a small named value in the stream) that says which pipeline the backup came from, and
-        // where the backup ends. A reader may have got later events from the original pipeline. With the
-        // note, the server can tell that the restored pipeline lacks those events.
+        // A reader may have got events from the original pipeline that are newer than the backup. The server
+        // must be able to tell that the restored pipeline lacks those events. So store the original's id and
+        // the backup's end in a *note*, a small named value in the stream.
         let restored = restored_note(&bounds.instance, bounds.next, &self.earlier_restores);
         stream.save_note(RESTORED_NOTE, restored.as_bytes()).map_err(failed)?;
-        // `STAGES_NOTE` keeps the stages stopped until an operator starts them. A service's log doesn't get
-        // that note, because the log has no stages that an operator could start.
+        // This note keeps the stages stopped until an operator starts them. Leave it out for a service's log,
+        // which has no stages that an operator could start.
         if options.is_stopped && !crate::services::is_log(&definition) {
             stream.save_note(STAGES_NOTE, STOPPED).map_err(failed)?;
         }
         stream.finish().map_err(failed)?;
+        // Store the definition as a local one, even if the original pipeline was replicated.
         pipeline::write_definition(&self.directory, &pipeline::as_local(&definition)).map_err(failed)?;
         Ok(definition)
     }

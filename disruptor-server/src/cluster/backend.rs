@@ -225,14 +225,15 @@ impl Cluster {
     /// server.
     pub(crate) fn remove_server(&self, node: &str) -> Result<bool, Refusal> {
         self.ensure_running()?;
-        // Gossip suspects a server for a while, before it declares it down.
+        // Gossip keeps a silent server `Suspected` for a while before it declares the server down. During
+        // that time, go by the Raft connection.
         let is_gone = |member: &Member| match member.state {
             State::Suspected => self.is_disconnected_from(node),
             _ => !member.is_active(),
         };
         let is_down = self.membership.members().named(node).is_some_and(is_gone);
         let had_vote = self.backend().remove_voter(node)?;
-        // A server that was replaced has no vote, but gossip still shows it as down.
+        // If another server has replaced `node`, then `node` has no vote left, but is still down in gossip.
         let is_known = had_vote || is_down;
         if is_known {
             self.membership.dismiss(node);
@@ -270,16 +271,17 @@ impl Cluster {
         Err(Refusal::Conflict(Problem::new(text).help(help)))
     }
 
-    /// Recovers from the loss of a majority: each pipeline without a leader continues from the surviving
-    /// replica that has lost the least. `lost` names the lost servers. If it is `None`, the servers that are
-    /// silent count as lost. Returns what was recovered.
+    /// Recovers from the loss of a majority of the servers, and returns what was recovered.
+    ///
+    /// Each pipeline without a leader continues from its most complete surviving replica. `lost` names the
+    /// lost servers. With `None`, all servers that don't respond count as lost.
     pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Refusal> {
         // Decide before the loop which servers are lost. Otherwise a survivor that falls silent between two
         // rounds would count as lost too.
         let lost = self.plan_recovery(lost)?.lost;
         let mut all = Vec::new();
-        // One round may not be enough. The cluster's list of pipelines is recovered too, and may then name
-        // pipelines that this server didn't know. The next round recovers those.
+        // A round also recovers the cluster's list of pipelines. The recovered list may name pipelines that
+        // this server didn't know, and those need another round.
         for _ in 0..MAX_RECOVERY_ROUNDS {
             self.ensure_running()?;
             let recovered = self.backend().recover_without(&lost)?;
@@ -331,8 +333,8 @@ impl Cluster {
             return Ok(committed - 1);
         }
         // This server has no replica, so the service's log is local. The cluster might have a newer log, as
-        // after a restore. So refuse the read if the service is still to be replicated, or if this server
-        // hasn't yet tried to open its replicas.
+        // after a restore. Refuse the read as long as a replica may yet appear: the service is still to be
+        // declared in the cluster, or this server hasn't yet tried to open its replicas.
         let awaits_replication = lock(&self.state).awaits_declaration(name);
         if awaits_replication || !self.has_tried_to_reconcile() {
             let reason =

@@ -91,8 +91,8 @@ impl Balancing {
         }
     }
 
-    /// Whether the balancer may move the leadership away from this server if it is the leader, or to it if it
-    /// is a standby.
+    /// On the leader, whether the balancer may move the leadership away. On a standby, whether it may move
+    /// the leadership here.
     fn is_movable(&self, role: Role, now: Instant) -> bool {
         let is_stable = self.healthy_period.is_some_and(|period| now >= period.since + MIN_STABLE_TIME);
         if role == Role::Leader {
@@ -199,19 +199,19 @@ impl Cluster {
             let may_balance = is_balancing_on && !replica.record.is_promoted;
             let is_movable = may_balance && replica.balancing.is_movable(status.role, now);
             if is_movable && status.role == Role::Leader {
-                // The gossip below invites other servers to take over. Note the time: if an operator now
-                // promotes this server, that request must wait while another server may still accept.
+                // The gossip below invites other servers to take over. Note the time, so that an operator's
+                // promotion of this server can wait until no other server may still accept.
                 replica.balancing.offered_at = Some(now);
             }
             self.gossip_role(name, &status, is_movable);
         }
     }
 
-    /// Clears `is_promoted`, an operator's choice of this server as the leader, once another server leads the
-    /// pipeline. The balancer may then move the leadership here again. The flag stays while a promotion is in
-    /// progress, because the previous leader may not have handed over yet.
+    /// Forgets that an operator has promoted this server, once another server leads the pipeline. The
+    /// balancer may then move the leadership here again.
     fn forget_ended_promotion(&self, replica: &mut Replica, status: &Status) {
         let has_other_leader = status.leader.as_deref().is_some_and(|leader| leader != self.node());
+        // During a promotion, the other leader may simply not have handed over yet.
         if has_other_leader && replica.balancing.promotions_in_progress == 0 {
             replica.record.is_promoted = false;
         }

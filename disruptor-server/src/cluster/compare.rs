@@ -53,14 +53,16 @@ impl<'a> Comparison<'a> {
     }
 
     /// Compares `own`, the checksum of a range of this replica's events, with the other voters' checksums of
-    /// that range. `epoch` is the leader's [epoch](Self::epoch) from before the events were read.
+    /// that range. `epoch` identifies the leader: it is what `self.epoch()` returned before the events were
+    /// read.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
         // Without a replica or without events, there is nothing that could differ.
         let Some(id) = self.cluster.id_of(self.pipeline) else { return Verdict::Same };
         if own.events.is_empty() {
             return Verdict::Same;
         }
-        // Replicas that follow different leaders may differ. So the epoch must be known and still current.
+        // Replicas that follow different leaders may have different events without being damaged. So compare
+        // only if the leader is known, and hasn't changed since the events were read.
         let Some(epoch) = epoch else { return Verdict::Unknown };
         if self.epoch() != Some(epoch) {
             return Verdict::Unknown;

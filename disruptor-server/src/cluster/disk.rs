@@ -82,9 +82,8 @@ impl Record {
         serde_json::from_slice(&files::read_sealed(&directory.join(RECORD)).ok()?).ok()
     }
 
-    /// Returns the `Record` of the replica in this directory. The stored record may be missing, or its
-    /// pipeline id may differ from the id in the replica's stream. In both cases, this tries to rebuild the
-    /// record from the replica's other files. Nothing is written.
+    /// Returns the `Record` of the replica in this directory. If the stored record is missing or stale, this
+    /// tries to rebuild it from the replica's other files. Nothing is written.
     fn read_or_rebuild(directory: &Path) -> Option<Self> {
         let stored = Self::read_file(directory);
         let definition = read_definition(directory).ok().filter(|definition| definition.is_replicated());
@@ -121,9 +120,8 @@ impl Record {
             return files::sync_parent(&path);
         }
         if directory.is_dir() && !path.exists() {
-            // An earlier call may have ended after it created `directory`, but before it synced the parent.
-            // Sync the parent here, because `create_directories` does so for an existing directory only if
-            // that directory is empty.
+            // An earlier call may have created `directory`, and ended before it synced the parent. Sync the
+            // parent here, because `create_directories` skips that sync if `directory` has files in it.
             files::sync_parent(directory)?;
         }
         files::create_directories(directory)?;
@@ -137,13 +135,13 @@ fn is_private_file_with(path: &Path, contents: &[u8]) -> bool {
     is_private && fs::read(path).is_ok_and(|stored| stored == contents)
 }
 
-/// Whether a replica may have events. Returns false only if its `replica.json` shows that it has never seen a
+/// Whether a replica may have events. It has none if its `replica.json` shows that it has never seen a
 /// leader.
 fn may_have_events(directory: &Path) -> bool {
     let bytes = fs::read(directory.join(STREAM).join(REPLICA_FILE)).unwrap_or_default();
     let is_on_raft = directory.join(STREAM).join(RAFT_DIRECTORY).exists();
     if is_on_raft {
-        // Only replicas on NATS record their leader in `replica.json`, so the file can't rule out events.
+        // A replica on Raft doesn't record its leader in `replica.json`, so assume that it has events.
         return true;
     }
     let Ok(json) = serde_json::from_slice::<serde_json::Value>(&bytes) else { return true };
@@ -153,31 +151,34 @@ fn may_have_events(directory: &Path) -> bool {
 
 /// Durably removes the files that mark a directory as a replica. The events are kept.
 pub(super) fn remove_replication_files(directory: &Path) -> io::Result<()> {
-    // The order matters, because a crash can stop this at any step. First remove the consumer that replicates
-    // the stream. If it were left behind alone, the stream would look like a replica that has lost its other
-    // files, and retention would wait for that consumer.
+    // A crash can stop this at any step, so the order matters.
+    //
+    // First remove `REPLICATE`, the consumer that replicates the stream. A stream with only that consumer
+    // left would look like a damaged replica, and its retention would wait for the consumer.
     ConsumerFiles::remove(&directory.join(STREAM), REPLICATE).map_err(io::Error::other)?;
     // Remove `replica_file` before Raft's log. If only the log were gone, the replica would look damaged.
     let replica_file = directory.join(STREAM).join(REPLICA_FILE);
     ignore_not_found(fs::remove_file(&replica_file))?;
     ignore_not_found(fs::remove_dir_all(directory.join(STREAM).join(RAFT_DIRECTORY)))?;
     ignore_not_found(files::sync_parent(&replica_file))?;
-    // Remove the `RECORD` file last, and sync that too. If a power failure brought that file back, the
-    // pipeline would open as a replica, although it has since accepted events as a local pipeline.
+    // Remove `record` last, and durably. The pipeline may go on to accept events as a local pipeline. If a
+    // power failure then brought `record` back, the pipeline would open as a replica.
     let record = directory.join(RECORD);
     ignore_not_found(fs::remove_file(&record))?;
     ignore_not_found(files::sync_parent(&record))
 }
 
-/// Whether the directory belongs to a local pipeline. A pipeline with an unreadable or lost definition counts
-/// as local, unless other files show that it is a replica. Its events must not become another pipeline's.
+/// Whether the directory belongs to a local pipeline, that is, one that isn't replicated.
 pub(super) fn is_local(directory: &Path) -> bool {
     if is_replica(directory) {
         return false;
     }
+    // The definition file exists. The pipeline counts as local even if that file is unreadable.
     if Pipeline::exists(directory) {
         return true;
     }
+    // The directory may have lost its definition file. Its events must not become another pipeline's. So it
+    // still counts as local, unless it has a replica's files.
     let stream = directory.join(STREAM);
     let has_replica_files = stream.join(REPLICA_FILE).exists() || stream.join(RAFT_DIRECTORY).exists();
     check_definition_not_lost(directory).is_err() && !has_replica_files

@@ -42,11 +42,11 @@ impl Host for Program {
         self.open_error = error.map(|error| one_line(&error));
     }
 
-    /// Called when the replica has fetched the stream's notes and its consumers' saved states. If the stream
-    /// is a service's log, this marks the log as `Restored`. The service can't use the log yet: the cluster
-    /// first checks that the service's outputs match the log.
+    /// Called when the replica has fetched the stream's notes and its consumers' saved states.
     fn restored(&mut self) {
         if let Some(service) = &self.service {
+            // The stream is the service's log. It becomes `Usable` only later, once the `Keeper` has checked
+            // that the service's outputs match the log.
             service.change_log_state(LogState::Restoring, LogState::Restored);
         }
     }
@@ -100,7 +100,7 @@ impl Host for Program {
         let Some(service) = &self.service else { return true };
         match service.replica.outputs() {
             OutputsState::Unchecked | OutputsState::Copying => false,
-            // `Wrong` outputs have diverged or are damaged, but no check or copy of them is pending.
+            // Even `Wrong` (diverged or damaged) outputs count, because their check and copy are finished.
             OutputsState::Complete | OutputsState::Wrong => true,
         }
     }

@@ -145,8 +145,8 @@ impl Replica {
 }
 
 impl Cluster {
-    /// Returns the pause between two rounds while all replicas match the list. A round visits every replica,
-    /// so the pause grows with their number.
+    /// Returns the pause between two runs of `reconcile` while it has nothing to fix. Each run visits every
+    /// replica, so the pause grows with their number.
     fn idle_pause(&self) -> Duration {
         (IDLE_PAUSE_PER_REPLICA * lock(&self.replicas).len() as u32).clamp(INTERVAL, CHECK_INTERVAL)
     }
@@ -174,8 +174,8 @@ impl Cluster {
     /// Whether the cluster may have this pipeline, although this server has no replica of it yet.
     pub(crate) fn may_await_replica(&self, name: &str) -> bool {
         let state = lock(&self.state);
-        // `unreconciled` has the names for which this server failed to match the cluster's list of pipelines.
-        // It is `None` until the list has been read, and any name may then be listed.
+        // `unreconciled` names the pipelines for which `reconcile` has failed, so their replicas may be
+        // missing. `None` means that the cluster's list of pipelines is unread, and may contain any name.
         let may_be_listed = state.unreconciled.as_ref().is_none_or(|names| names.contains(name));
         may_be_listed || state.awaits_declaration(name)
     }

@@ -31,8 +31,8 @@ impl Cluster {
     fn begin_promotion(&self, name: &str) -> Option<()> {
         let mut replicas = lock(&self.replicas);
         let replica = replicas.get_mut(name)?;
-        // `is_promoted` is normally cleared while another server leads, and the old leader may still lead
-        // now. A count above zero keeps the flag set.
+        // The old leader may still lead for a moment. `forget_ended_promotion` would then clear `is_promoted`
+        // again, unless this count is above zero.
         replica.balancing.promotions_in_progress += 1;
         replica.record.is_promoted = true;
         Some(())
@@ -81,8 +81,8 @@ impl Cluster {
         limit: Duration,
     ) -> Result<(), Error> {
         let mut status = self.status(name).unwrap_or_default();
-        // If this server doesn't lead, `status.promoted` fails, and gives `status.problem` as the reason. If
-        // the replication reports no problem, fill in why the service isn't ready.
+        // `status.promoted` fails if this server doesn't lead, and gives `status.problem` as the reason. If
+        // there is no such reason yet, use the reason why the service isn't ready.
         if status.problem.is_none()
             && let Some(service) = service
         {
@@ -98,8 +98,8 @@ impl Cluster {
     /// replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         if self.backend().has_undisputed_leader(name, self.id_of(name)?) {
-            // There is nothing to choose from. A new history would only drop the events that the other servers
-            // acknowledge while it begins.
+            // The replicas don't conflict, so a promotion is enough. Resolving would begin a new Raft log,
+            // and drop the events that the other servers acknowledge meanwhile.
             return self.promote(name, limit);
         }
         let start = Instant::now();
@@ -116,9 +116,8 @@ impl Cluster {
     }
 }
 
-/// Returns the status that `resolve` polls until the role is `Leader`. A replica may lead before it has
-/// finished resolving, that is, making its events authoritative. The role is reported as `Standby` until
-/// then, so that `resolve` doesn't succeed too early.
+/// Returns the replica's status, but with the role `Standby` while the replica is still making its events
+/// authoritative. The replica may already lead by then, and `resolve` must not take that for success.
 fn status_while_resolving(replication: &Replication) -> Status {
     let is_resolving = replication.is_resolving();
     let mut status = replication.status();

@@ -50,8 +50,8 @@ impl Relay for Weak<Cluster> {
 
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
         let cluster = self.upgrade().ok_or_else(|| temporary_error("the server is stopping".to_owned()))?;
-        // This is also `None` if the status still names this server as the leader, as while it reopens its
-        // replica.
+        // There is no other leader if none is known, or if the status still names this server. The latter can
+        // happen while this server reopens its replica.
         let Some(leader) = cluster.other_leader(pipeline) else {
             return Err(temporary_error("no server leads it now".to_owned()));
         };

@@ -81,13 +81,14 @@ impl Cluster {
         }
     }
 
-    /// Stores `record` for this server's replica, and starts the replication unless it is running. A changed
-    /// definition restarts the replication. The caller holds the change lock, and has moved aside any replica
-    /// with another id.
+    /// Stores `record` for this server's replica, and starts the replication unless it is running.
+    ///
+    /// The caller holds the change lock. If a replica with this name had another id, the caller has moved it
+    /// aside.
     pub(super) fn run_replica(&self, name: &str, record: Record) -> Result<(), Refusal> {
         let is_redefined =
             self.replica_record(name).is_some_and(|old| old.listing.definition != record.listing.definition);
-        // A leader that restarts for a new definition asks to lead again afterwards. Read the role now,
+        // A new definition restarts the replication, and a leader then asks to lead again. Read the role now,
         // because a stopped replication has none.
         let was_leader = is_redefined && self.leads(name);
         if is_redefined {
@@ -129,13 +130,13 @@ impl Cluster {
             }
         };
         if was_leader {
-            // Ask for the leadership back. Servers on NATS, and those of an earlier release, don't wait for a
-            // restarting leader, and may have taken over.
+            // Ask for the leadership back, because another server may have taken over. Servers don't wait for
+            // a restarting leader if they use NATS or run an earlier release.
             replication.ask_to_lead(HANDOVER_TIMEOUT);
         }
         let mut replicas = lock(&self.replicas);
-        // Check for a shutdown while holding the lock. Either the shutdown runs later and stops this
-        // replication, or it has already begun and the replication is dropped here.
+        // Check for a shutdown while holding the lock. If a shutdown has begun, `?` drops `replication`. A
+        // later shutdown finds it in `replicas`, and stops it.
         self.ensure_running()?;
         if let Some(replica) = replicas.get_mut(name) {
             replica.replication = Some(replication);
@@ -235,8 +236,8 @@ impl Cluster {
             self.unregister_replica(name);
             log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
         }
-        // Do this even if the log was removed before. A server that runs an earlier release keeps recreating
-        // the log in NATS until it sees the deletion.
+        // Remove the pipeline's replication log, even if it was removed before. A server that runs an earlier
+        // release keeps recreating the log in NATS until it sees the deletion.
         self.queue_log_removal(name, id);
         Ok(())
     }
@@ -247,6 +248,7 @@ impl Cluster {
         self.halt(name)?;
         let directory = self.pipelines.directory().join(name);
         if directory.exists() {
+            // Block further writes by the stream's consumers, which could recreate the directory.
             fence_off(&self.pipelines.stream_directory(name));
             let moved = replication::move_aside(&directory).map_err(|error| {
                 Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
@@ -284,7 +286,8 @@ impl Running {
         Self { replication: replica.replication.take(), thread: replica.thread.clone() }
     }
 
-    /// Calls `stop`, and waits until the replication's thread has exited. Fails if that takes too long.
+    /// Calls `stop`, which has `handover_limit` to hand over the leadership. Then waits until the
+    /// replication's thread has exited, and fails if that takes too long.
     fn end(
         self,
         name: &str,
@@ -297,7 +300,8 @@ impl Running {
             // The replication only has to stop. It doesn't matter here whether the handover succeeded.
             stop(replication, handover_limit);
         }
-        // Even without a replication, the thread of an earlier one may still run.
+        // The count drops to 0 when the thread exits. Wait even if `self.replication` was `None`, because the
+        // thread of an earlier replication may still run.
         while self.thread.strong_count() > 0 {
             if Instant::now() >= deadline {
                 return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));

@@ -11,14 +11,15 @@ use super::disk::Record;
 use crate::util::lock;
 
 impl Cluster {
-    /// Checks a replica's files other than its stream, which is scrubbed separately. The replication checks
-    /// its own files. This function reads the file with the replica's record.
+    /// Checks a replica's files for damage, except those of its stream, which is scrubbed separately.
     pub(crate) fn scrub_replica_files(&self, pipeline: &str) {
+        // The replication checks and repairs its own files in the background.
         self.with_replication(pipeline, |replication| replication.scrub());
         if Record::read_file(&self.pipelines.directory().join(pipeline)).is_none()
             && let Some(replica) = lock(&self.replicas).get_mut(pipeline)
         {
-            // The file is damaged or missing. Mark the record as unsaved, so that reconciliation rewrites it.
+            // The file with the replica's `Record` is damaged or missing. Mark the record as unsaved, so that
+            // `save_changed_records` writes it again.
             replica.saved = None;
         }
     }
@@ -29,9 +30,10 @@ impl Cluster {
         lock(&self.state).repairs.remove(pipeline).unwrap_or_default()
     }
 
-    /// Returns a scrub of the stream that stores the list, for the caller to run. Also begins a check of the
-    /// files beside that stream. Returns `None` on NATS, or while this server's replica of the list is
-    /// closed.
+    /// Begins a check of this server's replica of the cluster's list of pipelines.
+    ///
+    /// The caller must run the returned `Scrub`, which checks the stream that stores the list. The replica's
+    /// other files are checked in the background. Returns `None` on NATS, or while the replica is closed.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
         self.backend().scrub_list()
     }

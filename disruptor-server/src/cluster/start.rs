@@ -128,8 +128,8 @@ impl Cluster {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
-            // `idle_pause` grows with the number of replicas, so cap it. After a change of leaders,
-            // `balancer` can't plan the next change until a `turn` has gossiped the new roles.
+            // `idle_pause` grows with the number of replicas. But after moving leaders, `balancer` needs the
+            // next `turn` to gossip the new roles before it can plan more moves. So cap the pause.
             thread::sleep(cluster.idle_pause().min(3 * INTERVAL));
         })?;
         let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());
@@ -166,8 +166,8 @@ impl Cluster {
 /// Returns how long a starting server waits to find another server, before it adds its own pipelines to the
 /// cluster's list of pipelines. The other servers may already have those pipelines.
 fn join_timeout(settings: &ClusterSettings, backend: &Backend) -> Duration {
-    // `seeds` are the gossip addresses of other servers, so without them there is nobody to wait for. On
-    // Raft, no extra wait is needed, because the list itself is created only once all peers respond.
+    // Without `seeds`, the gossip addresses of other servers, there is nobody to wait for. Raft needs no wait
+    // either, because it creates the list only once all peers respond.
     if settings.seeds.is_empty() || backend.is_raft() { Duration::ZERO } else { JOIN_TIMEOUT }
 }
 

@@ -77,8 +77,8 @@ impl Cluster {
     fn give_up_votes(&self, limit: Duration) -> Vec<String> {
         let Unfinished { late, not_running } = self.end_replications(limit, Replication::leave);
         let mut still_voting = late;
-        // The replicas in `not_running` couldn't give up their votes. On NATS, they remain voters. On Raft,
-        // each pipeline removes this server by itself, once this server has lost its vote on the list.
+        // The replicas in `not_running` couldn't give up their votes. On NATS, they remain voters. On Raft, a
+        // pipeline drops this server automatically once the server has left the list of pipelines.
         if !self.is_raft() {
             still_voting.extend(not_running);
         }
@@ -89,14 +89,15 @@ impl Cluster {
         still_voting
     }
 
-    /// Prepares this server to leave a cluster on NATS, by starting any replicas that it lacks. The server
-    /// can give up its vote on a pipeline only through a replica. If its disk was emptied, it has no replicas
-    /// until it has read the cluster's list of pipelines.
+    /// On NATS, starts any replicas that this server lacks, so that the server can leave the cluster.
+    ///
+    /// Only a replica can give up the server's vote on a pipeline. A server whose disk was emptied still has
+    /// its votes, but no replicas.
     fn ensure_replicas_started(&self) -> Result<(), Refusal> {
         if self.is_raft() || !self.may_lack_replica() {
             return Ok(());
         }
-        // `reconcile` reads the list, and starts a replica of each pipeline in it.
+        // `reconcile` reads the cluster's list of pipelines, and starts a replica of each.
         let result = self.reconcile();
         // If all replicas exist now, ignore any error, so that it doesn't keep this server from leaving.
         if self.may_lack_replica() { result } else { Ok(()) }
@@ -119,17 +120,17 @@ impl Cluster {
         let mut state = lock(&self.state);
         state.is_stopping = true;
         state.has_begun_leaving = true;
-        // Make the server unhealthy right away. Its disk is no longer probed from here on, and a fault can
-        // hold up the rest of the leave for long.
+        // Setting `problem` makes the server unhealthy. Do that at once: the server no longer checks its disk
+        // from here on, and a fault can delay the rest of the leave for a long time.
         state.problem = Some(format!("{LEAVING}; {LEFT_HELP}"));
     }
 
-    /// Records that this server has left the cluster. Its status then says so, and so does the error for each
-    /// request to a replica that is closed.
+    /// Records that this server has left the cluster.
     fn mark_as_left(&self) {
         for name in self.replica_names() {
             let is_closed = self.pipelines.get(&name).is_none();
             if is_closed {
+                // Requests to the closed replica get this error.
                 self.pipelines.record_failure(&name, vec![Problem::new(LEFT).help(LEFT_HELP)]);
             }
         }

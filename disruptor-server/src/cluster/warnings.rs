@@ -86,13 +86,14 @@ impl Cluster {
         warnings.iter().map(Warning::to_string).collect()
     }
 
-    /// Returns the warnings that are stored in `findings`. A *stranger*, which is a voter that gossip doesn't
-    /// know, is reported only after `INTRODUCTION_TIME`, because it may just be new.
+    /// Returns the warnings that are stored in `findings`.
     fn found_warnings(&self) -> Vec<Warning> {
         let state = lock(&self.state);
         let findings = &state.findings;
         let mut warnings = findings.backend_warnings.clone();
         warnings.extend_from_slice(&findings.missing_replica_warnings);
+        // `strangers` are the voters that gossip doesn't list as members. Such a voter may just be new, so
+        // give gossip some time before warning.
         for (voter, since) in &findings.strangers {
             if since.elapsed() >= INTRODUCTION_TIME {
                 warnings.push(Warning::Stranger { voter: voter.clone() });
@@ -131,21 +132,22 @@ impl Cluster {
         checked.is_none_or(|last| last.elapsed() >= CHECK_INTERVAL)
     }
 
-    /// Checks and repairs the NATS streams that hold the cluster's list of pipelines and the logs of this
-    /// server's pipelines. The repair adds missing replicas of a stream, and raises size limits that are too
-    /// low. Stores the remaining problems as warnings, with the time of the check.
+    /// Checks and repairs the NATS streams, and stores the remaining problems as warnings.
     fn update_nats_warnings(&self) {
         let name_and_id = |(name, it): (&String, &Replica)| (name.clone(), it.record.listing.id);
         let pipelines: Vec<_> = lock(&self.replicas).iter().map(name_and_id).collect();
+        // This covers the streams of `pipelines`, and the stream with the cluster's list of pipelines. It
+        // adds a stream's missing replicas, and raises size limits that are too low.
         let reported = self.backend().check_streams(&pipelines);
         let findings = &mut lock(&self.state).findings;
         findings.backend_warnings = reported.into_iter().map(Warning::Backend).collect();
         findings.nats_checked_at = Some(Instant::now());
     }
 
-    /// On NATS, updates `strangers`: the voters that gossip doesn't know, each with the time when that was
-    /// first noticed. A stranger may belong to another cluster that has the same name as this one. If the two
-    /// clusters have no secrets, strangers are the only sign of that mix-up.
+    /// On NATS, updates `strangers`: the voters that gossip doesn't list as members, and since when.
+    ///
+    /// Such a voter may belong to another cluster with the same name as this one. Unless the clusters are
+    /// configured with `secrets`, nothing else reveals that mix-up.
     fn update_strangers(&self) {
         if self.is_raft() {
             lock(&self.state).findings.strangers.clear();

@@ -70,8 +70,7 @@ fn name(pointer: &str) -> String {
     format!("`{}`", pointer[1..].replace('/', "."))
 }
 
-/// Whether the table `defaults` has one of BadBatch's keys. BadBatch applies that table to all new pipelines,
-/// and not only to those in the file.
+/// Whether the table `defaults` has a key that only BadBatch uses.
 pub(super) fn has_defaults(document: &Document) -> bool {
     let written = document.get::<Value>().unwrap_or_default();
     ["buffer_size", "producer_type", "batch_size"].iter().any(|key| written["defaults"].get(key).is_some())
@@ -89,9 +88,9 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
     let mut translation =
         Translation { document, written: &written, warnings: Vec::new(), errors: Vec::new() };
     translation.remove_keys_without_equivalent();
-    // The next two steps must precede `rename_aliases`. It expects `server.host` to include the port. It also
-    // drops the cluster's keys if there is no table `server.cluster`, which `apply_switches` may create.
+    // `rename_aliases` expects `server.host` to include the port, so join the two first.
     join_host_and_port(translation.document, &written)?;
+    // This may create the table `server.cluster`. Without that table, `rename_aliases` drops cluster keys.
     translation.apply_switches()?;
     translation.rename_aliases()?;
     translation.remove_cluster_table()?;
@@ -126,14 +125,14 @@ impl Translation<'_> {
         }
     }
 
-    /// Translates and removes `SWITCHES`, BadBatch's boolean keys that turn clustering on or off. In this
-    /// server, clustering is on if the table `server.cluster` exists, so `true` creates that table. `false`
-    /// never removes the table: if the user has written one, `false` is ignored with a warning.
+    /// Translates and removes `SWITCHES`, BadBatch's boolean keys that turn clustering on or off. This server
+    /// has no such key: clustering is on if the table `server.cluster` exists.
     fn apply_switches(&mut self) -> Result<(), ConfigError> {
         let has_cluster_table = self.written.pointer(CLUSTER).is_some();
         for key in SWITCHES {
             match self.written.pointer(key) {
                 Some(Value::Bool(true)) => self.turn_into_cluster_table(key)?,
+                // The user has written both `false` and the table. The table wins, with a warning.
                 Some(Value::Bool(false)) if has_cluster_table => self.ignore(key, "`server.cluster` is set"),
                 Some(Value::Bool(false)) | None => {}
                 Some(_) => {
@@ -145,8 +144,8 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Turns a key into an empty table `server.cluster`, which is how this server turns clustering on. If
-    /// that table exists, it stays as it is.
+    /// Turns clustering on, by replacing `key` with an empty table `server.cluster`. If that table exists
+    /// already, it stays as it is.
     fn turn_into_cluster_table(&mut self, key: &str) -> Result<(), ConfigError> {
         self.document.replace(key, "{}")?;
         // If `server.cluster` exists, `rename` only removes `key`.
@@ -154,8 +153,7 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Renames each BadBatch key in [`ALIASES`] to this server's equivalent, and converts its value. Two
-    /// kinds of keys are only removed: unset keys, and the cluster's keys while clustering is off.
+    /// Renames each BadBatch key in [`ALIASES`] to this server's equivalent, and converts its value.
     fn rename_aliases(&mut self) -> Result<(), ConfigError> {
         let mut current: Value = self.document.get()?;
         let is_clustered = current.pointer(CLUSTER).is_some_and(Value::is_object);
@@ -165,6 +163,7 @@ impl Translation<'_> {
             if value.is_null() || *value == json!([]) {
                 self.document.remove(alias.key);
             } else if alias.equivalent.starts_with(CLUSTER) && !is_clustered {
+                // Clustering is off, so drop this cluster setting with a warning.
                 self.ignore(alias.key, "`server.cluster_mode` isn't true");
                 self.document.remove(alias.key);
             } else {

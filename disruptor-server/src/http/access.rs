@@ -144,8 +144,7 @@ impl Access {
         self.grant.as_ref().map_or(Role::Admin, |grant| grant.role)
     }
 
-    /// Returns the verified identity that a service's handlers see as the caller. This isn't this file's
-    /// `Caller`, which is only an address.
+    /// Returns the token's identity, which a service's handlers see as their caller.
     pub(super) fn caller(&self) -> Option<disruptor_service::Caller> {
         self.grant.as_ref().map(|grant| grant.caller())
     }

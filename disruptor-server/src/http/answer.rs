@@ -93,8 +93,9 @@ fn identify<'c, B>(app: &Shared, client: &'c Client, request: &Request<B>) -> (C
     }
 }
 
-/// Whether the response may be so large that it has to count against the memory budget. That is so for safe
-/// methods such as `GET`, and for a pull from a consumer group that is forwarded to the leader.
+/// Whether the response may be so large that it has to count against the memory budget. This applies to:
+/// - A request with a safe method, such as `GET`.
+/// - A pull from a consumer group, if it is forwarded to the leader.
 #[inline]
 fn may_get_large_response<B>(request: &Request<B>, is_forwarded: bool) -> bool {
     request.method().is_safe() || (is_forwarded && forward::is_pull(request.uri()))

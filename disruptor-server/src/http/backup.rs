@@ -80,23 +80,23 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
     Ok(json(StatusCode::OK, &sources.await?))
 }
 
-/// Returns the targets of each pipeline, by the pipeline's name. The caller holds the lock from
-/// `lock_changes`.
+/// Maps each pipeline's name to its targets: the pipelines in which it causes events, for example by
+/// publishing to them.
 ///
-/// A pipeline's *targets* are the pipelines in which it causes events, for example by publishing to them.
-/// They follow from its definition, which is looked for in this order: in the open pipelines, in the
-/// cluster's list (`replicated`), and in the directories of the pipelines that have failed to open.
+/// `replicated` is the cluster's list of pipelines. The caller holds the lock from `lock_changes`.
 fn targets_by_pipeline(
     app: &Shared,
     replicated: BTreeMap<String, Option<Definition>>,
 ) -> BTreeMap<String, Vec<String>> {
-    // A failover doesn't take that lock, so an open pipeline can become a failed one right now, or the
-    // reverse. Read the failures both before and after the open pipelines, so that neither change hides a
-    // pipeline.
+    // `failures` are the pipelines that have failed to open. A failover doesn't take the lock, so a pipeline
+    // can move between `open` and `failures` right now, in either direction. Read `failures` both before and
+    // after `open`, so that no such move hides a pipeline.
     let mut failures = app.pipelines.failures();
     let open = app.pipelines.list();
     failures.extend(app.pipelines.failures());
 
+    // The targets follow from a pipeline's definition. Prefer the definition of the open pipeline, then the
+    // one in `replicated`, and last the one in the pipeline's directory.
     let mut all = BTreeMap::new();
     for hosted in &open {
         let definition = hosted.pipeline.spec();
@@ -236,8 +236,8 @@ fn caller(request: &Request) -> Caller {
 
 /// Streams the records of an export. A standby forwards the request to the leader.
 async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, ApiError> {
-    // The leader of the pipeline `owner` must answer. Usually `owner` is `name`. But if `name` holds the
-    // outputs of a replicated service, `owner` is that service, because its leader runs the outputs' stages.
+    // `owner` is the pipeline whose leader must answer, usually `name` itself. But the stages of a replicated
+    // service's outputs run on the service's leader. So for such outputs, `owner` is the service.
     let service = replicated_service(&app, name)?;
     let owner = service.as_deref().unwrap_or(name);
     let caller = caller(&request);
@@ -247,8 +247,9 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
-    // This server may have been replaced as the leader without knowing it, so on Raft, ask the cluster. The
-    // pipeline may be reopened during that wait, so look it up only afterwards.
+    // Another server may have become the leader without this one knowing. On Raft, this call confirms with
+    // the cluster that this server has every committed event. The pipeline may be reopened meanwhile, so
+    // `find` it only afterwards.
     catch_up_if_on_raft(&app, owner).await?;
     let identity = identity_bounds(&app, owner)?;
     let hosted = find(&app, name)?;
@@ -260,8 +261,8 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     // A service's outputs are synced with a delay. Sync them now, so that the export includes them.
     hosted.flush().await;
     if matches!(export, Export::State) {
-        // After the state, the client asks where the events end (`Export::End`). That answer must cover all
-        // events that a previous leader has acknowledged, and a new leader may still be committing them.
+        // A new leader may still be committing events that the previous leader has acknowledged. The client's
+        // next request (`Export::End`) asks where the events end, and the answer must include them. So wait.
         wait_for_pending_commits(&hosted).await?;
     }
     let memory = reserve_for_export(&app, name, caller).await?;
@@ -359,9 +360,7 @@ struct Piece {
 }
 
 impl Piece {
-    /// Reads the next piece of a response: it joins records until they reach `RECORD_BYTES`, or until they
-    /// end. An error becomes a last record of the kind `Failure`, because the HTTP status may have been sent
-    /// already.
+    /// Reads the next piece of a response, by joining records until they reach `RECORD_BYTES` or run out.
     fn read(mut records: Records) -> Self {
         let mut bytes = Vec::new();
         while bytes.len() < RECORD_BYTES {
@@ -370,6 +369,7 @@ impl Piece {
                 Some(Ok(record)) if bytes.is_empty() => bytes = record,
                 Some(Ok(record)) => bytes.extend(record),
                 Some(Err(error)) => {
+                    // The HTTP status may have been sent already, so report the error in a last record.
                     let failure = ApiError::from(error).to_line();
                     Record::new(Kind::Failure, "", 0, failure.as_bytes()).encode(&mut bytes);
                     return Self { bytes, rest: None };
@@ -381,11 +381,12 @@ impl Piece {
     }
 }
 
-/// Returns the `Bounds` for an export, still without a range of events. They only identify the pipeline and,
-/// if it is replicated, its leader. `instance` differs between pipelines that have had the same name.
+/// Returns `Bounds` that only identify the pipeline and, if it is replicated, its leader. The range of events
+/// is left empty.
 ///
 /// Fails unless this server leads the pipeline and can commit events.
 fn identity_bounds(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
+    // `instance` tells this pipeline apart from earlier and later ones with the same name.
     let instance = find_as_leader(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
     if let Some(cluster) = &app.cluster
@@ -551,12 +552,13 @@ async fn add_record(
     blocking(add).await?
 }
 
-/// Applies any creation, change or deletion of this pipeline that this server has missed in the cluster's
-/// list of pipelines, so that a restore can tell whether the pipeline exists.
+/// Brings this server up to date with the cluster's list of pipelines for this one name, so that a restore
+/// can tell whether the pipeline exists. `as_local` restores even a replicated pipeline as a local one.
 fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -> Result<(), ApiError> {
     let Some(cluster) = &app.cluster else { return Ok(()) };
-    // A replica may be that of a deleted pipeline, and the client might skip the pipeline because of it.
     let will_replicate = definition.is_replicated() && !as_local;
+    // Even a local restore must catch up if this server has a replica, which may belong to a deleted
+    // pipeline. Otherwise the restore would report that the pipeline exists, and the client might skip it.
     if will_replicate || cluster.has_replica(&definition.name) {
         cluster.catch_up(&definition.name, "restore the pipeline")?;
     }

@@ -133,9 +133,9 @@ impl<'a> BodyMemory<'a> {
         self.bytes
     }
 
-    /// Returns the most memory that one request can get, which is three quarters of the budget.
+    /// Returns the most memory that one request can get: three quarters of the server's memory budget.
     pub(super) fn max_bytes(&self) -> usize {
-        // Large requests normally share half of the budget, but a single one may take 1.5 times that share.
+        // `share` is what all large requests together normally get. A single request may exceed it.
         let half_of_budget = self.account().share(Use::Requests);
         let quarter_of_budget = half_of_budget / 2;
         quarter_of_budget.saturating_mul(3)
@@ -183,10 +183,10 @@ impl<'a> BodyMemory<'a> {
         Box::pin(self.grow(bytes)).await
     }
 
-    /// Waits until the budget has room, and enlarges the reservation to `bytes`. Fails if the wait times out,
-    /// or at once if `bytes` is more than any request can get.
+    /// Waits until the budget has room, and enlarges the reservation to `bytes`. Fails if the wait times out.
     async fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
         let is_large = bytes > MAX_SMALL_BYTES;
+        // No request can get more than `max_bytes`, so waiting would be useless.
         if is_large && bytes > self.max_bytes() {
             return Err(self.too_large());
         }
@@ -239,14 +239,14 @@ impl<'a> BodyMemory<'a> {
             self.reserve_for_decompression().await?;
             let Some(decompression) = &mut self.decompression else { return Ok(None) };
             let settings = self.app.settings();
-            // `step` refuses a body that expands too much, but only beyond this much output.
+            // `step` refuses a body that expands too much, unless the output stays within this size.
             let always_allowed_bytes = settings.limits.request.0;
             match decompression.decompressor.step(always_allowed_bytes)? {
                 // The step has produced nothing, so take another.
                 Step::Output(chunk) if chunk.is_empty() => {}
                 Step::Output(chunk) => {
-                    // `pace` measures whether the client fills its reserved memory fast enough. Decompressed
-                    // bytes fill that memory too, so count them.
+                    // A client is refused if it fills its reserved memory too slowly, as measured by `pace`.
+                    // Decompressed bytes fill that memory too, so count them.
                     self.pace.bytes += chunk.len();
                     return Ok(Some(chunk));
                 }
@@ -297,8 +297,8 @@ impl<'a> BodyMemory<'a> {
         read_timeout: Duration,
     ) -> Result<Option<Bytes>, ApiError> {
         let for_decompressor = self.decompression.as_ref().map(|decompression| &decompression.reservation);
-        // The request may hold memory for its body, for its decompressor, or both. Either reservation will
-        // do: only its account is used, to see whether other requests are waiting.
+        // `until_too_slow` needs the request's memory account. The body's reservation and the decompressor's
+        // both lead to it, so take whichever exists.
         let Some(any_reservation) = self.reservation.as_ref().or(for_decompressor) else {
             // A request without a reservation keeps nobody waiting, so only `read_timeout` applies.
             return next_raw_chunk(body, read_timeout).await;
@@ -419,12 +419,11 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl Pace {
-    /// Completes once a client sends its body too slowly while other requests are waiting for memory. The
-    /// speed is measured in periods of a fixed length. `held_bytes` is the memory that the client's request
-    /// has reserved.
+    /// Completes once a client sends its body too slowly while other requests are waiting for memory.
+    /// `held_bytes` is the memory that the client's request has reserved.
     async fn until_too_slow(&mut self, held_bytes: usize, account: &Account) {
-        // `held_bytes` covers `COPIES` copies of the body. The client must be fast enough to send one copy
-        // within `MAX_PERIODS` periods.
+        // A request reserves `COPIES` times the size of its body. The client must be fast enough to send that
+        // body within `MAX_PERIODS` measuring periods.
         let body_bytes = held_bytes / COPIES;
         let min_bytes_per_period = body_bytes / MAX_PERIODS;
         loop {
@@ -456,11 +455,12 @@ fn start_ticking() -> Interval {
     timer
 }
 
-/// Verifies a small compressed body by decompressing it once. Returns the body, still compressed. A body that
-/// is uncompressed, large or of unknown length is returned unchecked.
+/// Checks a small compressed body for damage, by decompressing it once. Returns the body, still compressed.
 ///
-/// A compressed body has its checksum at the end. Without this check, a caller that publishes while it
-/// decompresses would store damaged events before it sees the checksum.
+/// The checksum comes at the end of the body. A caller that publishes while it decompresses would otherwise
+/// find the damage only after it has stored damaged events.
+///
+/// A body that is uncompressed, large or of unknown length is returned unchecked.
 pub(super) async fn verify_compression(
     app: &App,
     pipeline: &str,
@@ -475,8 +475,8 @@ pub(super) async fn verify_compression(
     }
     let mut memory = BodyMemory::new(app, pipeline, caller);
     let compressed = memory.read(body, MAX_VERIFIED_BYTES).await?.expect("the declared length is small");
-    // `read` has reserved room for two copies of the body. The compressed bytes are never copied, so shrink
-    // the reservation to one copy.
+    // `read` has reserved twice the body's size, to leave room for encoding its events. Compressed bytes
+    // aren't encoded, so release that room.
     memory.charge_total(compressed.len());
     let mut check = BodyMemory::new(app, pipeline, caller).decompressing(Some(decompressor));
     check.read_and_discard(Body::from(compressed.clone())).await?;
@@ -599,8 +599,7 @@ pub(super) struct Unsent {
 
 impl Unsent {
     /// Completes if the client is too slow to receive the response. The caller must then close the
-    /// connection. The client normally has `timeout`, but only [`SEND_TIMEOUT`] while other requests are
-    /// waiting for memory. Once the response is sent, this never completes.
+    /// connection.
     pub(super) async fn stalled(self, timeout: Duration) {
         let started = Instant::now();
         loop {
@@ -610,6 +609,8 @@ impl Unsent {
             if is_sent {
                 return std::future::pending().await;
             }
+            // The client normally has until `timeout`. But the body holds memory, so give up early if other
+            // requests are waiting for memory.
             if started.elapsed() >= timeout || self.account.is_contended(Use::Requests) {
                 return;
             }

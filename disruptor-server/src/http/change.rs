@@ -97,8 +97,8 @@ fn change_definition(
     check_same_name(&definition, pipeline)?;
 
     let previous = app.pipelines.get(pipeline).map(|hosted| hosted.pipeline.spec().clone());
-    // If there is an `original`, `change` fails if the pipeline has since been recreated, or changed to a
-    // definition other than the requested one. The stages have `STOP_TIMEOUT` to finish their events.
+    // `change` checks again that the pipeline hasn't been recreated or edited since `original`. The stages
+    // have `STOP_TIMEOUT` to finish their events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
     let is_changed = previous.as_ref() != Some(hosted.pipeline.spec());
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
@@ -114,11 +114,9 @@ fn check_same_name(definition: &Definition, pipeline: &str) -> Result<(), ApiErr
     Err(ApiError::definition(vec![problem]))
 }
 
-/// Checks that the pipeline is still at `expected`, the revision that the client has edited. Fails if the
-/// pipeline has another revision, or doesn't exist. Returns `None` if the client has named no revision.
+/// Checks that the pipeline exists, and is still at `expected`, the revision that the client has edited.
 ///
-/// Otherwise returns the pipeline's current definition and its `instance`. The `instance` changes if the
-/// pipeline is deleted and created again under the same name.
+/// Returns the pipeline as the client has read it, or `None` if the client has named no revision.
 fn check_revision(
     app: &Shared,
     pipeline: &str,
@@ -126,7 +124,8 @@ fn check_revision(
 ) -> Result<Option<Original>, ApiError> {
     let has_replica = app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(pipeline));
     if has_replica && expected.is_none() {
-        // The replica needn't be open. The edit may correct a definition that keeps it from opening.
+        // Skip `find`, which needs an open pipeline. The edit may correct a definition that keeps the replica
+        // from opening.
         return Ok(None);
     }
     let hosted = find(app, pipeline)?;

@@ -34,13 +34,11 @@ pub(super) async fn catch_up_if_on_raft(app: &App, name: &str) -> Result<(), Api
     wait_for_commit(hosted.pipeline.stream(), committed_end).await
 }
 
-/// Makes sure that this server's replica of a pipeline isn't missing events that a newer leader has added.
+/// Makes sure that this server's replica of a pipeline isn't missing events that a newer leader has added. On
+/// Raft, this waits for such events. On NATS, it fails if another server may have taken over.
 ///
-/// Call this if a client names an event that this server lacks. That can mean that the pipeline was replaced.
-/// But the event may also be on a new leader that this server doesn't know of yet, so rule that out before
-/// telling the client.
-///
-/// On Raft, this waits for the missing events. On NATS, it only fails if another server may have taken over.
+/// Call this if a client names an event that this server lacks, before telling the client that the pipeline
+/// was replaced. The event may just be on a new leader that this server doesn't know of yet.
 pub(super) async fn ensure_replica_is_current(app: &App, name: &str) -> Result<(), ApiError> {
     let cluster = match &app.cluster {
         Some(cluster) if !cluster.is_raft() && cluster.has_replica(name) => Arc::clone(cluster),

@@ -188,8 +188,8 @@ impl Listing<'_> {
     /// Appends the selected dead letters, oldest first, until the response is full.
     fn add_oldest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
         let from = self.query.from.map_or(0, |from| from.0 as Sequence);
-        // By default, the query omits dead letters that are settled (sent again or dismissed). `first` and
-        // `last` are then the numbers of the first and the last unsettled dead letter.
+        // Read only from the first to the last number that the response may include. By default, it omits the
+        // dead letters that were sent again or dismissed.
         let Some(first) = self.first_candidate(from) else { return Ok(()) };
         let Some(last) = self.last_candidate(Sequence::MAX) else { return Ok(()) };
         letters.read_while(first, |letter| {
@@ -206,9 +206,8 @@ impl Listing<'_> {
             Some(from) => newest.min(from.0 as Sequence),
             None => newest,
         };
-        // `letters` can only be read forwards. So step back one block at a time, and reverse each block. A
-        // block ends at the highest unread number that the response may include. That number is -1 once dead
-        // letter 0 has been read.
+        // `letters` can only be read forwards. So step back one block at a time, and reverse each block.
+        // After the block with dead letter 0, `highest_unread` is -1, and the loop ends.
         while let Some(block_last) = self.last_candidate(highest_unread)
             && block_last >= 0
         {
@@ -364,16 +363,16 @@ impl RequestedLetter {
         }
         let line = to_json_line(data)?;
         let receipt = self.publish_with(|letter| publish_corrected(stream, letter, &line))?;
-        // This stage may have a second dead letter for the same event, a *sibling*. Corrections of both get
-        // the same message id. So if the sibling was corrected first, the stream has dropped `line` as a
-        // duplicate. That is acceptable only if both corrections have the same data.
+        // This stage may have a second dead letter for the same event, a *sibling*. If the sibling was
+        // corrected first, the stream has just dropped `line` as a duplicate, because both corrections get
+        // the same message id. That is acceptable only if they also have the same data.
         if !receipt.is_new() && self.has_sibling()? {
             ensure_same_correction(stream, receipt.wait()?, &line)?;
         }
         self.finish_resend(hosted, &receipt, &[&self.scope])
     }
 
-    /// Whether this dead letter's stage has also given up on the same event for another reason.
+    /// Whether there is a second dead letter with the same stage and the same event, but another reason.
     fn has_sibling(&self) -> Result<bool, ApiError> {
         let is_sibling = |letter: &DeadLetter<'_>| {
             let has_same_stage_and_event = letter.consumer == self.stage && EventId::of(letter) == self.event;
@@ -455,8 +454,8 @@ impl RequestedLetter {
         if self.is_resend_lost(stream, sequence) { None } else { Some(sequence) }
     }
 
-    /// The event was sent again at `sequence`. Returns true if that was a retry, which keeps the event's
-    /// original sequence, and false if it was a resend, which gets a new sequence.
+    /// Whether the event that was sent again at `sequence` was retried, as opposed to resent. A retry keeps
+    /// the event's sequence, and a resend gets a new one.
     fn is_retry(&self, sequence: Sequence) -> bool {
         sequence == self.event.sequence
     }
@@ -625,8 +624,8 @@ pub(super) async fn retry(
         if !duplicate {
             letter.settle(&hosted, &[&letter.scope], Settlement::Sent(sequence))?;
         }
-        // The mark is stored in a note. Wait even if this request is a duplicate, because the earlier
-        // request's note might not be replicated yet.
+        // Now replicate the mark. Wait even if this request is a duplicate, because the earlier request's
+        // mark might not be replicated yet.
         wait_for_replicated_notes(&hosted)
     };
     blocking(settle).await??;
@@ -671,8 +670,8 @@ pub(super) async fn dismiss(
         if letter.settlement.is_none() {
             letter.settle(&hosted, &[&letter.scope], Settlement::Dismissed)?;
         }
-        // `settle` stores its change in a note. Wait even if this request has changed nothing, because an
-        // earlier request's note might not be replicated yet.
+        // The change must be replicated before the response. Wait even if this request has changed nothing,
+        // because an earlier request's change might not be replicated yet.
         wait_for_replicated_notes(&hosted)?;
         Ok(StatusCode::NO_CONTENT)
     };

@@ -145,10 +145,10 @@ fn needs_leader(served_by: ServedBy, cluster: &Cluster, pipeline: &str) -> bool 
     }
 }
 
-/// If a pipeline belongs to a service, its stages run on that service's leader. So for a route that concerns
-/// the stages, this returns the service's name. `None` means that the pipeline's own leader is in charge.
+/// Returns the service whose leader must serve this route, or `None` if the pipeline's own leader serves it.
 fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<String> {
     match served_by {
+        // If a pipeline belongs to a service, its stages run on that service's leader.
         ServedBy::Stages | ServedBy::StagesWithoutRedirect => {
             app.pipelines.get(pipeline).and_then(|it| it.pipeline.spec().service.clone())
         }
@@ -181,8 +181,8 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
             Some(status) if status.role == Role::Leader || status.problem.is_some() => true,
             // A standby waits until it knows a leader that accepts events.
             Some(status) => status.leader.is_some() && cluster.is_available(pipeline),
-            // There is no running replica. If the pipeline is open here, it isn't replicated, so there is
-            // nothing to wait for. Otherwise another server may just have created it.
+            // There is no running replica. If the pipeline is open here, it isn't replicated, so stop
+            // waiting. If it isn't open, keep waiting, because another server may just have created it.
             None => app.pipelines.get(pipeline).is_some(),
         }
     };
@@ -330,9 +330,10 @@ impl Leader {
         if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
     }
 
-    /// Whether the leader's heartbeats have stopped. Always false on Raft: only a cluster on NATS needs this
-    /// check. On NATS, a standby still reports a silent server as the leader until the next election, which
-    /// may never happen.
+    /// Whether the leader's heartbeats have stopped. Always false on Raft.
+    ///
+    /// A cluster on NATS needs this check, because a standby there reports a silent server as the leader
+    /// until the next election, which may never happen.
     fn is_silent(&self) -> bool {
         let heard_at = self.cluster.details(&self.pipeline).and_then(|details| details.leader_heard_at);
         if self.cluster.is_raft() {
@@ -342,9 +343,9 @@ impl Leader {
         heard_at.elapsed() >= SILENCE_TIMEOUT
     }
 
-    /// Completes, with the reason, when the leader's response is no longer worth waiting for: this server
-    /// stops, or the leader has lost the leadership or is silent. Even then, the leader first gets up to
-    /// `DRAIN_TIMEOUT` to respond.
+    /// Completes when the leader's response is no longer worth waiting for, and returns the reason: this
+    /// server stops, the leader has lost the leadership, or the leader is silent. Before it completes, it
+    /// gives the leader up to `DRAIN_TIMEOUT` more to respond.
     ///
     /// This polls the cluster's status. A timeout wouldn't work, because NDJSON streams may last forever.
     /// Waiting for the connection to close wouldn't work either, because a machine that loses power doesn't
@@ -380,7 +381,8 @@ impl Leader {
     async fn wait_for_last_responses(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         // A leader that has merely stepped down can still respond, but one that is gone can't. So stop early
-        // if this server has lost its Raft connection to the leader. On NATS, the wait never ends early.
+        // if this server has lost its Raft connection to the leader. On NATS, `is_disconnected_from` is
+        // always false.
         while Instant::now() < deadline && !self.cluster.is_disconnected_from(&self.node) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -608,9 +610,9 @@ fn cannot_connect(node: &str, error: &(dyn Error + 'static)) -> ApiError {
     ApiError::later(format!("cannot connect to the leader `{node}`: {reason}")).help(help)
 }
 
-/// Returns the error for a forwarded request that got no response, and so may have taken effect. The status
-/// is 502 and not 503. Clients retry a 503 even without an idempotency key, which could repeat the effect.
+/// Returns the error for a forwarded request that got no response, and so may have taken effect.
 fn unanswered(node: &str, reason: &str) -> ApiError {
+    // Not 503: clients retry a 503 even without an idempotency key, which could repeat the effect.
     ApiError::new(StatusCode::BAD_GATEWAY, format!("the leader `{node}` hasn't answered: {reason}"))
         .help("the request may have taken effect; retry it with the same Idempotency-Key")
         .retry(Duration::from_secs(1))

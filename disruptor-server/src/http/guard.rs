@@ -70,7 +70,8 @@ pub(super) fn check<B>(
     access: &mut Access,
 ) -> Result<Vec<HeaderValue>, ApiError> {
     let settings = app.settings();
-    // A supervisor restarts a server whose liveness probe fails, and may share its address with busy clients.
+    // Exempt the liveness probe from the rate limit. Busy clients may share the prober's address, and a
+    // rejected probe would get the server restarted.
     let is_liveness_probe = request.uri().path() == "/health/live";
     if let Some(client) = client
         && !is_liveness_probe
@@ -131,7 +132,8 @@ fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Resu
         return Ok(());
     }
     let Some(unsupported) = unsupported_precondition(path, headers) else { return Ok(()) };
-    // The error for an unknown route or method comes first (RFC 9110, section 13.2.1).
+    // Let an unknown route or method pass, so that it gets its own error, which takes precedence (RFC 9110,
+    // section 13.2.1).
     if RULES.find(method, path).is_err() {
         return Ok(());
     }
@@ -139,8 +141,8 @@ fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Resu
     Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"))
 }
 
-/// Returns the conditional header in `headers` that the route doesn't support for a change, if there is one.
-/// Only the routes for events support `If-Match`, and no route supports `If-None-Match`.
+/// Returns a conditional header in `headers` that the route would ignore, if there is one. This is only for
+/// requests that change something.
 fn unsupported_precondition(path: &str, headers: &HeaderMap) -> Option<HeaderName> {
     if headers.contains_key(IF_MATCH) && !is_events_route(path) {
         return Some(IF_MATCH);
@@ -173,8 +175,8 @@ impl Pass {
         Some(Self { ticket_expiry, caller: access.caller(), policy })
     }
 
-    /// `self` records that [`check`] has accepted a request's head. Returns whether that result still holds:
-    /// the settings must be unchanged, and the request's ticket, if it has one, must not have expired.
+    /// Whether another call with the same request head may still skip [`check`]. The settings must be
+    /// unchanged, and the call's ticket, if it has one, must not have expired.
     #[inline]
     pub(super) fn is_valid(&self, app: &App) -> bool {
         // A reload replaces the settings' `Arc`, so the same pointer means the same settings.
@@ -243,9 +245,10 @@ fn require_scope(app: &App, access: &Access, reach: Reach, pipeline: Option<&str
     }
 }
 
-/// Returns what a ticket without a user must be signed for, or `None` if the route takes no such ticket.
+/// Returns the text that a plain ticket (one that names no user) must be signed for, or `None` if the route
+/// accepts no plain ticket.
 fn plain_ticket_purpose(reach: Reach, method: &Method, pipeline: &str) -> Option<String> {
-    // Such a ticket is either for reading a pipeline, or for opening a service's connection, which is a GET.
+    // A plain ticket allows either reading a pipeline, or connecting to a service, which is a GET.
     let reads = reach == Reach::PipelineOrTicket;
     let connects = reach == Reach::Service && method.is_safe();
     if reads || connects { Some(ticket_purpose(pipeline, connects)) } else { None }
@@ -279,8 +282,8 @@ fn revocation(
 /// Returns the role that a request's token must keep for as long as the request lasts.
 fn role_to_keep(access: &Access, rule: Rule) -> Role {
     if rule.served_by == ServedBy::Connection {
-        // A WebSocket to a service can be opened with the role `Read`, but can make calls only with `Write`.
-        // So a token that may write now must keep `Write`, and any other token must keep its current role.
+        // A WebSocket to a service needs `Read` to open, but `Write` to make calls. So the token must keep
+        // its current role, but no more than `Write`.
         return access.role().min(Role::Write);
     }
     rule.role

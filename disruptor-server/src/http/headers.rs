@@ -86,12 +86,12 @@ pub(super) fn prefers_json(headers: &HeaderMap) -> bool {
     weight(headers, JSON) > weight(headers, NDJSON)
 }
 
-/// Whether `Accept` lists server-sent events by name, and ranks them at least as high as the route's other
-/// formats: NDJSON, and JSON if the route `offers_json`. A wildcard such as `*/*` doesn't ask for server-sent
-/// events, because its sender expects a response that ends.
+/// Whether `Accept` ranks server-sent events at least as high as the route's other formats. Those are NDJSON,
+/// and JSON if the route `offers_json`.
 pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bool {
     let ndjson_weight = weight(headers, NDJSON);
     let json_weight = if offers_json { weight(headers, JSON) } else { 0.0 };
+    // The type must be listed by name. A client that sends only `*/*` expects a response that ends.
     let Some(events_weight) = listed_weight(headers, EVENT_STREAM) else { return false };
     events_weight > 0.0 && events_weight >= ndjson_weight.max(json_weight)
 }

@@ -199,8 +199,8 @@ async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: S
     let keepalive =
         TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20));
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
-    // Clones of a `Socket` share one TCP stream. One clone carries the requests, under TLS if there is any,
-    // and the other gives direct access to the TCP stream.
+    // Clones of a `Socket` share one TCP stream. `serve_connection` takes one clone for the requests, wrapped
+    // in TLS if needed, and one for direct access to the TCP stream.
     let socket = Socket::new(stream);
     match acceptor {
         Acceptor::Plain => serve_connection(socket.clone(), socket, peer, app, router).await,
@@ -223,9 +223,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = app.clients.get(peer.ip());
-    // Poll the shutdown receiver once, only to register this task's waker. A shutdown then wakes the task,
-    // which checks `is_stopping`. Polling the receiver on every wake-up would be slower, because all
-    // connections contend for the same channel.
+    // Make a shutdown wake this task, which then checks `is_stopping`. Polling `stopped` once is enough to
+    // register the waker. Polling it on every wake-up would make all connections contend for its channel.
     let mut stops = app.stops();
     let mut stopped = pin!(stops.wait_for(|is_stopping| *is_stopping));
     poll_fn(|context| {

@@ -26,8 +26,9 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
 
 /// Returns the error that says why no pipeline with this name is open.
 fn explain_absence(app: &App, name: &str) -> ApiError {
-    // Call `may_await_replica` before `is_replicated`. In the opposite order, both could return false if the
-    // replica appeared between the two calls, and an existing pipeline would get a 404.
+    // Ask this before `is_replicated` below. When this server's replica appears, this answer can turn false
+    // as `is_replicated` turns true. In the opposite order, both calls could return false, and an existing
+    // pipeline would get a 404.
     let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_await_replica(name));
     // The pipeline exists, but has failed to open.
     if let Some(mut problems) = app.pipelines.failure(name) {
@@ -52,8 +53,7 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
     no_such_pipeline(name)
 }
 
-/// If this server's replica of the pipeline reports a problem, adds it to `problems`, unless it repeats one
-/// of them. For example, the replica may report that a migration from NATS still waits for some servers.
+/// Adds the problem that this server's replica of the pipeline reports, unless `problems` already has it.
 fn add_problem_of_replica(app: &App, name: &str, problems: &mut Vec<Problem>) {
     let status = app.cluster.as_ref().and_then(|cluster| cluster.status(name));
     let Some(cause) = status.and_then(|status| status.problem) else { return };

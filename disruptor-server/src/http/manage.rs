@@ -66,17 +66,18 @@ fn shown_definition(hosted: &Hosted) -> serde_json::Value {
     serde_json::json!(build!(Definition { service: None, ..hosted.pipeline.spec().clone() }))
 }
 
-/// Returns a hash that changes when the definition changes, or when the pipeline is recreated. The hash doesn't
-/// cover the values of secrets, because a reader could use it to test guesses.
+/// Returns a hash that changes when the definition changes, or when the pipeline is recreated.
 pub(super) fn revision(hosted: &Hosted) -> String {
-    // The instance is a random id that a pipeline gets when it is created. Secrets serialize as `***`.
+    // `instance` is a random id that a pipeline gets when it is created.
     let instance = hosted.instance.map(|instance| instance.to_string()).unwrap_or_default();
+    // `shown_definition` has `***` for each secret. With the real values, a reader could use the hash to test
+    // guesses.
     let hash = crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes());
     hash[..REVISION_HEX_DIGITS].to_owned()
 }
 
 /// Parses a definition, checks that the token's scope allows it, adds the server's defaults, and validates
-/// it. On failure, returns the problems with their lines in `body`, which `place_all` adds.
+/// it. On failure, returns the problems, each with its line in `body`.
 ///
 /// `original` is the definition that this one replaces, if any.
 pub(super) fn read_definition(
@@ -105,15 +106,14 @@ pub(super) fn read_definition(
 }
 
 /// Fills in the server's defaults for the settings that a definition omits.
-///
-/// For an existing pipeline, a default applies only if the pipeline already has that value. The pipeline
-/// might be older than the default, and sending its definition again must not change it.
 fn with_defaults(app: &App, definition: Definition) -> Definition {
     let mut defaults = app.settings().defaults.clone();
     if defaults == Defaults::default() {
         return definition;
     }
     if let Some(hosted) = app.pipelines.get(&definition.name) {
+        // The pipeline may have been created before a default was set. Sending its definition again must not
+        // change it. So keep only the defaults whose values the pipeline already has.
         let existing = hosted.pipeline.spec();
         defaults.size = defaults.size.filter(|size| existing.size == Some(*size));
         defaults.producers = defaults.producers.filter(|producers| existing.producers == Some(*producers));

@@ -134,8 +134,9 @@ impl ApiError {
         self
     }
 
-    /// Turns a temporary failure into a 504 `outcome_unknown`, for a request that may have taken effect and
-    /// isn't safe to repeat. Only the detail is kept. The status must change, because clients retry a 503
+    /// Turns a temporary failure (503) into a 504 `outcome_unknown` with the same detail.
+    ///
+    /// Use this if the request may have taken effect, and isn't safe to repeat. Clients would retry a 503,
     /// even without an idempotency key.
     pub(crate) fn into_unknown_outcome(self) -> Self {
         Self::new(StatusCode::GATEWAY_TIMEOUT, self.0.detail).code(Code::OutcomeUnknown)
@@ -244,8 +245,9 @@ impl From<PublishError> for ApiError {
     }
 }
 
-/// The error for a retry whose first events are too old to compare. `last` is the last event with that
-/// idempotency key, and `is_complete` says whether the original request was stored completely.
+/// The error for a request that repeats an idempotency key, when the events first stored with that key are
+/// too old to compare. `last` is the last event with the key, and `is_complete` says whether the original
+/// request was stored completely.
 fn key_expired(last: Sequence, is_complete: bool) -> ApiError {
     let detail = format!(
         "the Idempotency-Key was last used for event {last}, and its first events are too old to compare \
@@ -309,8 +311,8 @@ impl From<CommitError> for ApiError {
                 Self::later("the journal failed before the events were on the disk").help("send them again")
             }
             CommitError::Closed => closed(),
-            // Here, `Timeout` means a broken journal (see `Receipt::committed_unless_broken`). It can also
-            // mean that replication is slow, but `explain_failed_commit` handles that case itself.
+            // `Receipt::committed_unless_broken` reports a broken journal as `Timeout`. A timeout of
+            // replication doesn't get here, because `explain_failed_commit` handles it first.
             CommitError::Timeout => {
                 Self::later("the journal has failed, and it is unknown whether the events are on the disk")
                     .help("send them again with the same Idempotency-Key")

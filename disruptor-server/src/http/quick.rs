@@ -64,8 +64,8 @@ pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> R
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    // A request is "logged" once its events have their sequences, even if they aren't on the disk yet. The
-    // request's handler then calls `on_logged`, which lets the next request start.
+    // A request's handler calls `on_logged` once the request's events have their sequences, even if they
+    // aren't on the disk yet. That lets the next request start.
     let is_newest_logged = Logged::default();
     let on_logged = || is_newest_logged.set(true);
     let max_pause = app.settings().limits.pause.0;
@@ -102,8 +102,9 @@ where
         Ending::Close => drop(path.stream.shutdown().await),
         Ending::ClientNotReading => return Rest::Nothing,
     }
-    // A client that has overlapped its requests may have sent more, which a stopping server hasn't read.
-    // Closing a socket with unread input would reset the connection, which can destroy the responses.
+    // A client that doesn't wait for responses (`has_overlapped`) may have sent more requests, which a
+    // stopping server hasn't read. Closing a socket with unread input resets the connection, which can
+    // destroy the responses.
     let may_have_unread_input = app.is_stopping() && path.queue.has_overlapped();
     if may_have_unread_input { Rest::InputToDiscard } else { Rest::Nothing }
 }
@@ -182,8 +183,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     fn start_requests(&mut self, gather: &mut Gather, context: &mut Context<'_>) {
         while self.poll_may_start(context) {
             if self.input.parsed.is_none() {
-                // If the newest request is in the pipeline's log, it has passed all checks. Later calls to a
-                // service with the same HTTP head may then skip the checks.
+                // A request reaches the log only after passing all checks. So if the newest request is there,
+                // later calls with its HTTP head may skip the checks, through `try_start_repeated_call`.
                 if self.is_newest_logged.get() {
                     self.repeats.mark_head_as_checked();
                 }
@@ -206,19 +207,20 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             }
             self.last_request = Instant::now();
             let answer = self.answer_future(next.request, self.last_request);
-            // The loop's condition polls this future for the first time.
+            // `poll_may_start`, in the loop's condition, polls this future for the first time.
             self.queue.push_unpolled(answer, next.bytes);
             gather.count_request();
         }
     }
 
-    /// Returns whether another request may start. Requests must reach the pipeline's log in order, so this
-    /// first polls the newest request in flight, unless that request is in the log already.
+    /// Returns whether another request may start.
     #[inline]
     fn poll_may_start(&mut self, context: &mut Context<'_>) -> bool {
         if self.output.is_closing {
             return false;
         }
+        // Requests must reach the pipeline's log in order. So this drives the newest request, and returns
+        // true only once that request is in the log or has finished.
         let is_ready = self.queue.poll_ready_for_next(context);
         // During a shutdown, a request starts only if no other is in flight.
         is_ready && (self.queue.is_empty() || !self.app.is_stopping())
@@ -255,14 +257,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         true
     }
 
-    /// Parses the next request into `input.parsed`. If it is a call to a service, this also remembers its
-    /// HTTP head. Once the call has passed the access checks, later calls with the same head can skip them.
+    /// Parses the next request into `input.parsed`.
     #[inline]
     fn parse_next_request(&mut self) {
-        // Copy the head first, because `parse` removes it from the buffer.
+        // If the request is a call to a service, copy its HTTP head before `parse` removes it from the
+        // buffer.
         let head = Repeats::head_of(self.app, &self.input.buffer);
         self.input.parse();
         let is_parsed = self.input.parsed.is_some();
+        // If this call passes the access checks, later calls with the same head can skip them.
         self.repeats.set_unchecked_head(if is_parsed { head } else { None });
     }
 
@@ -306,8 +309,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             // During a shutdown, the last outstanding response says `connection: close`, and ends the
             // connection.
             self.output.is_closing = self.queue.is_empty() && self.app.is_stopping();
-            // `last_request` stands in for the current time, which `push` needs only to decide whether to
-            // renew the cached `date` header.
+            // `push` takes the current time, but only for renewing its cached `date` header. `last_request`
+            // is close enough for that.
             self.output.push(response, self.last_request);
             has_responses = true;
         }
@@ -366,10 +369,10 @@ enum Ending {
 fn needs_earlier_results(request: &Request<Bytes>) -> bool {
     let service_target = parse_service_target(request.uri().path());
     let is_query = matches!(service_target, Some(Target { route: Route::Query(_), .. }));
-    // The condition in `If-Match` is about the last event.
+    // `If-Match` makes a publish depend on which event is the pipeline's last.
     let is_conditional = || request.headers().contains_key(IF_MATCH);
-    // A request without events must wait, because its response names the last committed event. A body might
-    // have no events if it is compressed, or has only white space and brackets, such as `[]`.
+    // The response to a publish without events names the last committed event. The body isn't parsed yet, so
+    // assume that it has no events if it is compressed, or has only white space and brackets.
     let is_compressed = || request.headers().contains_key(CONTENT_ENCODING);
     let is_blank_or_bracket = |byte: &u8| !byte.is_ascii_graphic() || b"[]".contains(byte);
     let looks_empty = request.body().iter().all(is_blank_or_bracket);

@@ -30,9 +30,10 @@ impl Socket {
         let _ = SockRef::from(&*lock(&self.0)).shutdown(std::net::Shutdown::Both);
     }
 
-    /// Waits until the socket is writable, and estimates how many bytes the kernel will accept, up to
-    /// `max_bytes`, but at least `MIN_ROOM_BYTES`. The caller should write no more than the estimate, because
-    /// the rest would stay in hyper's buffers while the client stalls.
+    /// Waits until the socket is writable, and estimates how many bytes the kernel will accept.
+    ///
+    /// The caller should write no more than that. Any excess would stay in hyper's buffers while the client
+    /// stalls.
     pub(super) fn poll_room(&self, context: &mut Context<'_>, max_bytes: usize) -> Poll<usize> {
         let stream = lock(&self.0);
         #[cfg(target_os = "linux")]

@@ -74,11 +74,11 @@ pub(super) async fn create_ticket(
         );
     }
     let ttl_seconds = checked_ttl_seconds(&query)?;
-    // A ticket stands in for the request's token, which `grant` describes. A ticket for an end user
-    // (`subject`) needs a token that may issue such tickets. `access.grant` is `None` if the server has no
-    // tokens.
+    // The ticket stands in for the request's token, which `grant` describes.
     let grant = match &query.subject {
+        // A ticket for an end user needs a token that may issue such tickets.
         Some(subject) => Some(checked_issuer(access, subject)?),
+        // This is `None` if the server has no tokens.
         None => access.grant,
     };
     check_pipeline(&app, &pipeline, &query)?;

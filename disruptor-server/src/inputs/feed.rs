@@ -53,9 +53,11 @@ impl Progress {
         self.stops.load(Ordering::Relaxed)
     }
 
-    /// Stops the input from writing to the pipeline's directory: `unless_fenced` refuses all later writes. If
-    /// a write is in progress, this waits for it. A stopping pipeline needs this, because it waits only
-    /// briefly for the input's thread, so the thread may outlive the pipeline.
+    /// Stops the input from writing to the pipeline's directory. This waits for a write in progress, and
+    /// makes `unless_fenced` refuse all later ones.
+    ///
+    /// A stopping pipeline waits only briefly for the input's thread. The thread may then outlive the
+    /// pipeline, and must write nothing more.
     pub(super) fn fence(&self) {
         *lock(&self.is_fenced) = true;
     }

@@ -74,8 +74,8 @@ impl Buffers {
 /// Decompresses a source if it is compressed. Reading fails if the decompressor needs more than three
 /// quarters of the memory budget.
 pub(super) fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<'a>> {
-    // The inputs' `share` is one quarter of the budget. A decompressor can get more than that, because
-    // `buffers.resize` takes the memory anyway once its wait has timed out.
+    // `share` is the quarter of the budget that is meant for inputs. A decompressor may take three times
+    // that: `buffers.resize` below waits for a while, and then takes the memory even beyond the share.
     let max_bytes = INPUT.with_borrow(|input| input.account.share(Use::Inputs).saturating_mul(3));
     let mut buffers = Buffers::default();
     // The decompressor calls this closure with the number of bytes that it is about to need. The closure owns

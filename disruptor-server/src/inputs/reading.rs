@@ -33,14 +33,14 @@ pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> 
 fn choose_format(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Format {
     let by_name = Format::of_file(file);
     let has_csv_options = *csv != api::CsvOptions::default();
-    // The API's enums are `non_exhaustive`, so the last arm is required. The lint above fails if a variant
-    // could reach it.
+    // `Form` is `non_exhaustive`, so the last arm is required. The `deny` above fails if a variant of `Form`
+    // could reach that arm.
     match form {
         Some(Form::Text) => Format::Text,
         Some(Form::Csv) => Format::Csv,
-        // Options for CSV imply CSV, and overrule even `json`.
+        // Options for CSV imply CSV, even if the definition says JSON.
         None | Some(Form::Json) if has_csv_options => Format::Csv,
-        // A name such as `orders.csv` doesn't overrule `json`.
+        // If the definition says JSON, ignore a file name such as `orders.csv`.
         Some(Form::Json) if by_name == Some(Format::Csv) => Format::JsonOrNdjson,
         // Otherwise the name decides, for example between JSON and NDJSON.
         None | Some(Form::Json) => by_name.unwrap_or(Format::JsonOrNdjson),
@@ -118,10 +118,10 @@ impl Reading {
         }
     }
 
-    /// Publishes the decoder's complete events. It also reserves memory from the server's budget, as a
-    /// multiple of the bytes in the decoder, and may wait for that memory.
+    /// Publishes the decoder's complete events. It reserves memory for them from the server's budget, and may
+    /// wait for that memory.
     pub(super) fn publish(&mut self, feed: &mut Feed) -> Result<(), Stop> {
-        // The decoder's buffer may be half empty, so it counts twice.
+        // The bytes to reserve for each byte in the decoder, whose buffer may be half empty.
         const DECODER_FACTOR: usize = 2;
         // While the events are published, the journal has a copy too.
         const PUBLISHING_FACTOR: usize = DECODER_FACTOR + 1;
@@ -131,8 +131,8 @@ impl Reading {
         result
     }
 
-    /// Publishes the decoder's complete events, except those that an earlier pass over the source has
-    /// published. Fails at an invalid or rejected event that can't be skipped.
+    /// Publishes the decoder's complete events. If the source was read before, this skips the events that
+    /// were published then. Fails at an invalid or rejected event that can't be skipped.
     fn publish_complete(&mut self, feed: &mut Feed) -> Result<(), Stop> {
         while let Some(found) = self.decoder.next() {
             match found {
@@ -146,16 +146,16 @@ impl Reading {
         Ok(())
     }
 
-    /// Gets past a line that can't be decoded, or fails if that isn't allowed. A source may be read more than
-    /// once, so an earlier pass over it may have handled the line already.
+    /// Skips a line that can't be decoded, or fails if that isn't allowed. The source may have been read
+    /// before, for example before a restart, and that earlier pass may have handled the line already.
     fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
         let has_caught_up_with_earlier_pass = self.processed_events >= self.published_events;
-        // The decoder can't continue after a fatal error, so every pass reports such an error.
+        // Report the error if the line is new. Always report a fatal error, because the decoder can't go on.
         if has_caught_up_with_earlier_pass || error.is_fatal {
             return self.skip_or_stop(error.is_fatal, with_format_hint(error).to_string(), feed);
         }
-        // An earlier pass got past this line. If the input doesn't skip errors, that pass must have decoded
-        // the line with other options, and published it. So the line counts as an event.
+        // The earlier pass got past this line. Without `skips_errors`, it can't have skipped the line, so it
+        // must have decoded the line with other options, and published it. Count the line as that event.
         if !self.skips_errors {
             self.processed_events += 1;
         }
@@ -172,9 +172,8 @@ impl Reading {
         self.processed_events += repeated;
     }
 
-    /// Publishes the `decoded` events, and adds them to the count and the checksum of the processed events.
-    /// Fails at the first event that the pipeline refuses, unless the input skips errors. A skipped event
-    /// counts as processed and published too.
+    /// Publishes the `decoded` events, and adds them to `processed_events` and `checksum`. Fails at the first
+    /// event that the pipeline refuses, unless the input skips errors.
     fn publish_new(&mut self, decoded: &Events, feed: &mut Feed) -> Result<(), Stop> {
         // An event's id is `PREFIX/NUMBER`, where the number is the event's index in the source.
         let ids = self.id_prefix.as_deref().map(|prefix| Ids { prefix, next: self.processed_events });
@@ -191,6 +190,7 @@ impl Reading {
                     1
                 }
             };
+            // A skipped event counts as processed and published too.
             self.checksum = checksum(self.checksum, payloads.by_ref().take(count));
             self.processed_events += count as u64;
             self.published_events = self.processed_events;
@@ -198,8 +198,8 @@ impl Reading {
         Ok(())
     }
 
-    /// Drains the decoder without publishing, for data that an earlier pass over the source has handled. The
-    /// events go into `self.checksum`. They aren't counted, because the caller restores the count.
+    /// Drains the decoder without publishing, for data that was handled when the source was read before. The
+    /// events go into `checksum`, but not into `processed_events`, which the caller restores.
     pub(super) fn discard(&mut self) -> Result<(), Stop> {
         for found in &mut self.decoder {
             match found {

@@ -53,9 +53,10 @@ impl Sources {
     /// Whether inputs may read `path`, which names a file or a glob pattern. This doesn't notice if the file
     /// itself is a symlink, so the caller must check the link's target with `may_read_real`.
     pub(super) fn may_read(&self, path: &Path) -> bool {
-        // A parent directory could be a symlink that leads out of the allowed `directories`. So
-        // `is_below_any` also checks the real path of the nearest parent that exists.
+        // A parent directory could be a symlink that leads out of the allowed `directories`. To catch that,
+        // `is_below_any` resolves the nearest of the `parents` that exists, and checks it too.
         let parents = path.ancestors().skip(1);
+        // Under `disruptor run`, inputs may read any path.
         self.is_run_command || is_below_any(path, parents, &self.directories)
     }
 

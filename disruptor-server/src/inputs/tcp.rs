@@ -226,15 +226,15 @@ impl LongLine {
             && self.reservation.account().is_contended(Use::Inputs)
     }
 
-    /// Reserves `LONG_LINE_BYTES` if the incomplete line is longer than a chunk, and otherwise releases them.
-    /// Waits until the memory is available, or the input is told to stop. This wait doesn't count towards the
-    /// client's `LONG_LINE_TIMEOUT`.
+    /// Reserves `LONG_LINE_BYTES` if the incomplete line, which has `buffered_bytes`, is longer than a chunk.
+    /// Otherwise releases them. Waits until the memory is available, or the input is told to stop.
     fn adjust_memory(&mut self, buffered_bytes: usize, progress: &Progress) {
         if buffered_bytes <= CHUNK_BYTES {
             self.reservation.resize(0);
         } else if self.reservation.bytes() == 0 {
             // The connection isn't read during this wait, so TCP applies backpressure to the client.
             memory::wait(&mut self.reservation, LONG_LINE_BYTES, Duration::MAX, progress);
+            // Start the client's `LONG_LINE_TIMEOUT` only now, so that the wait doesn't count against it.
             self.since = Instant::now();
         }
     }

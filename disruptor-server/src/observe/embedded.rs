@@ -83,12 +83,13 @@ impl Embedded {
         if problems.is_empty() { Ok(()) } else { Err(ConfigError { problems }) }
     }
 
-    /// Returns the engines and monitors with their names. A name gets a suffix if one of the server's own
-    /// pipelines has it too (`is_served`). Such a clash must not be an error, because clients and other
-    /// servers can create pipelines at any time.
+    /// Returns the engines and monitors with their names. `is_served` says whether one of the server's own
+    /// pipelines has a given name.
     pub(super) fn sources(&self, is_served: impl Fn(&str) -> bool) -> Vec<(String, Arc<dyn Source>)> {
         let engines = self.engines.iter().map(|(_, engine)| Arc::clone(engine) as Arc<dyn Source>);
         let monitors = self.monitors.iter().map(|(_, monitor)| Arc::clone(monitor) as Arc<dyn Source>);
+        // Clients and other servers can create a pipeline with the same name at any time. So a clash adds a
+        // suffix instead of causing an error.
         let unique = |name: &String| format!("{name}{}", if is_served(name) { CLASH_SUFFIX } else { "" });
         // `names` has the same order: first the engines, then the monitors.
         self.names().map(unique).zip(engines.chain(monitors)).collect()

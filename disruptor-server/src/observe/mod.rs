@@ -175,16 +175,14 @@ impl Observer {
     }
 
     /// Samples all sources, applies the alert rules, and returns the server's overview. This reads from the
-    /// disk.
-    ///
-    /// This also stores the alerts in `last_alerts`, for health probes and metric scrapes. The stored alerts
-    /// use the default limits: `overrides` changes the limits only for the returned overview.
+    /// disk. `overrides` changes the rules' limits for the returned overview only.
     pub(crate) fn evaluate(&self, overrides: &AlertOverrides) -> Overview {
         // Lock before sampling, so that concurrent evaluations give the rules their readings in order.
         let mut rules = lock(&self.alert_rules);
         let observed = self.observe();
         let now = SystemTime::now();
         let mut alerts = rules.update(&observed, Instant::now(), now);
+        // Health probes and metric scrapes read these alerts, which use the default limits.
         lock(&self.last_alerts).clone_from(&alerts);
         if *overrides != AlertOverrides::default() {
             alerts = rules.alerts_for_client(&observed, overrides, now);
@@ -245,8 +243,8 @@ impl Observer {
 
     /// Combines an observation and its alerts with the last measurement of the disk.
     fn overview(&self, mut observed: Observed, alerts: Vec<Alert>) -> Overview {
-        // A closed pipeline without an outage is a replica in a handover, that is, a change of leader. Omit
-        // it, because it has no status to show.
+        // If a pipeline is closed but has no outage, its leader is changing. Omit such a pipeline, because it
+        // has no status to show.
         observed.samples.retain(|sample| {
             let has_outage = sample.status.state == PipelineState::Unavailable;
             let is_in_handover = sample.is_closed && !has_outage;
@@ -280,10 +278,10 @@ impl Observer {
     }
 }
 
-/// Returns a placeholder status for a pipeline that isn't open. The state is `Running`, because a replica is
-/// also closed during a normal change of leader. If the pipeline has an outage,
-/// `Outages::mark_if_unavailable` corrects the state later.
+/// Returns a placeholder status for a pipeline that isn't open.
 pub(crate) fn closed_status(name: String) -> PipelineStatus {
+    // A closed pipeline may be healthy: a replica also closes during a normal change of leader. If the
+    // pipeline has an outage, `Outages::mark_if_unavailable` replaces `Running` later.
     build!(PipelineStatus { name, state: PipelineState::Running })
 }
 

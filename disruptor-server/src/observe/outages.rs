@@ -107,13 +107,12 @@ impl LastCheck {
         self.0.as_ref().is_some_and(|grace_states| grace_states.contains_key(name))
     }
 
-    /// Returns the state of a replica's grace period as of the last check. Before the first check, every
-    /// replica is `Starting`, which means that it has no grace period.
+    /// Returns the state of a replica's grace period as of the last check.
     fn grace_state_of(&self, name: &str, now: Instant) -> GraceState {
+        // Before the first check, every replica is `Starting`, and so has no grace period.
         let Some(grace_states) = &self.0 else { return GraceState::Starting };
-        // A new replica has no entry yet, and inherits the state of `CLUSTER`, the placeholder for all
-        // unknown replicas. With a fresh grace period, the new replica would hide an ongoing outage of the
-        // cluster.
+        // A new replica has no entry yet. If it got a fresh grace period, it would hide an ongoing outage of
+        // the cluster. So it takes the state of `CLUSTER`, the placeholder for all unknown replicas.
         match grace_states.get(name).or(grace_states.get(CLUSTER)) {
             Some(grace_state) => *grace_state,
             // The replica is new, and there is no entry `CLUSTER`, so it gets a full grace period.
@@ -191,8 +190,8 @@ impl Detector {
             // A replica that isn't running is missing from `replicated`, but the last check may have seen it.
             let is_replica = replicated.contains_key(&name) || last_check.has_replica(&name);
             if is_replica {
-                // A replica is briefly closed whenever its leader or its definition changes, so it gets a
-                // grace period for this too. `reason` becomes its problem, unless it already has one.
+                // A replica closes briefly whenever its leader or its definition changes. So being closed is
+                // a problem with a grace period. If the replica has a problem already, keep that one.
                 let problem = replicated.entry(name).or_default();
                 problem.get_or_insert(reason);
             } else {

@@ -69,12 +69,11 @@ impl Record {
         self.interval_start = None;
     }
 
-    /// Records that a pass has ended with an error, and makes the next pass due at once. After
-    /// `MAX_FAILED_PASSES` errors in a row, the error is reported as damage.
+    /// Records that a pass has ended with an error, and makes the next pass due at once.
     fn add_stream_error(&mut self, error: &Error) {
         self.make_next_pass_due();
-        // Don't count damage, which the stream reports itself, or `Fenced`, which only means that the stream
-        // was closed.
+        // Two errors don't count as a failed pass. Damage is reported by the stream itself, and `Fenced` only
+        // means that the stream was closed.
         if error.damage().is_some() || matches!(error, Error::Fenced) {
             return;
         }
@@ -143,13 +142,13 @@ impl Record {
     /// Records the result of a pass that has read the whole stream, and decides when the next one is due.
     /// `other_files` is the result for the files beside the stream, such as the definition and Raft's files.
     fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
-        // `failed_passes` counts failures in a row, and only `Unreadable` is such a failure.
+        // `failed_passes` counts consecutive failures, so any result but `Unreadable` resets it.
         if !matches!(other_files, OtherFiles::Unreadable(_)) {
             self.failed_passes = 0;
         }
         self.add_comparison(pass.difference, pass.uncompared_events);
         let is_incomplete = matches!(other_files, OtherFiles::Unchecked | OtherFiles::Unreadable(_));
-        // Damage also makes the next pass due at once, but `is_due` checks for damage itself.
+        // `Damaged` needs no case here, because `is_due` is always true for a damaged pipeline.
         if self.difference.is_some() || is_incomplete {
             self.make_next_pass_due();
         } else {
@@ -382,8 +381,8 @@ impl Observer {
         let pass = Pass::begin();
         let Some(mut scrub) = self.start_scrub(name) else { return Ok(()) };
         let Some(pass) = self.read_whole_stream(name, pass, &mut scrub, stopped)? else { return Ok(()) };
-        // Two kinds of files lie outside the stream. Check the pipeline's own files here. Its Raft replica
-        // has files too, and `start_scrub` has asked the replica to check those.
+        // The stream is checked. What remains are the pipeline's own files, such as its definition, and the
+        // files of its Raft replica. `start_scrub` has already asked the replica to check its files.
         let mut other_files = self.check_own_files(name);
         if matches!(other_files, OtherFiles::Intact) {
             other_files = self.wait_for_replica_check(name, pass.began, stopped)?;
@@ -393,8 +392,9 @@ impl Observer {
     }
 
     /// Reads a stream with `scrub`, step by step at the configured rate, and compares its events with another
-    /// replica. Returns `pass` with the results added. Returns `None` if an error ends the reading early, or
-    /// if the scrub is turned off meanwhile.
+    /// replica's. Returns `pass` with the results added.
+    ///
+    /// Returns `None` if an error ends the reading early, or if the scrub is turned off meanwhile.
     fn read_whole_stream(
         &self,
         name: &str,
@@ -404,8 +404,8 @@ impl Observer {
     ) -> Result<Option<Pass>, Stopped> {
         let mut comparison = self.cluster.as_deref().map(|cluster| Comparison::new(cluster, name));
         loop {
-            // Replicas need to agree only while they have the same leader. So note the leader's epoch before
-            // the step reads events. `compare` gives no verdict if the epoch has changed meanwhile.
+            // Replicas may differ across a change of leader, which also changes the epoch. So note the epoch
+            // before the step reads events. If it changes meanwhile, `compare` returns `Verdict::Unknown`.
             let epoch = comparison.as_ref().and_then(Comparison::epoch);
             let scrubbed = match scrub.step() {
                 Ok(Some(scrubbed)) => scrubbed,

@@ -76,8 +76,8 @@ impl Source for Hosted {
     fn sample(&self, _: &str) -> Sample {
         let status = self.pipeline.report();
         let is_service = status.service.is_some();
-        // These statuses are in the same order as `status.stages`. A service appends its own stages to
-        // `status.stages`. Those have no supervisor, so `next` gives `None` for them.
+        // Pair each of `status.stages` with its supervisor's status: both lists have the same order. A
+        // service's own stages come last and have no supervisor, so they get `None`.
         let mut supervisor_statuses = self.pipeline.supervisor_statuses().into_iter();
         let stages = status.stages.iter();
         let samples = stages.map(|stage| sample_stage(self, stage, supervisor_statuses.next(), is_service));
@@ -120,13 +120,12 @@ fn sample_stage(
         lag: stage.lag,
         waiting: stage.waiting,
         latency: stage.latency.map(Duration::from_secs_f64),
-        // `Reading::from` below would set `is_paused` if the stage's thread has exited, and a paused stage
-        // raises no alert. Override that, because an exit in a running pipeline must raise an alert.
+        // If the stage's thread has exited, `Reading::from` below marks the stage as paused, which suppresses
+        // its alerts. But an exit in a running pipeline must raise an alert.
         is_paused: false,
         ..supervisor_status.as_ref().map(Reading::from).unwrap_or_default()
     };
-    // A service's stream measures the latencies of the built-in stages `journal` and `replicate`. Every other
-    // stage gets `None`.
+    // This is `Some` only for a service's built-in stages `journal` and `replicate`.
     let log_latencies = if is_service { log_latencies(stage, hosted.pipeline.stream()) } else { None };
     StageSample { reading, supervisor_status, target, log_latencies }
 }

@@ -172,24 +172,22 @@ impl Observer {
         }
     }
 
-    /// Records the current metrics as a point in the history, and schedules the next point. Three more jobs
-    /// share this schedule: measuring the disk use, measuring how near the process is to the limits of the
-    /// OS, and replicating old records about dead letters.
+    /// Records the current metrics as a point in the history, and schedules the next point. Then runs the
+    /// other jobs that share this schedule.
     fn record_and_measure(&self, now: Instant, timetable: &mut Timetable) {
         self.record_history_point(now - timetable.recorded_at);
         timetable.recorded_at = now;
         timetable.next_point = Instant::now() + History::until_next_point(SystemTime::now());
 
         self.measure_disk();
+        // How near the process is to the limits of the OS.
         *lock(&self.limits) = LimitUse::measure();
         self.replicate_old_settlements();
     }
 
     /// Adjusts the disk's reserve, evaluates the alerts, and schedules the next evaluation.
     fn update_alerts(&self, timetable: &mut Timetable) {
-        // The reserve is a file that only occupies disk space. This call removes the file if the disk is
-        // nearly full, so that stages can still store their positions. It recreates the file once there is
-        // plenty of room.
+        // The reserve is a filler file. On a nearly full disk, removing it lets stages store their positions.
         crate::pipelines::adjust_reserve(self.pipelines.directory());
         let begun = Instant::now();
         self.refresh_last_alerts();
@@ -221,6 +219,7 @@ impl Observer {
         if self.pipelines.is_opening() {
             return;
         }
+        // Sample every source (`|_| true`), without marking any as unavailable because of an outage.
         let samples = self.samples(&Outages::default(), |_| true);
         lock(&self.history).record(SystemTime::now(), elapsed, &samples);
     }
@@ -232,6 +231,7 @@ impl Observer {
         let previous = self.reusable_disk_use(now);
         let files = self.files_of_sources(&previous);
         let idle_sources_measured_at = match previous.began {
+            // The idle sources keep their sizes, so keep the time at which those sizes were measured.
             Some(began) => began.last_with_idle,
             // There are no sizes to reuse, so this measurement includes the idle sources.
             None => now,
@@ -277,9 +277,8 @@ impl Observer {
         }
     }
 
-    /// A settlement records that a dead letter was resent or dismissed. Earlier releases kept settlements
-    /// only in a local file. This copies them into the stream's notes, which are small replicated values, so
-    /// that the other servers get them too.
+    /// Copies the settlements that earlier releases kept in a local file into each stream's notes, which are
+    /// replicated to the other servers. A settlement records that a dead letter was resent or dismissed.
     fn replicate_old_settlements(&self) {
         let Some(cluster) = &self.cluster else { return };
         for (name, status) in cluster.statuses() {

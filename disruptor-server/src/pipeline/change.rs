@@ -35,9 +35,7 @@ pub(crate) fn replace_definition(
     write_definition(directory, new)
 }
 
-/// Completes a change of definition, by removing the consumers of the stages that `new` no longer has. Then
-/// deletes the copy of the old definition that [`replace_definition`] may have stored. A failure is only
-/// logged.
+/// Completes a change of definition, by removing the consumers of the stages that `new` no longer has.
 ///
 /// `before` is the definition that `new` has just replaced, if any. `flow` is the order of `new`'s stages.
 pub(super) fn clean_up_removed_stages(
@@ -54,12 +52,12 @@ pub(super) fn clean_up_removed_stages(
                 new.name,
                 system::explain(&error)
             ));
-            // Keep the old definition's copy, so that the next opening of the pipeline tries again. Don't
-            // return the error: that would restore the old definition, although some of its stages may have
-            // lost their positions already.
+            // Only log the error. Failing would restore the old definition, although some of its stages may
+            // have lost their positions already. The next opening of the pipeline tries again.
             return;
         }
     }
+    // `replace_definition` may have stored a copy of the old definition, which only a retry would need.
     remove_previous(directory);
 }
 
@@ -75,7 +73,7 @@ fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definitio
 /// Returns the names of the definition's stages. The built-in stages `journal` and `replicate` are left out,
 /// because a change never removes their consumers.
 fn stage_names(definition: &Definition) -> BTreeSet<String> {
-    // Keep all defined stages, even one named `replicate`. In a local pipeline, that name isn't built in.
+    // Don't filter these names: a pipeline that isn't replicated may define its own stage `replicate`.
     let defined = definition.stages.keys().cloned();
     // Take the names from the flow as well, because custom stages appear only there.
     let flow = definition.flow.as_deref();

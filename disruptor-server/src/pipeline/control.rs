@@ -88,12 +88,12 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Stops the stages on an operator's request. The choice persists across restarts and failovers. The
-    /// stages stop on this server even if the choice can't be saved, because the stages may be what is
-    /// filling the disk. Returns the names of the stages that are still busy after `limit`.
+    /// Stops the stages on an operator's request. The choice persists across restarts and failovers. Returns
+    /// the names of the stages that are still busy after `limit`.
     pub(crate) fn stop_and_save(&self, limit: Duration) -> Result<Vec<String>, Error> {
         let _switch = lock(&self.switch);
         let saved = self.stream.save_note(STAGES_NOTE, STOPPED);
+        // Stop the stages even if the choice couldn't be saved, because they may be what is filling the disk.
         let busy = self.stop(limit);
         saved.map(|()| busy)
     }
@@ -114,11 +114,12 @@ impl Pipeline {
     }
 
     /// Returns whether an operator has stopped the stages. That choice is saved in a *note*, a small named
-    /// value in the stream. A damaged note counts as a stop. The operator then gets the alert about stopped
-    /// stages, and can overwrite the note by starting them.
+    /// value in the stream.
     fn has_operator_stopped(&self) -> Result<bool, Error> {
         match self.stream.note(STAGES_NOTE) {
             Ok(note) => Ok(note.as_deref() == Some(STOPPED)),
+            // Treat a damaged note as a stop. The operator then gets the alert about stopped stages, and
+            // starting them overwrites the note.
             Err(Error::Damaged { .. }) => Ok(true),
             Err(error) => Err(error),
         }

@@ -320,12 +320,13 @@ fn declare_maps_as_writers(graph: &mut Graph, filters_and_maps: &BTreeMap<String
     }
 }
 
-/// Returns the stage that an error in the flow points to. `concern` is the faulty part of the flow. For an
-/// edge, this returns the later stage. For an access to the event, it returns the accessing stage.
+/// Returns the stage at which to report an error about `concern`, a faulty part of the flow.
 fn stage_of(concern: &Concern, graph: &Graph) -> Option<StageId> {
     match concern {
         Concern::Stage(stage) => Some(*stage),
+        // The stage that the arrow points to.
         Concern::Edge(id) => graph.edges().find(|(edge, _, _)| edge == id).map(|(_, _, to)| to),
+        // The stage that makes this read or write of the event.
         Concern::Access(id) => {
             graph.stages().find(|stage| graph.accesses(*stage).any(|(access, _)| access == *id))
         }
@@ -347,9 +348,8 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     };
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_name).collect();
     let help = match (finding.code, &names[..]) {
-        // Two unordered stages access the same data. `finding.help` suggests ordering them, or declaring
-        // which fields each one accesses. Only the macro `disruptor!` can declare that, so suggest just the
-        // ordering.
+        // Two unordered stages access the same data. `finding.help` would also suggest declaring which fields
+        // each stage accesses, but only the macro `disruptor!` can do that. So suggest only an order.
         (disruptor_topology::Code::Conflict, [first, second, ..]) => {
             format!("order them with `{first} -> {second}`")
         }

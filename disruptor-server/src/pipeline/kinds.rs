@@ -35,12 +35,12 @@ impl StageKinds {
         self.stages.custom.add(name.into(), make);
     }
 
-    /// Sets what stages and inputs may use. Returns every entry that is invalid.
+    /// Sets the permissions of stages and inputs. Fails with a problem for each invalid entry in `allowed`.
     pub(crate) fn permit(&mut self, allowed: &Allowed) -> Result<(), Vec<Problem>> {
         let (permissions, mut problems) = Permissions::new(allowed);
         self.stages.permissions = Arc::new(permissions);
         match Sources::new(&allowed.read, &allowed.listen) {
-            // Under `disruptor run`, inputs need no permissions. Keep that setting.
+            // If this process is `disruptor run`, inputs need no permissions. Carry that over to `sources`.
             Ok(sources) if self.sources.is_run_command => self.sources = sources.for_run_command(),
             Ok(sources) => self.sources = sources,
             Err(wrong) => problems.extend(wrong),
@@ -92,8 +92,9 @@ impl StageKinds {
         self.stages.crashes.watch(directory)
     }
 
-    /// Sets whether a stage's errors may name only the pipelines that the stage's definition mentions. A
-    /// server with scoped tokens hides all other names, because the tokens' holders must not learn them.
+    /// If `hides` is true, a stage's errors name no pipelines but those in the stage's own definition. A
+    /// server needs this if it has tokens with a limited scope, whose holders must not learn other pipelines'
+    /// names.
     pub(crate) fn hide_names(&self, hides: bool) {
         self.stages.neighbours.hide_names(hides);
     }

@@ -187,8 +187,7 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
-        // This is only for reporting, so an unreadable oldest segment must not keep the pipeline from
-        // opening.
+        // This value is only used in reports. So open the pipeline even if its oldest segment is unreadable.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
         store_definition(directory, before.as_ref(), &definition)?;
         // Crashes of the process under an earlier definition don't count for a new one.
@@ -199,8 +198,8 @@ impl Pipeline {
         let stages = Stages::new(directory, &definition, &plan, kinds, &stream);
         let turns = turns_of(&definition);
         let committed_at_opening = stream.committed();
-        // An inlet is a handle for publishing to this pipeline. Add it to `neighbours`, so that the stages of
-        // other pipelines can publish here. `add` fails if pipelines would publish to each other in a cycle.
+        // Register a publishing handle with `neighbours`, so that the stages of other pipelines can publish
+        // here. `add` fails if pipelines would publish to each other in a cycle.
         let inlet = Inlet::new(stream.publisher(), turns.clone());
         let membership =
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
@@ -209,7 +208,8 @@ impl Pipeline {
         change::clean_up_removed_stages(directory, &stream, before, &definition, &plan.flow);
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
-        // If a service owns this pipeline, `link` gives it the stream, and the hooks that record its crashes.
+        // If a service owns this pipeline, `service.link` below gives that service the stream, and the hooks
+        // that record the service's crashes.
         let service = service_to_attach(directory, &definition, kinds);
         Ok(Self {
             link: service.map(|service| service.link(&definition, stream.clone(), crashes.isolation())),
@@ -311,8 +311,8 @@ impl Pipeline {
         Ok(reader.without_service_entries(hides_service_entries))
     }
 
-    /// Returns the filters and maps up to and including a stage. The view is empty if `stage` is `None`, the
-    /// journal or an unknown name.
+    /// Returns a `View` of the filters and maps up to and including `stage`. The view is empty if `stage` is
+    /// `None`, the journal or an unknown name.
     pub(crate) fn view_after(&self, stage: Option<&str>) -> View {
         let is_known = |stage: &str| self.plan.flow.names_without_journal().any(|name| name == stage);
         match stage {

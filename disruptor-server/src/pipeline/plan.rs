@@ -50,8 +50,8 @@ impl Plan {
         }
     }
 
-    /// Returns the options of the pipeline's stream. A queue that exceeds the memory budget is refused,
-    /// unless `may_shrink_queue` allows a smaller one.
+    /// Returns the options of the pipeline's stream. If the stream's queue would exceed the memory budget,
+    /// this shrinks the queue if `may_shrink_queue` is set, and fails otherwise.
     pub(super) fn stream_options(
         &self,
         definition: &Definition,

@@ -22,14 +22,15 @@ const EXTENSION: &str = "deleted";
 /// The attempts span about a minute. After that, the server's next start removes the files.
 const MAX_ATTEMPTS: usize = 16;
 
-/// Removes the directory of a deleted pipeline, if the directory exists. An error means that the renaming has
-/// failed, or that it couldn't be synced. In the second case, the directory is gone, but a power failure
-/// could bring it back.
+/// Removes a deleted pipeline's directory, if it exists: first renames it, and then removes its files.
+///
+/// Fails if the renaming fails, or if a disk error keeps it from being synced. After a failed sync, the
+/// directory is gone, but a power failure could bring it back.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
-    // Nothing changes before the renaming, so a crash leaves either a whole pipeline or none.
+    // Rename before removing any file, so that a crash leaves either a whole pipeline or none.
     let renamed = rename_as_deleted(directory)?;
     let synced = files::sync_parent(directory);
-    // Remove the files even if the sync has failed, because that may be what frees the disk.
+    // Remove the files even if the sync has failed. The disk may be full, and the removal frees space.
     remove_files(renamed);
     match synced {
         Ok(()) => Ok(()),
@@ -39,7 +40,7 @@ pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
 
 /// Renames a pipeline's directory if it exists, and returns the new path.
 fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
-    // Some of the pipeline's threads may still be running.
+    // The stream's consumers may still be running, and could recreate the directory. Make their writes fail.
     fence_off(&directory.join(STREAM));
     // Add a random number, because an earlier deletion of the same name may have left its directory behind.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
@@ -85,10 +86,10 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether `path` is left over from a pipeline that an earlier release has deleted. That release renamed the
-/// directory to `NAME.deleted`. A directory with this name that still has a definition file doesn't count: it
-/// is somebody's copy of a pipeline.
+/// Whether an earlier release has left `path` behind when it deleted a pipeline. That release renamed the
+/// pipeline's directory to `NAME.deleted`.
 fn was_deleted_by_old_release(path: &Path) -> bool {
+    // If the directory still has a definition file, it is somebody's copy of a pipeline, and must stay.
     path.extension().is_some_and(|extension| extension == EXTENSION) && !path.join(DEFINITION).exists()
 }
 

@@ -29,8 +29,10 @@ pub(crate) fn read_backup_end(directory: &Path) -> Option<Sequence> {
     fs::read_to_string(directory.join(FILE)).ok()?.parse().ok()
 }
 
-/// Removes the mark from a replica's directory.
+/// Removes the file that marks an unfinished restore. Call this once the cluster lists the restored pipeline
+/// as replicated.
 pub(crate) fn remove(directory: &Path) {
-    // Ignore an error, because a replica that the cluster lists never becomes a local pipeline again.
+    // A leftover file is harmless. It matters only to a local pipeline, and this pipeline never becomes local
+    // again.
     let _ = fs::remove_file(directory.join(FILE));
 }

@@ -39,11 +39,11 @@ struct State {
 }
 
 impl Runner {
-    /// Starts the job on a new thread.
+    /// Starts the job on a new thread. `policy` is `Some` only if the pipeline can become idle.
     ///
-    /// A pipeline has a `policy` only if it can become idle. If the OS can't create a thread, this reports
-    /// the error to `progress`, and retries later with the policy's timer. Without a policy, this returns the
-    /// error instead.
+    /// If the OS can't create a thread:
+    /// - With a `policy`, this reports the error to `progress`, and retries later on the policy's timer.
+    /// - Without one, this returns the error.
     pub(super) fn start(
         name: &str,
         progress: Arc<Progress>,
@@ -54,9 +54,7 @@ impl Runner {
         Arc::new(Self { name: name.to_owned(), progress, policy, state }).ensure_thread()
     }
 
-    /// Makes the job run once more, on its current thread or on a new one, unless the job is done. If the OS
-    /// can't create a thread, this schedules a retry on the timer of the idle `policy`. A runner without a
-    /// policy has no timer, so it returns the error.
+    /// Makes the job run once more, on its current thread or on a new one, unless the job is done.
     fn ensure_thread(self: Arc<Self>) -> io::Result<()> {
         let mut state = lock(&self.state);
         // `run` calls the job only while this flag is set, so a new thread needs it too.
@@ -71,6 +69,7 @@ impl Runner {
                 state.retry = None;
             }
             Err(error) => {
+                // A retry needs a timer, and only `policy` has one.
                 let Some(policy) = &self.policy else { return Err(error) };
                 self.progress.set_error(system::explain(&format_args!("cannot start a thread: {error}")));
                 // The timer wakes this runner, which calls this function again.

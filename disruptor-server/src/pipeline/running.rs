@@ -70,9 +70,8 @@ impl Run {
 
     /// Returns a run whose start has failed.
     fn failed(name: &str, stream: &Stream, reason: String) -> Self {
-        // The server retries a failed start until the stage is told to stop. A stop request is recorded in a
-        // `Stopper`, so even this run needs one. Only a consumer can make a `Stopper`, hence the temporary
-        // consumer.
+        // The server retries a failed start until the run's `Stopper` is told to stop, so even this run needs
+        // a `Stopper`. The temporary consumer exists only to make one.
         let stopped = Self::stopped(name, Some(stream.consumer(Start::Live).stopper()));
         stopped.progress.set_error(reason);
         Self { has_failed_to_start: true, ..stopped }
@@ -141,9 +140,9 @@ fn stage_job(supervisor: Supervisor<Worker>, run: Arc<Mutex<Run>>) -> impl FnMut
         let Some(supervisor) = &mut live_supervisor else { return Poll::Ready(()) };
         loop {
             std::task::ready!(supervisor.run_until_idle(&mut parking, waker));
-            // The supervisor has returned, because it was told to stop or its stream has ended. But
-            // `Stage::start` may have withdrawn the stop request since. So check again, under the lock that
-            // `start` takes too, and run the supervisor again if the request is gone.
+            // The supervisor was told to stop, or its stream has ended. But `Stage::start` may have withdrawn
+            // the stop request since, and the loop must then continue. `start` holds this lock too, so it
+            // can't come between the check and `end_run`.
             let mut run = lock(&run);
             let is_told_to_stop = run.stopper.as_ref().is_none_or(Stopper::is_stopped);
             if is_told_to_stop || supervisor.has_ended() {

@@ -51,9 +51,10 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
     })
 }
 
-/// Returns the stored definition, or `None` if it is missing or unusable, so that the caller may replace it.
-/// Fails if the read hits a limit of the OS, such as too many open files, because the file may be intact.
+/// Returns the stored definition. `None` means that it is missing or unusable, and may be replaced.
 pub(super) fn read_usable_definition(directory: &Path) -> Result<Option<api::Definition>, Vec<api::Problem>> {
+    // `NoRoom` means a limit of the OS, such as too many open files. The file may be intact, so return an
+    // error rather than `None`.
     let lacks_room = |problem: &api::Problem| problem.cause == api::ProblemCause::NoRoom;
     match read_definition(directory) {
         Ok(definition) => Ok(Some(definition)),
@@ -102,8 +103,8 @@ impl OldDefinition {
         self.metadata.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == DEFINITION_MODE)
     }
 
-    /// Gives the new file at `path` the modification time of the old file, `self`, if both hold the same
-    /// definition. Backups take that time as the definition's last change.
+    /// Copies the modification time of the old file (`self`) to the new file at `path`, if both files hold
+    /// the same definition. Backups read that time to learn when the definition last changed.
     fn keep_mtime_if_same_definition(&self, path: &Path, new_bytes: &[u8]) -> io::Result<()> {
         // Compare without the checksum, which is stored as trailing whitespace.
         let is_same_definition = self.bytes.trim_ascii_end() == new_bytes.trim_ascii_end();
@@ -114,20 +115,22 @@ impl OldDefinition {
     }
 }
 
-/// Syncs the directory that contains `path`, in case an earlier write was interrupted before that sync. A
-/// write ends by adding an empty witness file beside `path`, so no sync is needed if the witness exists.
+/// Syncs the directory that contains `path`, in case an earlier write was interrupted before that sync.
 fn finish_earlier_write(path: &Path) -> io::Result<()> {
+    // The witness is an empty file that `write_definition` adds last. If it exists, a write has finished.
     if !files::witness(path).exists() {
         files::sync_parent(path)?;
     }
     Ok(())
 }
 
-/// Stores a copy of a definition that is about to be replaced. If the change is interrupted, the copy still
-/// shows which stages were removed, so that their consumers can be deleted later. An existing copy is from an
-/// unfinished earlier change, and isn't overwritten.
+/// Stores a copy of a definition that is about to be replaced.
+///
+/// A crash can interrupt the change before the consumers of the removed stages are deleted. The copy then
+/// shows which stages were removed.
 pub(super) fn keep_previous(directory: &Path, definition: &api::Definition) -> io::Result<()> {
     let path = directory.join(PREVIOUS);
+    // An existing copy is from an earlier change that is still unfinished, so keep that copy.
     if path.exists() {
         return Ok(());
     }

@@ -151,8 +151,8 @@ impl Stage {
         }
     }
 
-    /// Gives the handler the mapped form of `event`. The caller has just run `event` through `self.view`,
-    /// which holds the upstream filters and maps, and has kept their result.
+    /// Gives the handler `event`, as the upstream maps have changed it. The caller must have just called
+    /// `self.view.pass`, which computes the mapped payload.
     #[inline]
     fn call_handler(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
         let span = tracing::info_span!(
@@ -162,7 +162,7 @@ impl Stage {
             correlation = event.correlation(),
         );
         let handler = self.handler.as_mut().expect(STARTED);
-        // The handler may have filters of its own. Their limits depend on the event's size before any map.
+        // The handler's own filters see only the mapped event, but their limits depend on its original size.
         if self.view.has_maps() {
             for filter in handler.own_filters() {
                 filter.set_published_bytes(event.payload().len());
@@ -181,11 +181,10 @@ impl Stage {
         taken
     }
 
-    /// Reserves memory for the handler's copy of an event, and counts it in `batch_bytes`. Returns false if
-    /// the memory isn't available at once. The caller must then defer the event to the next batch.
+    /// Reserves memory for the handler's copy of an event, and counts it in `batch_bytes`.
     ///
-    /// If the batch is still empty, this blocks before it returns false, until the memory is reserved or the
-    /// stage is told to stop.
+    /// Returns false if the memory isn't available at once. The caller must then defer the event to the next
+    /// batch.
     #[inline]
     fn make_room(&mut self, event_bytes: usize, stopper: &Stopper) -> bool {
         let needed = self.batch_bytes + event_bytes + EVENT_OVERHEAD_BYTES;
@@ -193,11 +192,11 @@ impl Stage {
             self.batch_bytes = needed;
             return true;
         }
-        // Free the mapped payload. The event must now be delivered and mapped again, even if the wait below
-        // gets the memory.
+        // The deferred event will be mapped again, so free its mapped payload.
         self.view.free_large_result();
         if self.batch_bytes == 0 {
-            // Wait for the memory now, so that the event fits next time.
+            // The event doesn't even fit into an empty batch. Block until its memory is reserved, so that it
+            // fits next time, or until the stage is told to stop.
             self.wait_to_reserve(needed, stopper);
         }
         false
@@ -245,7 +244,8 @@ impl Stage {
         if self.memory.bytes() == 0 {
             return;
         }
-        // After an empty batch, keep the memory: `make_room` may have reserved it for a deferred event.
+        // `make_room` may have reserved the memory for an event that it deferred to the next batch. This
+        // batch is then empty, and the memory must stay reserved.
         if self.batch_bytes == 0 {
             return;
         }
@@ -275,10 +275,11 @@ impl Stage {
         finished
     }
 
-    /// Returns the failure to report when the upstream filter or map at `stage_index` fails on an event. The
-    /// event has passed that upstream stage earlier, so the upstream definition must have changed since.
+    /// Returns the failure to report when the upstream filter or map at `stage_index` fails on an event. In a
+    /// replay, the failure halts this stage. Otherwise, the event becomes a dead letter.
     ///
-    /// In a replay, the failure halts this stage. Otherwise, the event becomes a dead letter.
+    /// The event passed when the upstream stage itself handled it. So that stage's definition must have
+    /// changed since, as the messages suggest.
     fn upstream_failure(
         &self,
         event: &Event<'_>,
@@ -325,14 +326,16 @@ impl Task for Worker {
     }
 
     /// Returns a snapshot of the handler's state, if any. The handler runs inside `guard`, so that a crash of
-    /// the process can be traced to this stage. Returns `None` if `guard` refuses because of earlier crashes.
+    /// the process can be traced to this stage.
     fn save(&self) -> Option<Vec<u8>> {
         let handler = self.stage.handler.as_ref()?;
         if !self.has_state {
-            // The handler started without state, so the supervisor calls `save` for every batch to see if it
-            // has state now. That is too often for `run_or_refuse`, which may write to a file on each call.
+            // The handler started without state. The supervisor then calls `save` for every batch, to see
+            // whether the handler has gained state. `run_or_refuse` may write to a file on each call, so use
+            // the cheaper `blame_crash_on`.
             return self.guard.blame_crash_on(Activity::Save, || handler.save());
         }
+        // If `guard` refuses because of earlier crashes, there is no snapshot.
         let saved_or_refusal = self.guard.run_or_refuse(Activity::Save, &self.stopper, || Ok(handler.save()));
         saved_or_refusal.unwrap_or(None)
     }
@@ -360,14 +363,14 @@ impl Task for Worker {
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
-        // `stage.batch` is `None` until the batch has taken a new event, meaning one that isn't replayed.
+        // An event is new if it isn't replayed. The first new event of a batch sets `stage.batch`, below.
         let is_first_new_event = !is_replay && self.stage.batch.is_none();
         if is_first_new_event {
             // Only the leader's stages may cause effects, so check that this server still leads.
             self.lease.check()?;
         }
         let taken = self.take_guarded(event, is_replay)?;
-        // A replayed event doesn't count for the batch's latency, and a deferred one is delivered again.
+        // Count the event for the batch's latency, unless it is replayed or will be delivered again.
         if is_replay || matches!(taken, Taken::Deferred) {
             return Ok(taken);
         }
@@ -382,9 +385,9 @@ impl Task for Worker {
 
     fn finish(&mut self) -> Result<Vec<(Sequence, Outcome)>, Failure> {
         let has_new_events = self.stage.batch.is_some();
-        // Only the leader's stages may cause effects, and most stages cause theirs in `finish`. So check that
-        // this server still leads: `take` has checked that too, but slow filters may have run in between. A
-        // stage with state needs no second check, because it has already done its work in `take`.
+        // Only the leader's stages may cause effects. A stage with state has already caused its effects in
+        // `take`, but most others cause theirs here. Slow filters may have run since `take` checked that this
+        // server leads, so check again.
         if has_new_events && !self.has_state {
             self.lease.check()?;
         }

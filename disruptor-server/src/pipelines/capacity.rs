@@ -38,10 +38,11 @@ struct Allowance {
 }
 
 impl Allowance {
-    /// Computes how many pipelines may be active under one OS limit. A unit is what `limit` counts, such as a
-    /// file. Active pipelines share three quarters of the free units. At least one is always allowed.
+    /// Computes how many pipelines may be active under one OS limit, which is always at least one. A unit is
+    /// what `limit` counts, such as a file.
     fn new(limit: Limit, max_units: usize, used_units: usize, units_per_pipeline: usize) -> Self {
         let free_units = max_units.saturating_sub(used_units);
+        // Active pipelines share three quarters of the free units.
         let units_for_pipelines = free_units / 4 * 3;
         Self { limit, value: max_units, active: (units_for_pipelines / units_per_pipeline).max(1) }
     }
@@ -135,10 +136,10 @@ impl Capacity {
         let Some(files) = max_files() else { return usize::MAX };
         let Some(Allowance { active: max_active, .. }) = self.lowest_allowance() else { return usize::MAX };
         let reserved_files = self.reserved_files();
-        // Up to `max_active` streams may be active at once, but fewer may exist. Each open pipeline reserves
-        // at least one file, so there are at most `reserved_files` pipelines. Each has two streams: its
-        // events and its dead letters.
+        // Each open pipeline reserves at least one file, so there are at most `reserved_files` pipelines.
+        // Each pipeline has two streams: its events and its dead letters.
         let max_existing_streams = 2 * reserved_files;
+        // Up to `max_active` streams may be active at once, but no more than exist.
         let files_for_active_streams = max_active.min(max_existing_streams) * FILES_PER_ACTIVE;
         let used = SERVER_FILES + reserved_files + files_for_active_streams;
         files.saturating_sub(used).max(MIN_CONNECTIONS)

@@ -25,14 +25,14 @@ use crate::util::ignore_not_found;
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const REOPEN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Syncs the directory entries of a pipeline's directories and of its definition file. An earlier creation,
-/// restore or change may have created these entries, and ended before syncing them. Nothing else would sync
-/// them, because the next attempt syncs only what it creates itself.
+/// Syncs the directory entries of a pipeline's directories and of its definition file.
+///
+/// An earlier creation, restore or change may have ended before it synced these entries. The next attempt
+/// finds them in place, and so wouldn't sync them either.
 pub(super) fn sync_directory_entries(directory: &Path) -> Result<(), Vec<Problem>> {
     let stream = directory.join(STREAM);
     for path in [directory, stream.as_path(), stream.join("journal").as_path()] {
-        // `sync_parent` syncs the whole directory that contains `path`. For `stream`, that is `directory`, so
-        // this also covers the entry of the definition file.
+        // For `stream`, this syncs `directory`, which also has the entry of the definition file.
         ignore_not_found(files::sync_parent(path))
             .map_err(|error| vec![file_failed(&format!("cannot create {}", path.display()), &error)])?;
     }
@@ -129,8 +129,8 @@ impl Pipelines {
         Ok(self.add(created?))
     }
 
-    /// Opens a stored local pipeline, and makes it available to clients. Returns `None` if the pipeline's
-    /// restore hadn't finished, and is now undone.
+    /// Opens a stored local pipeline, and makes it available to clients. If the pipeline is left over from an
+    /// unfinished restore, this undoes the restore instead, and returns `None`.
     pub(super) fn open_stored(&self, name: &str) -> Result<Option<Arc<Hosted>>, Vec<Problem>> {
         let directory = self.directory.join(name);
         let is_restoring = restore_mark::exists(&directory).map_err(|problem| vec![problem])?;
@@ -192,8 +192,8 @@ impl Pipelines {
         if original.is_some_and(|original| original.is_replaced_by(hosted.instance)) {
             return Err(Refusal::Outdated);
         }
-        // A client may repeat a change that has already succeeded. The check below would refuse that as
-        // outdated, so accept it first.
+        // A client may repeat a change that has already succeeded. Accept that before the next check, which
+        // would refuse it as outdated.
         if old == definition {
             return Ok(hosted);
         }
@@ -262,9 +262,9 @@ impl Pipelines {
     }
 
     /// Opens a local pipeline that was closed for a repair. A failed attempt is retried for a few seconds,
-    /// unless the cause is a full disk, a limit of the OS, or damaged files. If files are still damaged, the
-    /// caller repeats its repair, so retries would only hold the change lock for seconds each time.
+    /// unless the cause is a full disk, a limit of the OS, or damaged files.
     pub(crate) fn reopen_repaired(&self, definition: &Definition) -> Result<Arc<Hosted>, Vec<Problem>> {
+        // Damaged files need another repair by the caller. Retrying here would only hold the change lock.
         self.reopen(definition, |problems| lacks_room(problems) || has_damage(problems))
     }
 

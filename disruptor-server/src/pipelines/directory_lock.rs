@@ -74,9 +74,9 @@ fn lock_if_supported(directory: &File) -> io::Result<()> {
 fn remove_unpacking_directory(directory: &Path, file: &File) {
     let restores = directory.join(UNPACKING_DIRECTORY);
     if restores.exists() {
-        // A restore might have ended after moving its pipeline into `directory`, but before syncing the move.
-        // Sync it now, or a later power failure could remove that pipeline with its acknowledged events.
-        // Ignore an error, because the pipelines report a failing disk when they are opened.
+        // A restore may have been interrupted after it moved its pipeline into `directory`, but before it
+        // synced `directory`. A power failure could then undo the move, and lose acknowledged events. So sync
+        // here. Ignore an error, because the pipelines report a failing disk when they are opened.
         let _ = file.sync_all();
         // If `restores` can't be removed, it only takes up space.
         let _ = fs::remove_dir_all(restores);

@@ -95,9 +95,9 @@ impl Hosted {
     /// Publishes events with consecutive sequences. If the queue is full or the pipeline is waking, this
     /// waits.
     ///
-    /// A large request publishes its events in several calls, and `previous` is the receipt of the preceding
-    /// call. If the journal has lost that call's events, this call publishes nothing. So the stored events of
-    /// a failed request never have a gap.
+    /// A large request publishes its events in several calls, and passes the preceding call's receipt as
+    /// `previous`. If the journal has lost the events of `previous`, this fails and publishes nothing. So a
+    /// failed request may store only its first events, but never leaves a gap.
     pub(crate) async fn publish<'a>(
         &self,
         previous: Option<&Receipt>,
@@ -157,8 +157,8 @@ impl Hosted {
             // Ignore a timeout, because the loop's condition notices it.
             let _ = timeout_at(deadline.into(), room).await;
         }
-        // An idle stream also answers `Full`, until it has woken. Each attempt has asked the stream to wake,
-        // so if it is still idle, report that instead of a full queue.
+        // A stream also returns `Full` while it is idle, and each attempt has asked it to wake. If it is
+        // still idle, the problem isn't a full queue, but that the stream couldn't wake in time.
         if stream.idle_since().is_some() {
             let reason = "the pipeline is idle, and too many other pipelines are waking".to_owned();
             return Err(PublishError::Unavailable { reason });
@@ -166,11 +166,11 @@ impl Hosted {
         Err(PublishError::Full)
     }
 
-    /// Syncs the events whose sync was postponed, which makes them readable. If the disk stalls, this gives
-    /// up after `FLUSH_TIMEOUT`, and the client reads only what is committed.
+    /// Syncs the events whose sync was postponed, which makes them readable. Call this before reading events
+    /// for a client. If the disk stalls, this gives up after `FLUSH_TIMEOUT`.
     ///
-    /// A service's output events are synced with a delay. Without this call, a client that already has the
-    /// reply to a call might not find that call's output events.
+    /// A service postpones the sync of its output events. Without a flush, a client could have the service's
+    /// reply to a call, but not find the output events of that call.
     pub(crate) async fn flush(&self) {
         let _ = timeout(FLUSH_TIMEOUT, self.pipeline.stream().flush()).await;
     }
@@ -242,14 +242,14 @@ impl Deletion {
     /// Records that the pipeline is being deleted. Call this before the stream is closed, so that a reader
     /// that finds the stream closed can tell why.
     pub(crate) fn begin(&self) {
-        // Relaxed: closing the stream orders this store before a reader's check.
+        // Relaxed: the stream is closed after this store. A reader that sees the closing also sees the store.
         self.0.store(true, Ordering::Relaxed);
     }
 
     /// Whether the pipeline's deletion has begun.
     pub(crate) fn has_begun(&self) -> bool {
-        // Relaxed: `begin` sets the flag before the stream is closed. The closing makes that store visible to
-        // any reader that has found the stream closed.
+        // Relaxed: `begin` sets the flag before the stream is closed. So a reader that has found the stream
+        // closed also sees the flag.
         self.0.load(Ordering::Relaxed)
     }
 }

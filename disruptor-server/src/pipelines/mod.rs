@@ -213,8 +213,7 @@ impl Pipelines {
     /// Recomputes how many of the server's pipelines may be active (not idle) at once. Call this after a
     /// pipeline was added or removed, because that changes how many file descriptors are left.
     ///
-    /// The limit is set in the idle policy that all pipelines share. `hosted` only gives access to that
-    /// policy.
+    /// `hosted` only gives access to the idle policy, which the pipelines share and which holds the limit.
     fn update_active_limit(&self, hosted: &Hosted) {
         if let Some(policy) = hosted.pipeline.stream().idle_policy() {
             self.capacity.set_active_limit(policy);

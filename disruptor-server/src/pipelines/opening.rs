@@ -107,8 +107,8 @@ impl Unopened {
         }
     }
 
-    /// Changes the state under its lock. Then wakes whoever waits for a claim to be dropped, or for all
-    /// pipelines to have been tried.
+    /// Runs `change` on the state, under its lock. Then wakes the async tasks that watch `is_finished`, and
+    /// the threads in `wait_while`.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = lock(&self.state);
         let result = change(&mut state);
@@ -181,15 +181,14 @@ impl Pipelines {
         let _ = self.unopened.is_finished.subscribe().wait_for(|is_finished| *is_finished).await;
     }
 
-    /// Removes everything but local pipelines from the list of those that wait to be opened, because the
-    /// cluster opens replicas itself. Each replica is recorded as failed until the cluster has opened it.
+    /// Keeps only the local pipelines in `waiting`, because the cluster opens replicas itself.
     pub(crate) fn leave_replicas_to_cluster(&self) {
         self.unopened.change(|state| {
             state.waiting.retain(|name, _| match Occupant::of(&self.directory.join(name)) {
                 Occupant::Local => true,
                 Occupant::Replica => {
-                    // The problem `needs_cluster` is only a placeholder. The cluster starts after this call,
-                    // finds the replica among the failures, and replaces the problem.
+                    // The cluster starts after this call, and finds the replica among the recorded failures.
+                    // It then replaces `needs_cluster`, which is only a placeholder.
                     self.record_failure(name, vec![needs_cluster()]);
                     false
                 }
@@ -200,9 +199,10 @@ impl Pipelines {
         });
     }
 
-    /// Adds the configuration's local pipelines to the list of pipelines that wait to be opened, unless their
-    /// names are in use. If a request then asks for such a pipeline before it exists, the request creates the
-    /// pipeline instead of finding nothing.
+    /// Queues the configuration's local pipelines to be opened, except those whose names are in use.
+    ///
+    /// A request may ask for one of them before it has been created. The request then finds the queued
+    /// definition, and creates the pipeline itself.
     pub(crate) fn queue_configured(&self, configured: &[Definition]) {
         let missing: Vec<_> =
             configured.iter().filter(|it| !it.is_replicated() && !self.is_name_in_use(&it.name)).collect();
@@ -247,12 +247,13 @@ impl Pipelines {
         true
     }
 
-    /// Opens the claimed pipeline. Its stages start at once, and may publish to other pipelines, its targets.
-    /// So this also opens the targets that are still waiting to be opened, and their targets in turn.
+    /// Opens the pipeline that `claim` reserves for this thread, and the pipelines to which it publishes.
     fn open_claimed(&self, claim: Claim<'_>) {
         let mut claims = vec![claim];
         while let Some(mut claim) = claims.pop() {
             let Some(hosted) = self.open_or_create(&mut claim) else { continue };
+            // The pipeline's stages already run, so their targets are needed now. Open those that are still
+            // waiting, and then their targets in turn.
             for target in targets(hosted.pipeline.spec()).into_keys() {
                 if let Some(target_claim) = self.unopened.claim_if_waiting(&target) {
                     claims.push(target_claim);
@@ -268,8 +269,8 @@ impl Pipelines {
             return None;
         }
         if !Pipeline::exists(&self.directory.join(name)) {
-            // No definition is stored. If it was lost, report that, but still create the pipeline if the
-            // configuration defines it.
+            // No definition is stored. If there once was one, report the loss. Either way, create the
+            // pipeline if the configuration defines it.
             self.report_if_definition_lost(name);
             let configured = claim.configured.take()?;
             return self.create_configured(*configured);
@@ -284,12 +285,13 @@ impl Pipelines {
         }
     }
 
-    /// Tries again to open the local pipelines that an I/O error or a lack of room has kept closed. Any other
-    /// failure needs an operator, who may be in the middle of restoring the files.
+    /// Tries again to open the local pipelines that have failed because of an I/O error or a lack of room.
+    ///
+    /// Other failures aren't retried. They need an operator, who may be in the middle of restoring the files.
     pub(crate) fn retry_after_disk_errors(&self) {
         for (name, problems) in self.failures() {
             if may_be_temporary(&problems) {
-                // While another change is in progress, the remaining pipelines are left to a later call.
+                // If another thread is changing a pipeline, leave the remaining retries to a later call.
                 let Some(_one_at_a_time) = self.try_lock_changes() else { return };
                 self.retry_if_local(&name);
             }
@@ -356,9 +358,10 @@ pub(crate) struct Opener {
 }
 
 impl Opener {
-    /// Opens the first pipelines on this thread. Background threads open the rest, and then call `done`.
-    /// Returns `None` if no such threads were started: all pipelines have then been tried, and `done` isn't
-    /// called.
+    /// Opens the first `FOREGROUND_PIPELINES` pipelines on this thread. If more remain, background threads
+    /// open them, and then call `done`.
+    ///
+    /// Returns `None` if all pipelines have been tried without background threads. `done` then isn't called.
     pub(crate) fn start(pipelines: &Arc<Pipelines>, done: impl FnOnce() + Send + 'static) -> Option<Self> {
         for _ in 0..FOREGROUND_PIPELINES {
             if !pipelines.open_next() {
@@ -369,8 +372,8 @@ impl Opener {
         if is_any_waiting && let Ok(opener) = Self::spawn(Arc::clone(pipelines), done) {
             return Some(opener);
         }
-        // Either none is waiting, or the OS can't create a thread. So finish here, which includes waiting for
-        // the pipelines that requests are opening.
+        // No pipeline is waiting, or the OS can't create a thread. `open_all` opens any that are left, and
+        // waits for those that requests are opening.
         pipelines.open_all();
         None
     }
@@ -389,8 +392,8 @@ impl Opener {
         Ok(Self { stop: Some(stop), thread: Some(thread) })
     }
 
-    /// Runs `open_until_stopped` on `THREADS` threads, including this one. Then waits for the pipelines that
-    /// requests are still opening.
+    /// Opens the waiting pipelines on `THREADS` threads, including this one, until none is left or `stopped`
+    /// says to stop.
     fn open_rest(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
         let work = || Self::open_until_stopped(pipelines, stopped);
         thread::scope(|scope| {
@@ -400,6 +403,7 @@ impl Opener {
             }
             work();
         });
+        // A request opens the pipeline that it needs by itself. Wait until those pipelines are done too.
         pipelines.unopened.wait_while(|claimed| !claimed.is_empty());
     }
 

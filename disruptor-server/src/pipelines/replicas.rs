@@ -101,8 +101,8 @@ impl Pipelines {
             vec![Problem::new("another server is taking over the pipeline").help("try again")],
         );
         if let Some(hosted) = removed {
-            // Publishers are cached for later requests, and the cluster needs all handles of the stream
-            // dropped.
+            // The cluster can close the stream only once all its handles are dropped, including the
+            // publishers that `hosted` caches.
             hosted.drop_publishers();
             hosted.pipeline.stop_inputs();
             // Wait only for a limited time, so that a stuck stage can't block the handover.

@@ -52,12 +52,13 @@ fn parse_origins(note: &[u8]) -> impl Iterator<Item = Origin> {
     })
 }
 
-/// Returns the text that a restored pipeline stores under the name `RESTORED_NOTE`. This note has a line
-/// `INSTANCE END` for each pipeline from which the restored one descends, newest first. The line says that
-/// the restored pipeline shares the events before `END` with the pipeline that has the id `INSTANCE`.
+/// Returns the text of a restored pipeline's note `RESTORED_NOTE`, which lists its origins, newest first.
 ///
-/// `instance` is the id of the backed-up pipeline. `earlier_note` is that pipeline's own note, if it was
-/// itself restored.
+/// An origin is a pipeline from which the restored one descends. Its line `ID END` says that the two
+/// pipelines share the events before `END`.
+///
+/// - `instance` is the id of the backed-up pipeline, the newest origin.
+/// - `earlier_note` is the backed-up pipeline's own note, if it was itself restored.
 pub(crate) fn restored_note(instance: &str, backup_end: Sequence, earlier_note: &[u8]) -> String {
     let backed_up = Instance::parse(instance).map(|instance| Origin { instance, end: backup_end });
     let newest_first = backed_up.into_iter().chain(parse_origins(earlier_note));
@@ -114,7 +115,7 @@ fn check_no_entry(data: &Path, name: &str) -> Result<(), Refusal> {
     if has_pipeline(&directory) {
         return Err(already_exists(name));
     }
-    // This is no `Conflict`, because clients take that to mean that the pipeline exists.
+    // Return `Wrong`, because a `Conflict` would tell clients that the pipeline exists.
     let text = format!("the data directory already has an entry named `{name}`, which is no usable pipeline");
     Err(Refusal::Wrong(vec![Problem::new(text).help("move that entry away")]))
 }
@@ -156,13 +157,13 @@ impl Pipelines {
             let help = "restore into a cluster, or restore a local pipeline with `disruptor restore --local`";
             return Err(Refusal::Wrong(vec![Problem::new(text).help(help)]));
         }
-        // `validate` finds a cycle only among open pipelines.
+        // `validate` rejects pipelines that publish to each other in a cycle, but sees only open pipelines.
         self.open_pipelines_for_cycle_check(definition);
         // Validate the definition without its replication, because every restored pipeline is first opened as
         // a local one.
         Pipeline::validate(&as_local(definition), &self.kinds())?;
         self.capacity.check_room_for_pipeline(definition).map_err(Refusal::NoRoom)?;
-        // Use the name in a path only after the validation, which rejects names that would escape the
+        // This uses `name` in a path, so it must follow `validate`, which rejects names that would escape the
         // directory.
         check_no_entry(&self.directory, name)?;
         match cluster {
@@ -171,8 +172,10 @@ impl Pipelines {
         }
     }
 
-    /// Fails if a service or a pipeline of this server has the name. Clients may skip the pipeline after a
-    /// `Conflict`, so a pipeline whose restore or conversion hasn't finished gives `Later` instead.
+    /// Fails if a service or a pipeline of this server has the name. The refusal is:
+    ///
+    /// - `Later` if a pipeline with this name is only half restored, or half converted to a replicated one.
+    /// - `Conflict` otherwise. The client may then skip this pipeline's restore.
     fn check_name_is_unused(&self, name: &str) -> Result<(), Refusal> {
         if let Some(host) = self.kinds().services.owner_of(name) {
             let text = format!("this server runs the service `{}`, which is using `{name}`", host.name);
@@ -186,6 +189,7 @@ impl Pipelines {
             }
             return Err(already_exists(name));
         }
+        // `get` finds an open pipeline, and `failure` one that is recorded as failed.
         if self.get(name).is_none() && self.failure(name).is_none() {
             return Ok(());
         }
@@ -212,25 +216,32 @@ impl Pipelines {
         tracing::debug!(pipeline = name, will_replicate = cluster.is_some(), "adopting a restored pipeline");
         let Some(cluster) = cluster else { return self.open_restored(restored, name) };
 
+        // Open the pipeline as a local one, and then convert it to a replicated one. Mark it as unfinished
+        // first, so that the restore is undone if the server crashes in between.
         restore_mark::write(restored, backup_end)
             .map_err(|error| Refusal::cannot_write_to(restored, &error))?;
-        // The conversion reopens the stream, so no handle may remain.
+        // Drop the handle, because the conversion reopens the stream.
         drop(self.open_restored(restored, name)?);
         self.replicate_or_undo(&*cluster, definition)?;
+        // `complete_change` waits for the other servers, and must run without the lock.
         drop(one_at_a_time);
         cluster.complete_change(name).map_err(|refusal| not_replicated_yet(name, refusal))
     }
 
-    /// Converts a restored pipeline to a replicated one. If it stays local, this undoes the restore.
+    /// Converts a restored local pipeline to a replicated one. If the conversion fails and leaves the
+    /// pipeline local, this undoes the restore.
     fn replicate_or_undo(&self, cluster: &dyn Replicated, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
         let Err(refusal) = cluster.replicate_restored(definition) else { return Ok(()) };
         if cluster.has_replica(name) {
-            // The list may have the pipeline already. The cluster finishes the conversion by itself.
+            // The pipeline has become a replica, and the cluster may already list it. So don't undo anything:
+            // the cluster finishes the conversion by itself.
             return Err(not_replicated_yet(name, refusal));
         }
-        // If the pipeline isn't open, or can't be removed, it has a failure. The next opening tries again.
+        // If the pipeline isn't open, or `undo_restore` fails, the pipeline stays recorded as failed.
+        // `open_stored` then undoes the restore when the pipeline is next opened.
         if let Some(local) = self.remove_from_open(name) {
+            // Tell readers that the stream closes because it is deleted.
             local.deletion.begin();
             local.drop_publishers();
             if let Err(problem) = self.undo_restore(&local.pipeline) {
@@ -250,7 +261,9 @@ impl Pipelines {
             remove_directory(directory)?;
             log(format_args!("pipeline `{name}`: its restore hasn't finished, and is undone; repeat it"));
         } else {
-            // It has taken events as a replica, before its conversion failed, or under an earlier release.
+            // The pipeline may have events that the backup lacks. It can have accepted them while it was
+            // briefly a replica during a failed conversion, or under an earlier release.
+            // `fence_off` stops its consumers from writing to the directory that is about to move.
             fence_off(&self.stream_directory(name));
             let moved = move_aside(directory).map_err(|error| {
                 file_failed(&format!("cannot move {} aside", directory.display()), &error)
@@ -297,8 +310,8 @@ impl Pipelines {
         }
         let is_surely_gone = matches!(directory.try_exists(), Ok(false));
         if !is_surely_gone {
-            // Repeating the restore won't repair the leftover pipeline, because a restore skips pipelines
-            // that exist. So make the problems visible to the operator.
+            // A repeated restore would skip the leftover pipeline, because it exists. So show the problems to
+            // the operator.
             self.record_failure(name, problems);
         }
     }

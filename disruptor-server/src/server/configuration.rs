@@ -127,7 +127,8 @@ fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> 
     let consistency = if config.cluster_options.peers.is_some() { Some(Consistency::Quorum) } else { None };
     for name in &builder.streams {
         if let Some(defined) = config.pipelines.iter_mut().find(|defined| defined.name == *name) {
-            // Otherwise each server would have an unrelated pipeline with this name.
+            // Replicate the defined pipeline too, unless it sets its own consistency. If it stayed local,
+            // each server would have an unrelated pipeline with this name.
             defined.consistency = defined.consistency.or(consistency);
             continue;
         }
@@ -171,8 +172,8 @@ pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) 
     Err(Document::open(path)?.place_all(problems).into())
 }
 
-/// Refuses to start if a service's pipeline would use a directory that holds other data. Otherwise the
-/// service would replay unrelated events as calls, or would miss its real log and start with an empty state.
+/// Fails if the directory for a service's log or outputs holds other data. With such a directory, the service
+/// would replay unrelated events as calls, or would miss its real log and start with an empty state.
 pub(super) fn check_service_directories(builder: &Builder) -> Result<(), Error> {
     for host in builder.kinds.services.all() {
         let service = &host.name;

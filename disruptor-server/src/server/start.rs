@@ -69,8 +69,8 @@ impl Server {
         let policy = Policy::new(&config.server, &config.options, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
-        // Queue the configured pipelines before serving. A request for one that doesn't exist yet then
-        // creates it, instead of finding nothing.
+        // Once serving begins, a request may ask for a configured pipeline that isn't created yet. Queue the
+        // definitions first, so that the request can create that pipeline itself.
         app.pipelines.queue_configured(&config.pipelines);
         // Serving begins at `started.send` below, or after `max_start_delay` if the start takes longer.
         let (started, connections) = serve_later(&runtime, listener, &app, max_start_delay(&builder));

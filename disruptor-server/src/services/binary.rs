@@ -50,17 +50,18 @@ impl<D: Declaration> BinaryFormat<D> {
         body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
         let input = (self.parse)(body).map_err(invalid_input)?;
-        // A type that is declared with `stored_as_binary!(unchecked: …)` is logged as postcard, without a
-        // check that it reads back the same. For such a type, `body` can go into the log as it is.
+        // The log stores a type with `stored_as_binary!(unchecked: …)` as postcard, and doesn't check it. So
+        // `body` can go into the log as it is.
         let is_stored_as_sent = *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input));
         if is_stored_as_sent {
             return Ok(body);
         }
-        // Any other type needs that check, which `connection.encode` makes while it encodes `input` again.
+        // For any other type, `connection.encode` encodes `input` again, and checks that it reads back the
+        // same.
         match Binary::refusing_json(|| connection.encode(&input)) {
             Ok(encoded) => Ok(encoded?),
-            // `connection.encode` has written JSON, because the log stores this type as JSON. Checking the
-            // JSON says nothing about the client's postcard, so refuse the call.
+            // The log stores this type as JSON, so only the JSON was checked. The client's postcard might
+            // still have been misread, so refuse the call.
             Err(reason) => Err(stored_as_json(reason)),
         }
     }

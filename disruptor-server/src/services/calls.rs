@@ -145,7 +145,7 @@ impl<D: Declaration> TypedCalls<D> {
         if encoding == Encoding::Binary {
             return formats.binary()?.encode(connection, body);
         }
-        // With this syntax, the body already is the encoded input, so only check that it decodes.
+        // With `Syntax::Encoded`, the body already is the encoded input, so only check that it decodes.
         if formats.syntax == Syntax::Encoded {
             connection.check(body)?;
             return Ok(body);
@@ -189,8 +189,8 @@ impl<D: Declaration> TypedCalls<D> {
     /// Returns whether any was due. If so, more may be due, and the caller should call this again.
     #[inline]
     fn write_private_messages(&mut self, outgoing: &mut Vec<u8>, max_bytes: usize) -> bool {
-        // This is `None` if no reply is waiting to be written. The connection then decides by itself which
-        // private messages are due.
+        // A message is due if its sequence is below `next_reply`. If no reply is waiting, `next_reply` is
+        // `None`, and the connection uses its own limit, so that no message overtakes a reply.
         let next_reply = self.next_reply_sequence();
         if !self.connection.has_messages(next_reply) {
             return false;
@@ -313,9 +313,9 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         for run in self.staged.chunk_by(|one, next| one.number + 1 == next.number) {
             let first = run[0].number;
             let inputs = run.iter().map(|call| &self.staged_inputs[call.start..call.end]);
-            // The client needs no more replies to calls below `acknowledged`. It may have said so after it
-            // sent this run, so `acknowledged` can exceed `first`. Each call of the run must still get its
-            // outcome, so acknowledge only the calls before the run.
+            // `acknowledged` tells the service that the client needs no more replies to lower numbers. It can
+            // exceed `first`, if the client acknowledged after it sent this run. But each call of the run
+            // must still get its outcome, so acknowledge only the calls before the run.
             let acknowledged_before_run = acknowledged.min(first);
             if let Err(error) = self.connection.try_send(first, acknowledged_before_run, arrived, inputs) {
                 // This run and the later ones stay staged.
@@ -339,9 +339,8 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError> {
-        // The connection holds back a message to the client's session until all earlier calls have their
-        // replies. Tell the connection not to wait for calls below `acknowledged`, whose replies the client
-        // no longer needs.
+        // The client needs no more replies to calls below `acknowledged`. Tell the connection, so that
+        // messages to the client's session don't wait for those replies.
         self.connection.acknowledge(acknowledged);
         let mut queue_outcome =
             |number, outcome: Result<_, _>| self.outcomes.push_back((number, outcome.map_err(Box::new)));

@@ -38,10 +38,10 @@ impl ClientSchemas {
     pub(crate) fn openapi(&self, service: &str, version: u32) -> Value {
         let settings =
             |path: &'static str| SchemaSettings::draft2020_12().with(|it| it.definitions_path = path.into());
-        // These collect the types that the service reads from clients, and those that it writes to them.
-        // A type in both groups may need two schemas with different names. So references to written types get
-        // `TEMPORARY_PREFIX`, until `with_definitions` has chosen the final names.
+        // One generator collects the types that the service reads from clients.
         let mut read = settings(SCHEMAS_PREFIX).into_generator();
+        // The other collects the types that it writes to them. A type that is also read may need a second
+        // name, which `with_definitions` chooses below. Until then, references use `TEMPORARY_PREFIX`.
         let mut written = settings(TEMPORARY_PREFIX).for_serialize().into_generator();
         let paths = self.paths(service, &mut read, &mut written);
         let named = self.output_and_message_schemas(service, &mut written);
@@ -125,9 +125,9 @@ fn schema_or_any(make_schema: Option<SchemaFn>, generator: &mut SchemaGenerator)
 /// Adds the schemas of the types that the service reads from clients, and of those that it writes to them.
 /// Returns the document with all its schemas finalized.
 fn with_definitions(mut document: Value, read: &Map<String, Value>, written: &Map<String, Value>) -> Value {
-    // A type `Order` that is written differently than it is read needs a second schema, `OrderWritten`. So
-    // does every type that contains it. Instead of searching for those types, give a second schema to all
-    // types that are both read and written, as soon as one of them differs.
+    // If `Order` is written differently than it is read, it needs a second schema, `OrderWritten`. So does
+    // every type that contains an `Order`. Those types aren't searched for: if any type differs, every type
+    // that is both read and written gets a second schema.
     let suffix = if is_any_written_differently(read, written) { "Written" } else { "" };
     let final_name =
         |name: &str| if read.contains_key(name) { format!("{name}{suffix}") } else { name.to_owned() };
@@ -144,8 +144,8 @@ fn is_any_written_differently(read: &Map<String, Value>, written: &Map<String, V
     let keep_name = str::to_owned;
     written.iter().any(|(name, as_written)| {
         let Some(as_read) = read.get(name) else { return false };
-        // The references in `as_written` still have `TEMPORARY_PREFIX`, which must not count as a difference.
-        // `finalize_schemas` gives them the same prefix as those in `as_read`.
+        // A `$ref` begins with `TEMPORARY_PREFIX` in `as_written`, but with `SCHEMAS_PREFIX` in `as_read`.
+        // That is no real difference, so let `finalize_schemas` replace the prefix before comparing.
         *as_read != finalize_schemas(as_written.clone(), &keep_name)
     })
 }

@@ -119,8 +119,7 @@ impl ServiceHost {
 
     /// Adjusts the options of the outputs stream, and chooses its first sequence in case it is new.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
-        // `fallocate_in_bulk` suits a stream if no caller waits for its syncs. Replies don't wait for the
-        // outputs.
+        // The service replies without waiting for the outputs' syncs, so `fallocate_in_bulk` suits them.
         let options = options.fallocate_in_bulk();
         // In a cluster, the leader decides on retention, so that all servers keep the same outputs.
         let options = if self.replica.is_clustered() { options.share_retention() } else { options };
@@ -130,9 +129,8 @@ impl ServiceHost {
         }
     }
 
-    /// Returns the first sequence for a new outputs stream. If the cluster has chosen a sequence, that choice
-    /// always wins. Otherwise the sequence comes from the log's snapshot, or is `None` if the log isn't open
-    /// or the outputs stream exists already.
+    /// Returns the first sequence for a new outputs stream. Returns `None` if the cluster hasn't chosen one,
+    /// and either the log isn't open or the outputs stream exists already.
     fn choose_first_output(&self) -> Option<Sequence> {
         let chosen_by_cluster = lock(&self.streams).chosen_first_output;
         if chosen_by_cluster.is_some() {
@@ -155,9 +153,10 @@ impl ServiceHost {
         data.join(outputs_name(&self.name)).join("stream").exists()
     }
 
-    /// Gives the service the stream of one of its two pipelines. `definition` tells whether that is the log
-    /// or the outputs. Once the service has both streams, it starts to recover. Dropping the result takes the
-    /// stream away again. `isolation` records the service's crashes, and is used only with the log.
+    /// Gives the service one of its two streams: the log or the outputs, as `definition` says. Dropping the
+    /// returned `Link` takes the stream away again.
+    ///
+    /// `isolation` records the service's crashes, and is used only with the log.
     pub(crate) fn link(
         self: &Arc<Self>,
         definition: &Definition,
@@ -170,7 +169,7 @@ impl ServiceHost {
             self.link_log(&mut streams, definition, stream, isolation);
         } else {
             streams.outputs = Some(stream);
-            // The stream exists, so the sequence that was chosen for its creation has served its purpose.
+            // This sequence was needed only to create the stream.
             streams.chosen_first_output = None;
         }
         self.attach_if_ready(&streams);
@@ -190,7 +189,8 @@ impl ServiceHost {
         drop(stream.latencies());
         streams.log = Some(stream);
         let is_local = !definition.is_replicated();
-        // While this is set, the service refuses calls: the cluster may have another log with the same name.
+        // If the log must be replicated but is still local, the cluster may have another log with the same
+        // name. This flag then makes the service refuse calls.
         self.replica.set_log_awaiting_replication(self.replica.needs_replication() && is_local);
         if let Some(isolation) = isolation {
             // The service reports each run of a handler to `isolation`, so that the server can tell which
@@ -259,8 +259,8 @@ impl Link {
         self.is_log || self.host.replica.runs_output_stages()
     }
 
-    /// Lets the service accept calls, because this server may write to the log. Does nothing unless `self`
-    /// is the log's `Link` and hasn't been released. Also does nothing while the log awaits replication.
+    /// Tells the service that this server may write to the log, so that the service accepts calls. Does
+    /// nothing unless `self` is the log's `Link` and hasn't been released.
     pub(crate) fn lead(&self) {
         let mut streams = lock(&self.host.streams);
         if streams.leads {
@@ -268,6 +268,8 @@ impl Link {
         }
         // Relaxed: the lock orders all accesses.
         let is_released = self.is_released.load(Ordering::Relaxed);
+        // A log awaits replication if it is still local, although the configuration says to replicate it. The
+        // cluster may then have another log with the same name.
         if !self.is_log || is_released || self.host.replica.is_log_awaiting_replication() {
             return;
         }
@@ -286,8 +288,8 @@ impl Link {
         if self.is_released.swap(true, Ordering::Relaxed) {
             return;
         }
-        // In a cluster, the stages that read the outputs may not run here until the cluster allows it again.
-        // A server without a cluster ignores this call.
+        // Forbid the stages that read the outputs to run on this server, until the cluster allows them again.
+        // The flag has no effect without a cluster.
         self.host.replica.set_runs_output_stages(false);
         if streams.is_service_attached() {
             self.host.backend.detach();

@@ -27,7 +27,8 @@ pub(crate) fn find_last_calls(log: &Stream, calls: u64) -> Result<Sequence, Cons
         end = start;
         step_entries *= 4;
     }
-    // The search has found too few calls. Assume that every entry before the searched ones is a call.
+    // The search has found too few calls. Estimate the rest, by assuming that every entry before `end` is a
+    // call.
     let estimate = end.saturating_sub_unsigned(missing_calls);
     Ok(estimate.max(first_in_log))
 }

@@ -106,6 +106,8 @@ impl Services {
     pub(crate) fn new(added: &[(String, Arc<dyn Backend>)]) -> Result<Self, Vec<Problem>> {
         let mut hosts = BTreeMap::new();
         let mut problems = Vec::new();
+        // A service `NAME` needs the pipelines `NAME` and `NAME-outputs`, so no other service may be named
+        // `NAME-outputs`.
         let is_outputs_name = |name: &String| added.iter().any(|(other, _)| outputs_name(other) == *name);
         for (name, backend) in added {
             problems.extend(check_query_names(name, &backend.query_names()));
@@ -129,8 +131,8 @@ impl Services {
             return Err(problems);
         }
         let services = Self(Arc::new(hosts));
-        // Connect without a relay to other servers. A server of a cluster later connects again, with its
-        // relay.
+        // `None` means that messages can't reach other servers. In a cluster, `Cluster::connect_pipelines`
+        // later connects the channels again, with a relay to the other servers.
         services.connect_channels(None).map_err(|error| vec![Problem::new(error.to_string())])?;
         Ok(services)
     }
@@ -162,8 +164,9 @@ impl Services {
         self.0.values()
     }
 
-    /// Marks this server as part of a cluster. The stages of a service's outputs pipeline then run here only
-    /// when the cluster says so. Call this before any pipeline opens.
+    /// Tells each service that this server is part of a cluster. Call this before any pipeline opens.
+    ///
+    /// The stages that read a service's outputs then run here only while `set_runs_output_stages` allows it.
     pub(crate) fn set_clustered(&self) {
         for host in self.all() {
             host.replica.set_clustered();

@@ -22,11 +22,11 @@ fn write_refusal(pipeline: &str, service: &str) -> Problem {
 }
 
 impl Services {
-    /// Sets the key `service` of a user's definition to the service that owns the pipeline, if any. Fails if
-    /// the user has set the key to anything else. For a service's outputs, it also clears `consistency`.
+    /// Sets `service` in a user's definition to the service that owns the pipeline, if any. Fails if the user
+    /// has set it to anything else.
     ///
-    /// `stored_owner` comes from the pipeline's stored definition. It applies even if this program doesn't
-    /// run that service.
+    /// `stored_owner` is the `service` in the pipeline's stored definition. It stays the owner even if this
+    /// program doesn't run that service.
     pub(crate) fn assign_owner(
         &self,
         mut definition: Definition,
@@ -42,16 +42,15 @@ impl Services {
         }
         definition.service = owner;
         if definition.service.is_some() && !is_log(&definition) {
-            // The outputs pipeline is never replicated, because each replica of the service computes the same
-            // outputs itself.
+            // The pipeline holds the service's outputs. They are never replicated, because each replica of
+            // the service computes the same outputs itself.
             definition.consistency = None;
         }
         Ok(definition)
     }
 
-    /// Puts the pipelines of all services at the front of a configuration's pipelines, and keeps any settings
-    /// that the configuration has for them. Each log comes before its outputs, because the log determines the
-    /// first sequence of new outputs. In a cluster, a log's consistency defaults to `quorum`.
+    /// Puts each service's two pipelines, its log and its outputs, at the front of `pipelines`. If
+    /// `pipelines` already has settings for them, those are kept.
     pub(crate) fn add_pipelines(
         &self,
         pipelines: &mut Vec<Definition>,
@@ -67,11 +66,13 @@ impl Services {
             if is_cluster {
                 log.consistency.get_or_insert(Consistency::Quorum);
                 if log.is_replicated() {
-                    // The service then refuses calls for as long as its log is still local.
+                    // The stored log may still be local. Make the service refuse calls until it is
+                    // replicated.
                     host.replica.set_needs_replication();
                 }
             }
             let outputs = take_with_owner(&outputs_name(&host.name))?;
+            // The log comes first, because it determines the first sequence of a new outputs pipeline.
             owned.extend([log, outputs]);
         }
         self.check_channels(&owned)?;
@@ -98,9 +99,11 @@ impl Services {
         Ok(())
     }
 
-    /// Finds the parts of a definition that would write to a service's pipelines, or that a service can't
-    /// use. `targets` has the pipelines that the definition's stages publish to, each with the JSON pointer
-    /// of the setting that names it.
+    /// Checks a definition against the rules for services: only a service may write to its log and its
+    /// outputs, and its log can't have certain settings.
+    ///
+    /// The keys of `targets` are the pipelines that the definition's stages publish to. Each value is the
+    /// JSON pointer of the setting that names the pipeline.
     pub(crate) fn problems(
         &self,
         definition: &Definition,

@@ -250,8 +250,8 @@ impl<'a> StageFigures<'a> {
     fn new(status: &'a Status, ring_stages: &'a [StageSnapshot], infos: &[StageInfo]) -> Self {
         let is_effect =
             |name: &str| infos.iter().any(|info| info.name == name && info.kind == StageKind::Effect);
-        // `slowest_cursor` and `status.processed` must describe the same stage. `status.processed` is the
-        // position of the slowest stage that isn't an effect, so leave out the effects here too.
+        // `status.processed` is the log position of the slowest stage that isn't an effect. `slowest_cursor`
+        // must be the cursor of that same stage, so leave out the effects.
         let non_effects = ring_stages.iter().filter(|snapshot| !is_effect(&snapshot.stage));
         let slowest_cursor = non_effects.map(|snapshot| snapshot.cursor).min().unwrap_or(0);
         Self { status, ring_stages, slowest_cursor }

@@ -85,14 +85,18 @@ pub struct Served<D: Declaration> {
 }
 
 impl<D: Declaration> Served<D> {
-    /// Serves a service whose inputs and replies are sent as JSON over HTTP, regardless of the format in
-    /// which the service stores them. If the input type is `Vec<u8>` or `String`, the request body is passed
-    /// unchanged, and the service's stages parse it. With `stored_as_binary!` types, a Rust client can also
-    /// send postcard.
+    /// Serves a service over HTTP. Inputs and replies are sent as JSON, however the service stores them.
     ///
-    /// Pass the builder that you get by calling `service()` on the declared struct. To also call the service
-    /// from your program, pass a clone of its [detached](disruptor_service::Builder::detached) handle. The
-    /// server opens the service's streams, so their options come from the definitions of the service's
+    /// - If the input type is `Vec<u8>` or `String`, the service gets the request body unchanged, and its
+    ///   stages parse the body.
+    /// - If the types use `stored_as_binary!`, a Rust client can also send them in the binary format
+    ///   postcard.
+    ///
+    /// For `service`, pass the builder that the declared struct's method `service()` returns. To also call
+    /// the service from your program, call [`detached`](disruptor_service::Builder::detached) on the builder,
+    /// and pass a clone of the result.
+    ///
+    /// The server opens the service's streams, and takes their options from the definitions of the service's
     /// pipelines.
     pub fn new(service: impl Into<Service<D>>) -> Self
     where
@@ -115,8 +119,9 @@ impl<D: Declaration> Served<D> {
         Self { service: service.into(), formats, queries: Vec::new() }
     }
 
-    /// Answers `POST …/query` with this function, which receives a stage's state and the request's JSON. The
-    /// stage waits for the function, so it delays calls while it runs. To learn who asks, let it take
+    /// Answers `POST …/query` with `read`, which receives a stage's state and the request's JSON.
+    ///
+    /// The stage handles no calls while `read` runs. To learn who asks, let `read` take
     /// [`WithCaller<Q>`](crate::WithCaller) instead of `Q`.
     ///
     /// For several queries, use [`named_query`](Self::named_query). If you add several without a name, the
@@ -189,7 +194,8 @@ impl<D: Declaration> Served<D> {
         let start: StartQuery<D> =
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
-                // Parse before the future starts, so that another query can be tried if the body doesn't fit.
+                // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another
+                // query.
                 let query = Q::new(parse_query(body)?, caller);
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
@@ -276,7 +282,8 @@ impl<D: Declaration> Served<D> {
             Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
                 let combine = Arc::clone(&combine);
-                // Parse before the future starts, so that another query can be tried if the body doesn't fit.
+                // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another
+                // query.
                 let query = Q::new(parse_query(body)?, caller);
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
@@ -381,9 +388,8 @@ impl<D: Declaration> Backend for Served<D> {
         caller: Option<&Caller>,
         arrived: Instant,
     ) -> Result<Responding, RequestError> {
-        // An invalid body doesn't fail yet, because the call may be a retry of one that an earlier build
-        // accepted. `send_parsed` treats the call as a retry if the log has its id, and otherwise fails with
-        // the parser's error.
+        // Don't fail here if the body is invalid: an earlier build may have accepted the same call, and this
+        // may be a retry. `send_parsed` returns the parser's error unless the log has the call's id.
         let input = self.formats.parse(body);
         let mut request = self.service.request().arrived(arrived);
         if let Some(id) = id {
@@ -392,12 +398,12 @@ impl<D: Declaration> Backend for Served<D> {
         if let Some(caller) = caller {
             request = request.caller(caller);
         }
-        // The body is passed along with the input, because its hash is stored to recognize a retry.
+        // `send_parsed` needs the body too: it stores the body's hash, to recognize a retry.
         let is_json = self.formats.syntax == Syntax::Json;
         let body = Body::new(body, is_json);
         let input_or_error = input.as_ref().map_err(String::as_str);
-        // No timeout is set here. Whoever awaits the reply applies it with tokio's timer, which avoids waking
-        // another thread for each call.
+        // The request has no timeout. Whoever awaits the returned future applies one with tokio's timer,
+        // which avoids waking another thread for each call.
         let answer = request.send_parsed(body, input_or_error)?;
         let formats = Arc::clone(&self.formats);
         Ok(Box::pin(async move {
@@ -456,8 +462,8 @@ impl<D: Declaration> Backend for Served<D> {
     fn client_schemas(&self) -> ClientSchemas {
         let contract = self.service.contract();
         let syntax = self.formats.syntax;
-        // The reply type's schema doesn't describe what is sent over HTTP if the user's own function converts
-        // the reply, or if the reply is plain bytes.
+        // `contract.reply` describes the reply as JSON. That schema doesn't apply if the user's own function
+        // converts the reply (`Custom`), or if the reply is plain bytes.
         let is_reply_json = syntax != Syntax::Custom && TypeId::of::<D::Reply>() != TypeId::of::<Vec<u8>>();
         let describe =
             |added: &AddedQuery<D>| ClientQuery { name: added.name.clone(), schemas: added.schemas };
@@ -483,8 +489,8 @@ impl<D: Declaration> Backend for Served<D> {
         limits: QueryLimits,
     ) -> Result<Responding, RequestError> {
         let mut reasons = Vec::new();
-        // Several queries may match if `name` is `None`. Of those that can parse the body, the one that was
-        // added last must answer, for compatibility with earlier releases. So try them in reverse.
+        // If `name` is `None`, several queries may be able to parse the body. For compatibility with earlier
+        // releases, the one that was added last must answer. So try them in reverse.
         for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
             match (added.start)(self.service.clone(), body, caller, limits) {
                 // Fail immediately during a recovery, instead of letting the query block until its timeout.

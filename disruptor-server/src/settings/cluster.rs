@@ -260,8 +260,8 @@ impl ClusterSettings {
         let error = checked.err()?;
         let key = match error {
             membership::Error::Setting { setting, .. } => setting,
-            // A secret is too short, or a non-loopback address has no secret. It can't be an invalid node
-            // name, because `replication_problem` finds that first.
+            // The other errors concern `secrets`: one is too short, or a non-loopback address has none. An
+            // invalid node name doesn't get here, because `check` calls `replication_problem` first.
             _ => "secrets",
         };
         Some(problem_at(key, error.to_string()))
@@ -275,8 +275,8 @@ impl ClusterSettings {
             // All servers may share one configuration file without `node`, and get their names from `--node`.
             // Any name in `peers` will do for the check.
             settings.node = settings.node.or_else(|| peers.keys().next().cloned());
-            // A starting server would advertise its address in `peers`. That may be a host name, and a check
-            // doesn't resolve host names, so use a loopback address.
+            // A starting server would advertise its address from `peers`. That address may be a host name,
+            // which a check doesn't resolve. The default, a loopback address, stands in for it.
             settings.advertise = settings.advertise.or(Some(DEFAULT_GOSSIP_ADDRESS));
         }
         settings
@@ -358,8 +358,8 @@ impl ClusterSettings {
             configured => configured,
         };
         raft.url = url.to_owned();
-        // In a configuration for NATS, `bootstrap_expect` has another meaning: it applies to creating a
-        // pipeline, and not to founding a cluster.
+        // After a migration, `options` are still those for NATS. There, `bootstrap_expect` applies to
+        // creating a pipeline. Raft would apply it to founding the cluster, so don't pass it on.
         let is_configured_for_nats = options.peers.is_none();
         raft.bootstrap_expect = if is_configured_for_nats { None } else { options.bootstrap_expect };
         raft.secrets =
@@ -368,7 +368,7 @@ impl ClusterSettings {
     }
 
     /// Makes gossip listen at the address that Raft uses, and adds Raft's other peers to gossip's seeds.
-    /// `own` is this server's address in `raft.peers`, and is the default for both `bind` and `advertise`.
+    /// `own` is this server's address in `raft.peers`.
     pub(crate) fn gossip_with_peers(&mut self, raft: &RaftSettings, own: SocketAddr) {
         self.bind = raft.bind.or(Some(own));
         self.advertise = self.advertise.or(Some(own));

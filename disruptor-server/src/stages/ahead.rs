@@ -93,10 +93,10 @@ impl Ahead {
         }
     }
 
-    /// Stores `note`, the new list of deliveries, in the stream. A failure isn't reported, but leaves
-    /// `self.saved` unchanged. So a caller that repeats its change still sees a difference, and saves again.
+    /// Stores `note`, the new list of deliveries, in the stream. A failure isn't reported.
     fn save(&mut self, note: Note) {
         let text = serde_json::to_vec(&note).expect("it has only numbers");
+        // After a failure, `self.saved` keeps the old list, so that repeating the change saves it again.
         if self.stream.save_note(&self.note_name, &text).is_ok() {
             self.saved = note;
         }

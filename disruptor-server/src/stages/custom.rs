@@ -87,7 +87,7 @@ pub fn replayed(stage: impl Stage) -> impl Stage {
             self.0.handle(event)
         }
 
-        // `save` and `load` are not forwarded. A stage with state but no snapshots gets all events replayed.
+        // This is what causes the replay: `has_state` is true, but the default `save` returns no snapshot.
         fn has_state(&self) -> bool {
             true
         }

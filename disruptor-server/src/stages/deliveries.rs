@@ -95,9 +95,10 @@ impl Deliveries {
         target.last_waiting_in_source = Some(event.sequence);
     }
 
-    /// Whether the event with this sequence in the source was already delivered to the target. The target's
-    /// own deduplication isn't enough: a batch is retried for as long as any other target fails, and this
-    /// target may forget the ids in the meantime.
+    /// Whether the event with this sequence in the stage's own pipeline was already delivered to `target`.
+    ///
+    /// A batch is retried for as long as any of its targets fails. A target that already has the events may
+    /// forget their ids in the meantime, so its own deduplication isn't enough.
     pub(super) fn has_delivered(&self, target: &str, sequence: Sequence) -> bool {
         let last_delivered = self.targets.get(target).and_then(|target| target.last_delivered_in_source);
         last_delivered.is_some_and(|last| sequence <= last)
@@ -108,8 +109,9 @@ impl Deliveries {
         routed_id(&self.source, event)
     }
 
-    /// Returns the target and the id of each event that was delivered since [`send`](Self::send) last
-    /// succeeded for all targets. After a failure, these are the events that must not be sent again.
+    /// Returns the events that some targets have got although [`send`](Self::send) has failed for another, as
+    /// pairs of a target's name and an event's id. A retry must not send them again. The list is emptied when
+    /// `send` succeeds.
     pub(super) fn partial_deliveries(&self) -> impl Iterator<Item = (&str, &str)> {
         self.targets
             .iter()
@@ -157,12 +159,13 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Whether the stage's position must be stored now. A restart resends all events after that position, and
-    /// a target recognizes duplicates only among its most recent events.
+    /// Whether the stage's position must be stored now. A restart resends all events after the stored
+    /// position, and a target recognizes a duplicate only if the original is among its most recent events.
     pub(super) fn must_store(&self) -> bool {
         if !self.has_stored_after_delivery {
-            // The first deliveries after a start may be resent events, which a target has accepted long ago
-            // and may soon forget. So store the position right after them.
+            // The first deliveries after a start may be duplicates. The target may have accepted the
+            // originals long ago, and may soon forget them. So store the position right after these
+            // deliveries.
             return self.has_unstored_deliveries();
         }
         self.targets.values().any(|target| target.growth_since_first_unstored() > MAX_UNSTORED_EVENTS)
@@ -185,8 +188,8 @@ impl Deliveries {
 }
 
 impl Target {
-    /// Looks at the events that the stage has delivered since it last stored its position. Returns how far
-    /// apart the first and the last one are in the target pipeline, or 0 if there are no such events.
+    /// Returns how far the target's sequences have advanced, from the first delivery since the stage stored
+    /// its position to the latest delivery. Returns 0 if there was no such delivery.
     fn growth_since_first_unstored(&self) -> Sequence {
         self.first_unstored.map_or(0, |first| self.last_in_target - first)
     }
@@ -201,7 +204,7 @@ impl Target {
             // a change of its definition or of its leader.
             self.inlet = None;
         }
-        // This server has only a standby of the target, so the relay sends the events to the target's leader.
+        // If this server has only a standby of the target, relay the events to the target's leader.
         if published == Err(InletError::Refused(PublishError::Standby))
             && let Some(relay) = neighbours.relay.get()
         {
@@ -219,13 +222,13 @@ impl Target {
             }
             Err(error) => {
                 if error == InletError::Refused(PublishError::Closed) {
-                    // `first_unstored` is a sequence in the closed target. Forget it, because the target may
-                    // be recreated under the same name, with unrelated sequences.
+                    // The closed target may be recreated under the same name, with unrelated sequences. So
+                    // forget `first_unstored`, which is a sequence in the closed target.
                     self.first_unstored = None;
                 }
                 let reason = format!("cannot publish to the pipeline `{name}`: {error}");
-                // Events that can never be published, such as oversized ones, fail with `Event`, which leads
-                // to a dead letter. `Wait` retries the batch without limit.
+                // An error is lasting if an event can never be published, for example because it is too
+                // large. `Event` then leads to a dead letter. `Wait` retries the batch without limit.
                 Err(if error.is_lasting() { Failure::Event(reason) } else { Failure::Wait(reason) })
             }
         }

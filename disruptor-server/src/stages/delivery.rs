@@ -54,9 +54,9 @@ impl Delivery {
     pub(super) fn replace_data(&mut self, replacement: Replacement) {
         self.data = replacement.data;
         self.is_json = replacement.is_json;
-        // The original content type doesn't describe the new data. If that data is JSON, readers correct the
-        // content type themselves. Otherwise they would trust it, so remove it. It is one of the event's
-        // attributes, which are stored in `correlation`.
+        // The content type, which is stored in `correlation` with the other attributes, describes the old
+        // data. If the new data is JSON, readers correct the type themselves. Otherwise they trust it, so
+        // remove it.
         if !self.is_json {
             self.correlation = self.correlation.as_deref().and_then(Attributes::remove_content_type);
         }
@@ -90,9 +90,9 @@ pub(super) fn delivery_id(source: &str, event: &Event<'_>) -> String {
     let Some(id) = id_from_routing else {
         return format!("{source}/{}/{time:x}", event.sequence);
     };
-    // This event was routed here from another pipeline, and has kept its original time. Other events of its
-    // batch may have the same time, and if this pipeline is recreated, one of them could get the same
-    // sequence too. So add a hash of the event's own id, which tells the two events apart.
+    // This event was routed here from another pipeline, and has kept its original time, which other events of
+    // its batch may share. If this pipeline is recreated, one of those events could also get this sequence.
+    // So sequence and time aren't enough: add a hash of the event's own id.
     let digest = u64::from_be_bytes(*Sha256::digest(id).first_chunk().expect("it has 32 bytes"));
     format!("{source}/{}/{time:x}/{digest:x}", event.sequence)
 }

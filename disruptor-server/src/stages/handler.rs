@@ -21,9 +21,10 @@ pub(crate) trait Handler: Send {
         1
     }
 
-    /// A handler that works on several events concurrently has a *window*: a limit on how many events it may
-    /// take beyond the stage's position. Returns that limit, or `None` if the handler works on batches. Only
-    /// a handler with a window implements `poll`, `has_reports`, `wake_within` and `drain`.
+    /// Returns the handler's *window*: how many events beyond the stage's position it may work on
+    /// concurrently. Returns `None` if the handler works on batches instead.
+    ///
+    /// Only a handler with a window implements `poll`, `has_reports`, `wake_within` and `drain`.
     fn window(&self) -> Option<usize> {
         None
     }

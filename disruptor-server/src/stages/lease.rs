@@ -12,9 +12,9 @@ use super::neighbours::Neighbours;
 /// How often a stage asks again whether its pipeline is replicated by Raft, as it is after a migration.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the name of the pipeline whose leader runs this pipeline's stages and consumer groups. That is
-/// usually the pipeline itself. But a service has two pipelines, its log `NAME` and `NAME-outputs`, and for
-/// both the result is `NAME`.
+/// Returns the name of the pipeline that a server must lead in order to run the stages and consumer groups of
+/// `definition`. That is usually the pipeline's own name. But both pipelines of a service, `NAME` (its log)
+/// and `NAME-outputs`, give `NAME`.
 pub(crate) fn pipeline_to_lead(definition: &Definition) -> &str {
     definition.service.as_ref().unwrap_or(&definition.name)
 }
@@ -31,15 +31,15 @@ pub(crate) struct Lease {
 
 impl Lease {
     pub(crate) fn new(neighbours: &Arc<Neighbours>, definition: &Definition) -> Self {
-        // The stages of a replicated pipeline move to another server when the leader changes. So do those of
-        // a service's output pipeline: it isn't replicated, but follows the leader of the service's log.
+        // The stages of a replicated pipeline move to another server when the leader changes. A service's
+        // output pipeline isn't replicated, but its stages move too: they run on the leader of the service's
+        // log.
         let may_move = definition.is_replicated() || definition.service.is_some();
         let pipeline = if may_move { Some(pipeline_to_lead(definition).to_owned()) } else { None };
         Self { neighbours: Arc::clone(neighbours), pipeline, valid_until: None }
     }
 
-    /// Fails if another server may lead the pipeline by now. This may wait for the other servers. If Raft
-    /// doesn't replicate the pipeline, this can fail only while this server is stopping.
+    /// Fails if another server may lead the pipeline by now. This may wait for the other servers.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
         // `relay` is set only if this server is part of a cluster.
@@ -47,8 +47,8 @@ impl Lease {
         let must_renew = self.valid_until.is_none_or(|until| Instant::now() >= until);
         if must_renew {
             let leads_until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
-            // `None` means that Raft doesn't replicate the pipeline. Ask again later, because the pipeline
-            // may be migrated from NATS to Raft.
+            // `None` means that Raft doesn't replicate the pipeline, so `confirm_lead` has checked only that
+            // this server isn't stopping. Ask again later, because the pipeline may be migrated to Raft.
             self.valid_until = Some(leads_until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
         }
         Ok(())

@@ -48,9 +48,10 @@ pub(crate) struct Permissions {
 }
 
 impl Permissions {
-    /// Returns the permissions, and the problems of any invalid entries. The permissions are returned even if
-    /// there are problems, so that the caller can still check the stages against them. If the caller had to
-    /// use empty permissions, one invalid entry would also cause errors in stages that are correct.
+    /// Returns the permissions, and a problem for each invalid entry.
+    ///
+    /// The permissions are returned despite problems, so that the caller can still check the stages. With
+    /// empty permissions, correct stages would get errors too.
     pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
         let targets = match Targets::new(&allowed.targets) {
@@ -117,38 +118,36 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
 
 /// Whether `path` is absolute, has no `..`, and lies in one of the allowed `directories`.
 ///
-/// A symlink could lead out of an allowed directory, so symlinks must be resolved. But `path` may not exist
-/// yet. So this resolves the nearest ancestor that does exist, and checks that ancestor too.
-///
-/// The caller chooses where `ancestors` begins:
-/// - For a directory that a stage writes to, it begins with `path` itself.
-/// - For a file that an input reads, it begins with the file's directory. The file itself isn't resolved, so
-///   if it is a symlink, the input must check the link's target with `may_read_real`.
+/// The symlinks in `ancestors` are resolved too. Pass:
+/// - For a directory: `path.ancestors()`, which begins with `path` itself.
+/// - For a file: only its parent directories. The file itself may be a symlink, so also check its target with
+///   `may_read_real`.
 pub(crate) fn is_below_any<'a>(
     path: &Path,
     mut ancestors: impl Iterator<Item = &'a Path>,
     directories: &[PathBuf],
 ) -> bool {
     let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
+    // A symlink could lead out of an allowed directory. `path` may not exist yet, so resolve the nearest
+    // ancestor that does.
     let Some(real_ancestor) = ancestors.find_map(|part| part.canonicalize().ok()) else { return false };
     is_plain && directories.iter().any(|allowed| is_below(path, &real_ancestor, allowed))
 }
 
-/// Whether `path` is the directory `allowed` or lies in it, even after symlinks are resolved.
+/// Whether `path` is `allowed` or lies in it, even after symlinks are resolved.
 ///
-/// `path` may not exist yet, so the caller passes `real_ancestor`: the nearest existing directory on the way
-/// from `path` up to the root, with symlinks resolved. For an existing directory, that is `path` itself.
+/// `real_ancestor` is the nearest existing directory at or above `path`, with symlinks resolved.
 fn is_below(path: &Path, real_ancestor: &Path, allowed: &Path) -> bool {
     if !path.starts_with(allowed) {
         return false;
     }
     match allowed.canonicalize() {
-        // The operator has allowed exactly this path. `real_ancestor` is then `allowed` itself or, for a
-        // file, its parent. So the comparison is the reverse of the usual one below.
+        // Exactly this path is allowed. If it is a file, `real_ancestor` is its parent, and so lies above
+        // `real_allowed`. If it is a directory, the two are equal.
         Ok(real_allowed) if path == allowed => real_allowed.starts_with(real_ancestor),
         // The usual case: no symlink may lead out of the allowed directory.
         Ok(real_allowed) => real_ancestor.starts_with(real_allowed),
-        // The allowed directory doesn't exist yet, so it has the same existing ancestor as `path`.
+        // `allowed` doesn't exist yet. Its nearest existing ancestor must then be that of `path` too.
         Err(_) => {
             let real_ancestor_of_allowed = allowed.ancestors().find_map(|part| part.canonicalize().ok());
             real_ancestor_of_allowed.as_deref() == Some(real_ancestor)

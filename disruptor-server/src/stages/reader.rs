@@ -156,7 +156,7 @@ impl Reader {
             match self.find_next_passing()? {
                 Found::Event => return Ok(Some(self.view.mapped(self.consumer.current()?))),
                 Found::Nothing => return Ok(None),
-                // If the reason was that a filter needs memory, wait for it. Otherwise this returns at once.
+                // `wait_for_grant` blocks only if a filter needs more memory.
                 Found::Interrupted => _ = self.view.wait_for_grant(),
             }
         }
@@ -204,9 +204,11 @@ impl Reader {
         }
     }
 
-    /// Moves the consumer to the next event that passes the filters. Returns `Interrupted` if the reader has
-    /// used up its time slice and must yield, or if the filters couldn't finish with an event. That event
-    /// stays the consumer's current one, and the next call tries it again.
+    /// Moves the consumer to the next event that passes the filters.
+    ///
+    /// Returns `Interrupted` in two cases:
+    /// - The reader has used up its time slice, and must yield.
+    /// - The filters couldn't finish with the current event. The next call tries that event again.
     fn find_next_passing(&mut self) -> Result<Found, ConsumeError> {
         loop {
             if !self.has_undecided_event {
@@ -240,8 +242,8 @@ impl Reader {
             Some(Passage::Dropped(_) | Passage::Failed(..)) => Ok(Verdict::Dropped),
             // A filter must wait for memory (`None`), or was told to stop.
             None | Some(Passage::Interrupted) => Ok(Verdict::Undecided),
-            // The event passed when the stage handled it, but running the filter again exceeds the memory
-            // budget. Return an error rather than silently skip the event.
+            // The reader reruns the filter of `stage`, and has exceeded the memory budget. The event may well
+            // have passed when `stage` itself handled it, so return an error rather than silently skip it.
             Some(Passage::TooLarge(stage, reason)) => {
                 let error = io::Error::new(io::ErrorKind::OutOfMemory, reason);
                 let path = PathBuf::from(self.view.name(stage));

@@ -120,14 +120,14 @@ impl Router {
         Self { views: [when, by], cases: stage.cases.clone(), otherwise: stage.to.clone() }
     }
 
-    /// Returns the pipeline for an event. The jq filter `when` decides whether the event is routed at all.
-    /// The jq program `by` then computes a value, which is looked up in `cases`. The default is `otherwise`.
-    /// Returns `Unmatched` if `when` rejects the event, or if no case matches and there is no default.
+    /// Returns the pipeline to which an event is routed, or `Unmatched` if there is none.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
+        // The jq filter `when` decides whether the event is routed at all.
         if !run_jq("when", when, event)? {
             return Err(Unrouted::Unmatched);
         }
+        // The optional jq program `by` computes a value, which selects one of the `cases`.
         let is_by_defined = !by.is_empty();
         let has_value = is_by_defined && run_jq("by", by, event)?;
         if has_value {
@@ -217,8 +217,8 @@ impl Handler for Route {
 
     fn stored(&mut self) {
         self.deliveries.note_position_stored();
-        // `saved_deliveries` keeps a restart from sending events twice. The stage's position has just been
-        // stored, so a restart will resume after the finished batches, and won't need their entries.
+        // The stage's position has just been stored, so a restart won't repeat the finished batches.
+        // `saved_deliveries` only prevents duplicates after a restart, so it can forget those batches.
         self.saved_deliveries.forget_up_to(self.last_finished);
     }
 }

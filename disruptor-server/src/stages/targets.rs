@@ -208,8 +208,8 @@ impl Targets {
         }
     }
 
-    /// Whether stages may connect to an address that an allowed name resolves to. Allowing the name covers
-    /// its public addresses. A private address must be allowed separately.
+    /// Whether stages may connect to `address`, which comes from resolving an allowed host name. A public
+    /// address is always allowed. A private address needs a target of its own.
     fn allows_resolved(&self, address: SocketAddr) -> bool {
         is_public(address.ip()) || self.allows_address(address)
     }

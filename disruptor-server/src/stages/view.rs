@@ -163,8 +163,8 @@ impl View {
         self.allowance.stop = Some(check);
     }
 
-    /// Tells the view the original size of the event that it gets next, before upstream maps changed it. A
-    /// filter's limits depend on that size, so they are the same whether a stage or a reader runs the filter.
+    /// Tells the view the size that its next event had when it was published, before upstream maps changed
+    /// it. A filter's limits follow from that size, so that they are the same wherever the filter runs.
     pub(crate) fn set_published_bytes(&mut self, bytes: usize) {
         self.published_bytes = Some(bytes);
     }
@@ -209,7 +209,8 @@ impl View {
     pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
         // A filter's limits grow with the size of the event as it was published, before any map changed it.
         self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
-        // Begin with a multiple of the event's size, because a large event usually needs more memory.
+        // Begin with a multiple of the event's size, because a large event usually needs more memory. But if
+        // the previous call returned `None`, go on with the grant that it was waiting for.
         let first_guess = event.payload().len() * GRANT_FACTOR;
         let mut wanted = self.awaited_grant.take().unwrap_or(first_guess);
         loop {
@@ -225,9 +226,8 @@ impl View {
         }
     }
 
-    /// Returns how many bytes a filter may use: usually `wanted`. A request above `UNRESERVED_BYTES` is cut
-    /// to `max_grant`, and reserved from the server's memory budget. If the budget has no room, this returns
-    /// `None`, and leaves the amount in `awaited_grant` for `wait_for_grant`.
+    /// Returns how many bytes a filter may use, which is `wanted` or less. A large amount is reserved from
+    /// the server's memory budget. Returns `None` if the budget has no room.
     #[inline]
     fn try_grant(&mut self, wanted: usize) -> Option<usize> {
         if wanted <= UNRESERVED_BYTES {
@@ -235,6 +235,7 @@ impl View {
         }
         let grant = wanted.min(self.max_grant());
         if !self.memory.try_resize(grant) {
+            // `wait_for_grant` will wait for this amount.
             self.awaited_grant = Some(grant);
             return None;
         }
@@ -254,13 +255,13 @@ impl View {
         passage
     }
 
-    /// Returns the most memory that a filter may get for the current event. A filter's limit grows with the
-    /// event's size, but the server's memory budget caps it.
+    /// Returns the most memory that a filter may get for the current event: the limit in `self.allowance`,
+    /// which grows with the event's size, but normally at most half of the server's memory budget.
     fn max_grant(&self) -> usize {
-        // The filters' share is a quarter of the budget, so twice that share is half of it.
+        // `share(Use::Filters)` is a quarter of the budget.
         let half_of_budget = self.memory.account().share(Use::Filters).saturating_mul(2);
         let usual_limit = Allowance::new(USUAL_EVENT_BYTES).max_memory_bytes();
-        // However small the budget is, an event of the usual size gets its full limit.
+        // However small the budget is, an event of up to `USUAL_EVENT_BYTES` gets its full limit.
         let cap = half_of_budget.max(usual_limit);
         self.allowance.max_memory_bytes().min(cap)
     }

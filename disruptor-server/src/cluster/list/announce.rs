@@ -37,9 +37,11 @@ impl Announced {
 }
 
 impl Cluster {
-    /// Tells all connected servers that a pipeline's entry has changed, and waits for their responses. The
-    /// caller must not hold the change lock. A server takes that lock to respond, so two servers that
-    /// announce changes to each other would wait for each other.
+    /// Tells all connected servers that a pipeline's entry in the cluster's list has changed, and waits for
+    /// their responses.
+    ///
+    /// Don't call this while holding `lock_changes`. A server needs that lock to respond, so two servers that
+    /// announce at the same time would wait for each other.
     pub(super) fn announce(&self, name: &str) -> Announced {
         // On NATS, a paused server looks like a busy one, so every announcement would wait for it. Announce
         // nothing on NATS: the servers act on the change when they see it in the list.
@@ -49,8 +51,8 @@ impl Cluster {
         let mut confirmed = BTreeSet::from([self.node().to_owned()]);
         let request = [&[wire::ANNOUNCE], name.as_bytes()].concat();
         for (peer, response) in self.ask_connected(&request, TIMEOUT) {
-            // A release that doesn't know announcements responds with an error. That counts as a yes, so that
-            // changes keep working during an upgrade.
+            // An earlier release may not know this request, and responds with some other error. Count that as
+            // confirmed, so that changes keep working during an upgrade.
             if response != NOT_APPLIED {
                 confirmed.insert(peer);
             }
@@ -58,8 +60,8 @@ impl Cluster {
         Announced { confirmed: Some(confirmed) }
     }
 
-    /// Makes this server match the list's entry for the pipeline that another server has announced. Returns
-    /// the response.
+    /// Handles another server's announcement: brings the pipeline `name` in line with the cluster's list of
+    /// pipelines. Returns the response, which is empty on success.
     pub(in crate::cluster) fn act_on_change(&self, name: &[u8]) -> Vec<u8> {
         let Ok(name) = str::from_utf8(name) else { return NOT_APPLIED.to_vec() };
         match self.apply_announced(name) {
@@ -83,8 +85,8 @@ impl Cluster {
         self.reconcile_entry(name).map(drop)
     }
 
-    /// Stops the replica of a deleted pipeline at once. It is removed too if the change lock is free soon,
-    /// and otherwise by a later round.
+    /// Stops the replica of a deleted pipeline at once. Also removes the replica, if the lock for pipeline
+    /// changes becomes free within `REMOVAL_TIMEOUT`. Otherwise a later round of reconciliation removes it.
     fn stop_and_try_to_remove(&self, name: &str, id: u64) -> Result<(), Refusal> {
         self.stop_deleted(name, id)?;
         let deadline = Instant::now() + REMOVAL_TIMEOUT;

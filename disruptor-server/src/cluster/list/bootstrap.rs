@@ -113,8 +113,8 @@ impl Cluster {
         servers / 2 + 1
     }
 
-    /// Fails if another server may already have the pipeline's data, because creating the pipeline would then
-    /// start a second history.
+    /// Fails if another server may already have the pipeline's data. Creating the pipeline would then give
+    /// the cluster two different sets of events under one name.
     pub(super) fn ensure_no_peer_has_data(
         &self,
         definition: &Definition,
@@ -138,19 +138,20 @@ impl Cluster {
     /// On NATS, fails until this server has heard from enough servers to create the pipeline.
     fn ensure_enough_servers_heard(&self, definition: &Definition) -> Result<(), Refusal> {
         let Bootstrap { heard, seed_majority } = lock(&self.state).bootstrap;
-        // The seeds are the configured addresses of the cluster's servers. A service waits for a majority of
-        // the servers, but `seed_majority` is `None` until the seeds have been resolved. Until then, it waits
-        // for `all_servers`, which counts this server twice if it is a seed itself.
+        // The seeds are the configured addresses of the cluster's servers. If this server is a seed itself,
+        // `all_servers` counts it twice.
         let all_servers = self.settings.seeds.len() + 1;
         let expected = match self.options.bootstrap_expect {
             Some(configured) => configured,
+            // A service waits for a majority of the servers. `seed_majority` is `None` until the seeds'
+            // addresses are resolved, and until then the service waits for all servers.
             None if definition.service.is_some() => seed_majority.unwrap_or(all_servers),
             // A pipeline that isn't a service needs no other server. Released versions behave that way, and
             // deployments rely on it.
             None => 1,
         };
         tracing::debug!(pipeline = definition.name, heard, expected, "counted the servers before a creation");
-        // `heard` is 0 until a round has counted the servers, but this server always counts.
+        // `heard` is 0 until `update_servers_heard` has run, but this server always counts.
         if heard.max(1) >= expected {
             return Ok(());
         }
@@ -209,12 +210,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Fails if `peer` says that it has the pipeline's data, in a pipeline that is local or still being
-    /// converted to a replicated one. Otherwise returns whether the peer has answered.
+    /// Asks `peer` whether it has the pipeline's data, and fails if it does. Otherwise returns whether the
+    /// peer has answered.
     fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
         let request = [&[wire::HAS_PIPELINE], definition.name.as_bytes()].concat();
         let response = self.backend().request(peer, request, PEER_TIMEOUT).ok().flatten();
-        // A missing or empty response is no answer. Any other one, except `HAS_DATA`, means no.
+        // A peer responds with `HAS_DATA` if it has a pipeline of this name that is local, or is still being
+        // converted to a replicated one. An empty response counts as no answer.
         match response.as_deref() {
             Some([HAS_DATA]) => Err(refusal_for_data_on(peer, definition)),
             None | Some([]) => Ok(false),

@@ -19,8 +19,10 @@ use crate::pipelines::Refusal;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Fails if a voter of the pipeline objects to the definition `text`, unless a majority accepts it.
-    /// Silence is no objection, so that edits work while a server is down.
+    /// Asks the pipeline's voters whether they can run the definition `text`.
+    ///
+    /// Succeeds if no voter objects, or if a majority accepts it. Silence is no objection, so that edits work
+    /// while a server is down.
     pub(super) fn ensure_majority_can_run(&self, name: &str, text: &str) -> Result<(), Refusal> {
         let Some(details) = self.details(name) else { return Ok(()) };
         let request = [&[wire::CHECK_DEFINITION], text.as_bytes()].concat();
@@ -28,13 +30,15 @@ impl Cluster {
         responses.retain(|peer, _| details.voters.contains(peer));
         let mut objections = Vec::new();
         for (peer, response) in &responses {
-            // An earlier release responds with another first byte, and so has no objection.
+            // A response is the byte `CHECK_DEFINITION`, followed by the objection, if any. An earlier
+            // release responds with another first byte, which counts as no objection.
             let objection = response.strip_prefix(&[wire::CHECK_DEFINITION]).unwrap_or_default();
             if !objection.is_empty() {
                 let reason = String::from_utf8_lossy(objection);
                 objections.push(Problem::new(format!("`{peer}` can't run this definition: {reason}")));
             }
         }
+        // This is 1 if this server is a voter, and 0 otherwise.
         let own_votes = details.voters.iter().filter(|voter| *voter == self.node()).count();
         let willing_voters = own_votes + responses.len() - objections.len();
         if objections.is_empty() || willing_voters > details.voters.len() / 2 {

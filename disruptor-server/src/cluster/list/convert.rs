@@ -30,13 +30,14 @@ use crate::services::{is_log, outputs_name};
 use crate::util::lock;
 
 impl Cluster {
-    /// Fails if a restore would start a second history under this name, or couldn't replicate its pipeline
-    /// now. The caller holds the change lock.
+    /// Checks that the pipeline in `definition` can be restored from a backup, and replicated. Fails if
+    /// another server may already have events under its name. The caller holds the change lock.
     pub(in crate::cluster) fn check_restore(&self, definition: &Definition) -> Result<(), Refusal> {
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         self.unused_slot(&definition.name)?;
         match self.ensure_no_peer_has_data(definition, Creator::Operator) {
-            // After a `Conflict`, a client may skip the pipeline, although the cluster doesn't have it.
+            // A client may take a `Conflict` to mean that the cluster has the pipeline, and skip the restore.
+            // But the cluster's list doesn't have the pipeline, so report another kind of refusal.
             Err(Refusal::Conflict(problem)) => Err(Refusal::Wrong(vec![problem])),
             other => other,
         }
@@ -51,10 +52,10 @@ impl Cluster {
     }
 
     /// Converts a local pipeline to a replicated pipeline, keeping its events. `text` is the new definition
-    /// as the list stores it, and `limit` is how long the stages may take to stop.
+    /// for the cluster's list of pipelines, and `limit` is how long the stages may take to stop.
     ///
-    /// A conversion that fails is undone, so the pipeline stays local. If undoing fails too, or the list
-    /// doesn't respond, a later round finishes the conversion.
+    /// A conversion that fails is undone, so the pipeline stays local. If undoing fails too, `reconcile`
+    /// finishes the conversion later.
     pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.unused_slot(name)?;
         let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
@@ -63,7 +64,7 @@ impl Cluster {
         listing.has_events = local.pipeline.stream().committed() > 0;
         self.create_log_and_stop(name, listing.id, &local, limit)?;
         let prepared = self.prepare_notes(name, &local_spec, local.pipeline.stream());
-        // The stream is closed even after an error, because undoing the conversion opens it again.
+        // Close the stream before checking `prepared`, because `undo_conversion` needs a closed stream too.
         let local_end = close_stream(local);
 
         let undo_and_refuse = |refusal: Refusal| -> Result<(), Refusal> {
@@ -77,9 +78,9 @@ impl Cluster {
         if let Err(refusal) = self.lead_alone(name, &listing) {
             return undo_and_refuse(refusal);
         }
-        // Add the pipeline to the list. `put_listing` returns false if the name's entry has changed since
-        // `slot` was read. If it fails instead, don't undo the conversion: a list that doesn't respond may
-        // have added the pipeline anyway. The next round then completes the conversion.
+        // Add the pipeline to the list. `is_listed` is false if the name's entry has changed since `slot` was
+        // read. After an error, the list may have added the pipeline anyway. So the conversion isn't undone
+        // then, and `reconcile` finishes it later.
         let is_listed = self.backend().put_listing(name, &listing, &slot)?;
         if is_listed { Ok(()) } else { undo_and_refuse(self.name_taken(name)) }
     }
@@ -112,14 +113,14 @@ impl Cluster {
         stopped
     }
 
-    /// Prepares the stream's notes for the conversion. Notes are small named values that are replicated with
-    /// the stream.
+    /// Prepares the stream's notes, which are replicated with it, so that another server can take over as the
+    /// leader.
     fn prepare_notes(&self, name: &str, local_spec: &Definition, stream: &Stream) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
-        // The inputs' positions are in local files, which the next leader may lack.
+        // The inputs' positions are in local files, which the next leader may lack. So copy them to notes.
         copy_positions_to_notes(&directory, local_spec, stream)
-            // If this is a service's log, an undone conversion may have left notes with old positions of the
-            // outputs' stages. The next leader would rewind the stages to those positions.
+            // An earlier conversion that was undone may have left notes with old positions of stages. The
+            // next leader would rewind the stages to those positions, so remove the notes.
             .and_then(|()| remove_progress_notes(stream).map_err(io::Error::other))
             .map_err(|error| Refusal::cannot_write_to(&directory, &error))
     }
@@ -142,8 +143,8 @@ impl Cluster {
             self.ensure_journal_reaches(name, replica_end)?;
         }
         if let Err(error) = self.store_as_local(name, id, local_spec) {
-            // A conversion registers the replica in memory before it writes the replica's record. So if no
-            // replica is registered, the files are still those of a local pipeline, and the error doesn't
+            // `lead_alone` registers the replica before it writes any of the replica's files. So without a
+            // registered replica, the files are still those of a local pipeline, and the error doesn't
             // matter.
             if self.has_replica(name) {
                 return Err(Refusal::cannot_write_to(&directory, &error));
@@ -181,18 +182,17 @@ impl Cluster {
     /// Turns the files of the halted replica with this id into those of a local pipeline.
     fn store_as_local(&self, name: &str, id: u64, local_spec: &Definition) -> io::Result<()> {
         let directory = self.pipelines.directory().join(name);
-        // If this pipeline is a service's log, its `id` is stored beside the service's outputs, as their
-        // *origin*. Remove that file: a later conversion chooses a new id, and the outputs would then seem to
-        // come from another log. The lock keeps the thread that checks the outputs from rewriting the file.
+        // A service's outputs have an *origin* file, with the `id` of the log that they come from. A later
+        // conversion gives the log a new id, which wouldn't match. So remove that file. The lock keeps the
+        // thread that checks the outputs from writing the file again.
         let _origins = lock(&self.origins);
         if is_log(local_spec) {
             forget_origin(&self.pipelines.stream_directory(&outputs_name(name)), id)?;
         }
         let replicated_spec = read_definition(&directory).ok();
         replace_definition(&directory, replicated_spec.as_ref(), local_spec)?;
-        // Remove the replica's record and Raft's log last, so that the conversion resumes if the server
-        // crashes above. In the other order, a crash could leave an obsolete origin, or a replicated
-        // definition that never opens.
+        // This comes last, because the replica's files make the conversion resume after a crash. In the other
+        // order, a crash could leave an obsolete origin, or a replicated definition that never opens.
         remove_replication_files(&directory)
     }
 
@@ -218,15 +218,15 @@ impl Cluster {
     }
 
     /// Opens a closed local pipeline as a replica, with its events, and waits until this server leads it. The
-    /// pipeline isn't in the list yet, so no other server can lead it with an empty history.
+    /// cluster's list doesn't have the pipeline yet, so no server that lacks the events can become its
+    /// leader.
     fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
         // An earlier release may have left a replica's files in this directory, with another pipeline's id.
         remove_replication_files(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
-        // Register the replica before its record is written, because even a failed write may leave the record
-        // on disk. Without a registered replica, `undo_conversion` would ignore a failure to remove that
-        // record.
+        // Even a failed write may leave the record on disk. `undo_conversion` insists on removing the record
+        // only if the replica is registered. So register the replica first.
         lock(&self.replicas).insert(name.to_owned(), Replica::new(record.clone()));
         // With the record on disk, the conversion resumes if the server crashes.
         record.write(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;

@@ -62,8 +62,8 @@ impl Cluster {
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
         let mut warnings = Vec::new();
         let slots = self.read_and_catch_up(&mut warnings);
-        // Start with this server's replicas, and let the list's entries override them. A replica that the
-        // list lacks stays in the result, because it is about to restore its entry.
+        // Start with this server's replicas, and let the list's entries override them. If the list lacks a
+        // replica's pipeline, keep the pipeline: this server is about to write its entry back to the list.
         let mut listings = self.replica_listings();
         for (name, slot) in slots {
             if let Some(listing) = slot.listing() {
@@ -108,9 +108,9 @@ impl Cluster {
 
     /// Applies the creations, changes and deletions in `list` that this server has missed.
     ///
-    /// A backup relies on this. If a listed pipeline had no replica here, the backup's requests for it would
-    /// get a 404. If a replica were outdated, the backup would get an outdated list of the pipelines that the
-    /// replica's stages publish to.
+    /// A backup needs an up-to-date replica of each listed pipeline. A missing replica would give it a 404.
+    /// An outdated replica would give it outdated targets, which are the pipelines that the stages publish
+    /// to.
     fn catch_up_with(&self, list: &List) -> Result<(), Refusal> {
         if !self.has_missed_changes(list) {
             return Ok(());
@@ -128,9 +128,11 @@ impl Cluster {
         lacks_replica || self.replica_names().iter().any(|name| self.is_behind(name, list))
     }
 
-    /// Applies any creation, change or deletion of this pipeline that this server has missed. A client's
-    /// request to change the pipeline calls this first, so that the request is checked against the current
-    /// pipeline. `action` names the request in an error message. The caller must not hold the change lock.
+    /// Applies any creation, change or deletion of this pipeline that this server has missed.
+    ///
+    /// Call this before checking a client's request to change the pipeline, so that the check sees the
+    /// current pipeline. `action` names the request in an error message. The caller must not hold the change
+    /// lock.
     pub(crate) fn catch_up(&self, name: &str, action: &'static str) -> Result<(), Refusal> {
         let exists_here = self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
         let is_local = exists_here && !self.has_replica(name);
@@ -150,8 +152,8 @@ impl Cluster {
         self.reconcile_entry(name)?;
         drop(one_at_a_time);
         if self.has_replica(name) {
-            // Ignore a replica that fails to open: the client's request looks the pipeline up afterwards, and
-            // then reports the reason.
+            // The replica may have any status. Ignore a failure to open: the client's request looks the
+            // pipeline up afterwards, and reports the reason then.
             let _ = self.wait_until_open(name, |_status| true);
         }
         Ok(())
@@ -195,8 +197,8 @@ impl Cluster {
         for name in names {
             self.reconcile_if_needed(name, &list, &mut setbacks);
         }
-        // After a recovery, the list is authoritative: it overrides this server's records until
-        // `note_reconciled` is called. So call that only once all records agree with the list and are on the
+        // After a recovery, `list.is_authoritative` makes the list override this server's records.
+        // `note_reconciled` ends that. So call it only once all records agree with the list and are on the
         // disk. Otherwise a restart would bring back outdated records.
         if list.is_authoritative && setbacks.unreconciled.is_empty() && self.is_all_saved() {
             self.backend().note_reconciled(&list);
@@ -215,6 +217,8 @@ impl Cluster {
     fn reconcile_if_needed(&self, name: String, list: &List, setbacks: &mut Setbacks) {
         let slot = list.slots.get(&name).cloned().unwrap_or_default();
         let step = self.choose_step(&name, &slot, list);
+        // `Follow` means that this server should replicate a listed pipeline. If a local pipeline has the
+        // same name, the local one must refuse events.
         let is_listed = matches!(step, Step::Follow(_));
         self.set_local_refuses_events(&name, is_listed);
         match step {
@@ -259,7 +263,8 @@ impl Cluster {
             return Ok(list);
         }
         if list.is_authoritative {
-            // A recovery has dropped these deletions, and overrides what this server has stored.
+            // The list comes from a recovery of the cluster, which has dropped the missing tombstones. This
+            // server must drop them too.
             self.forget_dropped_tombstones(&own, &list);
             return Ok(list);
         }
@@ -268,8 +273,8 @@ impl Cluster {
         Ok(self.backend().list(only)?)
     }
 
-    /// Forgets each tombstone (the record of a deletion) that this server has in `own`, but that `list`
-    /// lacks. Call this only if `list` comes from a recovery, which has dropped those deletions.
+    /// Forgets each of this server's `own` tombstones (records of deletions) that `list` lacks. Call this
+    /// only if `list` comes from a recovery of the cluster, which has dropped those deletions.
     fn forget_dropped_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) {
         for (name, id) in own.difference(&list.tombstones) {
             lock(&self.tombstones).remove(name, *id);
@@ -326,16 +331,18 @@ impl Cluster {
         ))
     }
 
-    /// Replicates a listed pipeline, whose entry was written at `written_micros`. If a local pipeline has the
-    /// name, this only makes that pipeline refuse events.
+    /// Replicates a pipeline that the list has. Its entry in the list was written at `written_micros`.
     fn follow_entry(&self, name: &str, listing: Listing, written_micros: u64) -> Result<(), Refusal> {
         if self.has_local(name) {
+            // A local pipeline has the name, so there can be no replica. Only make the local pipeline refuse
+            // events.
             let is_listed = true;
             self.set_local_refuses_events(name, is_listed);
             return Ok(());
         }
         let previous = self.replica_record(name).unwrap_or_else(|| Record::new(listing.clone()));
-        // The list has the pipeline, so any conversion from a local pipeline is complete.
+        // A pipeline that is restored from a backup has a `restore_mark` until it is converted from local to
+        // replicated. The list has the pipeline, so any conversion is complete.
         if previous.is_converting {
             restore_mark::remove(&self.pipelines.directory().join(name));
         }
@@ -367,8 +374,9 @@ impl Cluster {
     /// Adapts the `usual` step to a pipeline that is being converted from a local to a replicated one.
     fn step_while_converting(&self, name: &str, record: Record, usual: Step) -> Step {
         match usual {
-            // Once the pipeline is in the list, another server, which has none of the events, could become
-            // its leader. So until this server leads, only make sure that the replica runs.
+            // `RestoreEntry` would add the pipeline to the list. Another server, which has none of the
+            // events, could then become its leader. So until this server leads, only make sure that the
+            // replica runs.
             Step::RestoreEntry(_) if !self.leads(name) => {
                 let is_running = self.status(name).is_some();
                 if is_running { Step::Nothing } else { Step::Resume(record) }
@@ -377,9 +385,10 @@ impl Cluster {
         }
     }
 
-    /// Makes the local pipeline with this name refuse events if `is_listed`, which means that the cluster has
-    /// another pipeline with the name. Otherwise lets it accept events again. Either way, the local pipeline
-    /// can be read and backed up.
+    /// Sets whether the local pipeline with this name refuses events. It can be read and backed up either
+    /// way.
+    ///
+    /// It refuses them if `is_listed`, which means that the cluster has another pipeline with the name.
     fn set_local_refuses_events(&self, name: &str, is_listed: bool) {
         if self.has_replica(name) {
             // The pipeline with this name is a replica, so there is no local one.
@@ -403,7 +412,8 @@ impl Cluster {
         })
     }
 
-    /// Writes this server's entry to the list, unless the slot has changed since it was read.
+    /// Writes this server's `listing` to the pipeline list, unless the list's entry has changed since it was
+    /// read as `slot`.
     fn restore_entry(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
         let is_stored = self.backend().put_listing(name, listing, slot)?;
         if !is_stored {
@@ -420,8 +430,8 @@ impl Cluster {
             None => log_restored(),
             Some(replaced) if replaced.id != listing.id => {
                 log_restored();
-                // Another pipeline's entry is replaced only if that pipeline is deleted or has no events, so
-                // its log can be removed.
+                // `replaced` is another pipeline with the same name. It can lose its entry only if it is
+                // deleted or has no events, so its log can be removed.
                 self.queue_log_removal(name, replaced.id);
             }
             Some(replaced) if replaced.definition != listing.definition => log_restored(),
@@ -441,9 +451,8 @@ impl Cluster {
         let unused = lock(&self.state).unused_logs.clone();
         for (name, id) in unused {
             let _one_at_a_time = self.pipelines.lock_changes();
-            // A log is also queued if adding its pipeline to the list seemed to fail. But perhaps only the
-            // response from NATS was lost, and the pipeline exists. So check the list before removing the
-            // log.
+            // A log is queued, among other cases, when adding its pipeline to the list has failed. But
+            // perhaps only the response from NATS was lost, and the pipeline exists. So check the list first.
             let list = self.backend().list(Some(&name))?;
             let listing = list.slots.get(&name).and_then(Slot::listing);
             let is_listed = listing.is_some_and(|listing| listing.id == id);

@@ -76,62 +76,63 @@ impl Cluster {
         })
     }
 
-    /// Declares a pipeline unless the name is taken, and returns the entry that the name has afterwards. The
-    /// caller holds the change lock.
+    /// Adds a pipeline to the cluster's list of pipelines, unless its name is taken. Returns the entry that
+    /// has the name afterwards. The caller must hold `lock_changes`.
     pub(super) fn declare(&self, definition: &Definition, creator: Creator) -> Result<Declared, Refusal> {
         let name = &definition.name;
         let new = self.new_listing(&text_for_list(definition)?);
         loop {
-            // This restores the entry if this server has a replica that the list lacks.
+            // Read what the list has under `name`. If the list has lost a pipeline of which this server has a
+            // replica, this first restores that pipeline's entry.
             let slot = self.reconcile_entry(name)?;
             if let Some(listed) = slot.listing() {
-                // An earlier iteration of this loop may have written the entry. `new` has a random id, so no
-                // other writer can have used that id.
+                // `new.id` is random, so an entry with that id can only come from an earlier iteration.
                 let was_written_by_this_call = listed.id == new.id;
                 return Ok(Declared { listing: listed.clone(), is_new: was_written_by_this_call });
             }
             self.ensure_no_peer_has_data(definition, creator)?;
             self.ensure_no_replica_remains(name, &slot)?;
-            // Whichever server writes the entry, the next iteration reads it back.
+            // Another server may take the name first. Either way, the next iteration reads the entry.
             self.try_declare(name, &new, &slot)?;
         }
     }
 
-    /// Creates a new pipeline's log in NATS (a no-op with Raft), and writes the pipeline's entry unless the
-    /// slot has changed since it was read. If the entry isn't known to be stored, the log is queued for
-    /// removal.
+    /// Writes the entry `new` to the list of pipelines, unless `slot` has changed since it was read. Returns
+    /// `Ok` in both cases.
     fn try_declare(&self, name: &str, new: &Listing, slot: &Slot) -> Result<(), Error> {
-        // Create the log first, so that nothing is declared if NATS has no room for the log.
+        // On NATS, a pipeline needs a log there. Create it first, so that no entry is written if NATS has no
+        // room. With Raft, `create_log` does nothing.
         let created = self.backend().create_log(name, new.id);
         let written = created.and_then(|()| self.backend().put_listing(name, new, slot));
         // `put_listing` returns `Ok(false)` if the slot has changed.
         let is_stored = matches!(written, Ok(true));
         if !is_stored {
-            // After an error, the entry may be stored anyway. That is safe, because the removal checks the
-            // list first, and keeps the log of a listed pipeline.
+            // Remove the unused log. After an error, the entry may be stored after all, so the queued removal
+            // checks the list first, and keeps the log of a listed pipeline.
             self.queue_log_removal(name, new.id);
         }
         written.map(|_| ())
     }
 
-    /// Returns the list entry for a new pipeline. It has the fingerprints of this server's secrets, which
-    /// tell this cluster's pipelines from those of another cluster with the same name.
+    /// Returns the list entry for a new pipeline.
     pub(super) fn new_listing(&self, definition: &str) -> Listing {
         let mut listing = Listing::new(definition);
+        // Two clusters can have the same name. The fingerprints of their secrets tell their pipelines apart.
         listing.fingerprints.clone_from(&self.fingerprints);
         listing
     }
 
-    /// Fails if a server still has a replica with this name. The list has then lost the pipeline, and that
-    /// server is about to restore it, so a new pipeline must not take the name. `slot` is what the list has
-    /// under the name, and the caller has checked that it holds no pipeline.
+    /// Fails if a server still has a replica called `name`, although the list has no such pipeline. The list
+    /// has then lost the entry, and that server is about to restore it. So the name isn't free.
+    ///
+    /// `slot` is what the list has under `name`: it must be vacant, or record a deletion.
     pub(super) fn ensure_no_replica_remains(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
         let members = self.membership.members();
         if self.has_replica(name) {
             return Err(still_held(name, self.node()));
         }
-        // `slot` is either vacant or records a deletion. After a deletion, the other servers' replicas are
-        // leftovers of the deleted pipeline, and don't count.
+        // After a deletion, the other servers' replicas are leftovers of the deleted pipeline, and don't
+        // count.
         if slot.content != Content::Vacant {
             return Ok(());
         }
@@ -141,11 +142,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Changes a pipeline's definition on all servers, and waits for its leader. `original` is the version
-    /// that the caller has edited, if known. The change fails if that version is outdated.
+    /// Changes a pipeline's definition on all servers, and waits for its leader.
     ///
-    /// A local pipeline is converted to a replicated one, and its stages have up to `limit` to finish their
-    /// current event.
+    /// - `original` is the version that the caller has edited, if known. The change fails if that version is
+    ///   outdated.
+    /// - If only this server has the pipeline, it becomes replicated. Its stages then have up to `limit` to
+    ///   finish their current event.
     pub(crate) fn change(
         &self,
         definition: &Definition,
@@ -174,11 +176,11 @@ impl Cluster {
     }
 
     /// Makes the other servers act on a change, and waits for the pipeline's leader. The caller must not hold
-    /// the change lock.
+    /// `lock_changes`.
     pub(in crate::cluster) fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
         let announced = self.announce(name);
         let hosted = self.wait_for_leader(name)?;
-        // The leader runs the stages, so the change has no effect until the leader has acted on it.
+        // The leader runs the stages, so fail if another server leads and hasn't confirmed the change.
         if let Some(leader) = self.other_leader(name).filter(|leader| announced.lacks(leader)) {
             let text =
                 format!("the pipeline has this definition, but its leader `{leader}` may not use it yet");
@@ -189,10 +191,10 @@ impl Cluster {
         Ok(hosted)
     }
 
-    /// Writes the definition `text` to the pipeline's entry. The caller holds the change lock.
+    /// Writes the definition `text` to the pipeline's entry in the list. The caller must hold `lock_changes`.
     ///
-    /// `original` is the version that the client has edited, if known. This fails if the pipeline has since
-    /// been recreated, or has been given a definition other than `text`.
+    /// `original` is the version that the client has edited, if known. If someone else has since recreated
+    /// the pipeline, or changed its definition to anything but `text`, this fails with `Outdated`.
     fn change_listing(&self, name: &str, text: &str, original: Option<&Original>) -> Result<(), Refusal> {
         loop {
             let slot = self.reconcile_entry(name)?;
@@ -227,8 +229,8 @@ impl Cluster {
         // created a new pipeline with the same name in the meantime.
         let Some(own) = self.replica_record(name) else { return Ok(false) };
         self.ensure_running()?;
-        // `was_recreated` reads the list, and so also checks that the list responds. A deletion that is sent
-        // to an unresponsive list could take effect later, after the client was told that it failed.
+        // `was_recreated` also fails if the list of pipelines doesn't respond. That matters: a deletion that
+        // is sent to such a list could take effect later, after the client was told that it failed.
         if self.was_recreated(name, own.listing.id)? {
             // This server's replica is outdated. Don't report success: the client would think that the name
             // is free, although the new pipeline has it.
@@ -238,6 +240,7 @@ impl Cluster {
         let voters = self.details(name).map(|details| details.voters).unwrap_or_default();
         self.delete_by_id(name, own.listing.id)?;
         drop(one_at_a_time);
+        // Voters that miss the announcement could go on committing events, if they are a majority.
         ensure_no_majority_remains(&voters, &self.announce(name))?;
         Ok(true)
     }

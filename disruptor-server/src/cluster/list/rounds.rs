@@ -27,15 +27,17 @@ impl Cluster {
         self.wait_for_next_round();
     }
 
-    /// Whether this round may declare pipelines. The server must no longer be waiting to join other servers,
-    /// and must be able to read the list. `is_reconciled` says that this round's `reconcile` has succeeded.
+    /// Whether this round may add pipelines to the cluster's list. `is_reconciled` says that this round's
+    /// `reconcile` has succeeded.
     fn may_declare(&self, join_deadline: Instant, is_reconciled: bool) -> bool {
-        // The servers that this one is trying to join may already have the pipelines.
+        // Other servers may have the pipelines already, so wait until `join_deadline` to hear from one. The
+        // count includes this server.
         let is_alone = self.update_servers_heard() <= 1;
         if is_alone && Instant::now() < join_deadline {
             return false;
         }
-        // `reconcile` may have failed for only one pipeline, so check the list itself before giving up.
+        // The list must be readable. `reconcile` can also fail because of a single pipeline, so after a
+        // failure, try to read the list directly.
         is_reconciled || self.backend().list(None).is_ok()
     }
 
@@ -43,8 +45,8 @@ impl Cluster {
     /// problem.
     fn report_round(&self, result: Result<(), Refusal>) {
         let problem = result.err().map(|refusal| self.describe_round_error(refusal));
-        // Log only a change, so that a lasting problem isn't logged in every round. A server that is stopping
-        // or leaving the cluster keeps the problem that it has.
+        // Log only a change, so that a lasting problem isn't logged in every round. `ensure_running` fails
+        // while the server is stopping or leaving the cluster. The problem then stays as it is.
         if self.ensure_running().is_ok() && self.problem() != problem {
             self.log_and_set_problem(problem);
         }

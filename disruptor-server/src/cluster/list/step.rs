@@ -66,11 +66,11 @@ impl Step {
 }
 
 impl Facts<'_> {
-    /// Whether a listed pipeline belongs to another cluster: its entry has fingerprints of secrets, and this
-    /// server knows none of them.
+    /// Whether a listed pipeline belongs to another cluster. An entry has fingerprints of its cluster's
+    /// secrets, and is foreign if this server knows none of them.
     ///
-    /// This is never called for a pipeline that this server already replicates. So a server keeps its
-    /// replicas even if the cluster's secrets change.
+    /// Callers never pass a pipeline that this server already replicates. So a server keeps its replicas even
+    /// if the cluster's secrets change.
     fn is_foreign(&self, listed: &Listing) -> bool {
         let shares_secret = listed.fingerprints.iter().any(|fingerprint| self.knows(fingerprint));
         !listed.fingerprints.is_empty() && !shares_secret
@@ -106,18 +106,18 @@ impl Facts<'_> {
         }
     }
 
-    /// Combines this server's entry for a pipeline with the list's entry for the same pipeline. The newer
-    /// definition wins, except that the list's always wins if the list is authoritative, as after a recovery.
-    /// The result has events if either entry says so.
+    /// Combines this server's entry for a pipeline with the list's entry for the same pipeline.
     fn merge(&self, own: &Listing, listed: &Listing) -> Listing {
+        // The newer definition wins, unless the list is authoritative: a recovery of the cluster may have
+        // dropped this server's definition, and clients have relied on the list's since.
         let keeps_own_definition = own.changed_micros > listed.changed_micros && !self.is_list_authoritative;
         let mut merged = if keeps_own_definition { own.clone() } else { listed.clone() };
         merged.has_events = own.has_events || listed.has_events;
-        // Start from the list's fingerprints, whichever entry is newer.
+        // The fingerprints identify the cluster's secrets. Start from the list's, whichever entry is newer.
         merged.fingerprints.clone_from(&listed.fingerprints);
         if self.is_entry_from_old_release {
-            // Added fingerprints would make the caller rewrite the list's entry, which would hide that an
-            // earlier release still runs.
+            // If `merged` had more fingerprints, the caller would rewrite the list's entry. The entry would
+            // then no longer show that an earlier release still runs.
             return merged;
         }
         // Add the fingerprints in this server's entry, and those of its current secrets.
@@ -125,8 +125,7 @@ impl Facts<'_> {
         merged
     }
 
-    /// Chooses the step if this server has a replica with the name. `own` is that replica's record. If the
-    /// list lacks the name, this server restores the entry, unless it knows that the pipeline was deleted.
+    /// Chooses the step if this server has a replica with the name. `own` is that replica's record.
     fn step_with_replica(&self, own: &Record) -> Step {
         if (self.is_deleted)(own.listing.id) {
             return Step::Delete(own.listing.id);
@@ -148,9 +147,10 @@ impl Facts<'_> {
     /// Chooses the step if two different pipelines have the same name: `own` on this server, and `namesake`
     /// in the list. `own` takes over the entry if `namesake` is deleted, or if only `own` has events.
     fn step_for_namesake(&self, own: &Listing, namesake: &Listing) -> Step {
-        // `namesake` may have events although its `has_events` is false. An earlier release never sets the
-        // flag, and would erase its replica if its entry were replaced. An authoritative list comes from a
-        // recovery, and may have missed the flag, which is set only after the first event is acknowledged.
+        // `namesake` may have events although its `has_events` is false:
+        // - An earlier release never sets the flag, and would erase its replica if `own` took the entry.
+        // - The flag is set only after the first event is acknowledged. A recovery of the cluster, which
+        //   makes the list authoritative, may have missed that change.
         let is_flag_unreliable = self.is_entry_from_old_release || self.is_list_authoritative;
         let only_own_has_events = own.has_events && !namesake.has_events && !is_flag_unreliable;
         if (self.is_deleted)(namesake.id) || only_own_has_events {
@@ -184,10 +184,10 @@ impl Facts<'_> {
     }
 }
 
-/// Returns a time at which the pipeline certainly existed. `seen_micros` is the write time of the last list
-/// entry in which this server saw the pipeline. It is 0 if unknown, and the time of the pipeline's last
-/// change is then used.
+/// Returns a time at which the pipeline certainly existed.
 fn known_to_exist_micros(own: &Record) -> u64 {
+    // `seen_micros` is the write time of the last list entry in which this server saw the pipeline, or 0 if
+    // that is unknown.
     if own.seen_micros > 0 { own.seen_micros } else { own.listing.changed_micros }
 }
 

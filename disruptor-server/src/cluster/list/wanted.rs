@@ -27,8 +27,8 @@ enum Local {
 }
 
 impl Cluster {
-    /// Queues a configured pipeline, which a round declares as soon as the list is reachable. It replaces a
-    /// queued definition with the same name.
+    /// Queues a configured pipeline, which `declare_pending` adds to the cluster's list as soon as the list
+    /// is reachable. The definition replaces a queued one with the same name.
     pub(crate) fn queue_declaration(&self, definition: Definition) {
         let pending = &mut lock(&self.state).pending_declarations;
         pending.retain(|earlier| earlier.name != definition.name);
@@ -47,9 +47,10 @@ impl Cluster {
         result
     }
 
-    /// Declares one configured pipeline, unless this server has a local pipeline of that name. A service's
-    /// local log is converted to a replicated one, and any other local pipeline stays as it is. After a
-    /// success, the definition is no longer pending.
+    /// Adds one configured pipeline to the cluster's list. After a success, it is no longer pending.
+    ///
+    /// If this server has a local (unreplicated) pipeline of that name, that pipeline stays as it is. Only a
+    /// service's log is converted to a replicated one.
     fn declare_configured(&self, definition: &Definition) -> Result<(), Refusal> {
         let name = &definition.name;
         let one_at_a_time = self.pipelines.lock_changes();
@@ -93,9 +94,10 @@ impl Cluster {
         }
     }
 
-    /// Converts a service's local log to a replicated log, with the configured consistency. If it stayed
-    /// local, the other servers would start a second instance of the service with an empty state. The caller
-    /// must not hold the change lock, because the conversion takes it.
+    /// Converts a service's local log to a replicated log, with the configured consistency. If the log stayed
+    /// local, the other servers would start a second instance of the service with an empty state.
+    ///
+    /// The caller must not hold `lock_changes`, because the conversion takes that lock.
     fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result<(), Refusal> {
         let mut replicated = local.pipeline.spec().clone();
         replicated.consistency = configured.consistency;
@@ -114,8 +116,8 @@ fn postponed(name: &str, refusal: Refusal) -> Refusal {
 /// Tells the operator that a change in the configuration has no effect on a pipeline that exists.
 fn log_if_changed(configured: &Definition, listing: &Listing) {
     let name = &configured.name;
-    // A configuration that has no settings for the pipeline accepts any existing definition, so nothing is
-    // logged. `bare` is such a configuration: it has only the name, the service and the consistency.
+    // Log nothing if the configuration has no settings for the pipeline, because any existing definition then
+    // satisfies it. The name, the service and the consistency don't count as settings.
     let mut bare = Definition::new(name);
     bare.service = configured.service.clone();
     bare.consistency = configured.consistency;

@@ -128,19 +128,19 @@ impl Acceptance {
         Self { end: end.parse().unwrap_or(0), node: node.to_owned() }
     }
 
-    /// Whether a replica's outputs are outdated. `self` comes from the file beside those outputs. `noted`
-    /// comes from a note in the service's log, which all replicas share.
+    /// Whether the acceptance `noted` makes a replica's outputs outdated. `noted` comes from the service's
+    /// replicated log. `self` comes from the file beside that replica's outputs.
     fn is_superseded_by(&self, noted: &Self) -> bool {
-        // `end` identifies an acceptance, but the file and the note can name different nodes for the same
-        // `end`. That happens if a leader fails after writing its file, and before writing the note. The next
-        // leader then writes the note with its own name, and only that leader's outputs are the right ones.
+        // An equal `end` means the same acceptance, but the nodes can still differ. A leader can fail after
+        // writing its file, and before writing the note. The next leader then writes the note with its own
+        // name, and only that leader's outputs are the right ones.
         let is_noted_by_other_node = self.end == noted.end && self.node != noted.node;
         self.end < noted.end || is_noted_by_other_node
     }
 }
 
-/// Looks for an accepted divergence that the other replicas haven't been told of, because `ACCEPTANCE_NOTE`
-/// doesn't record it yet. Returns the sequence at which the log ended at that acceptance.
+/// Returns the sequence at which the log ended when a divergence was last accepted. Returns `None` if none
+/// was accepted, or if `ACCEPTANCE_NOTE` already tells the other replicas of it.
 pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxError> {
     let Some(end) = last_acceptance(log)? else { return Ok(None) };
     let noted = Acceptance::parse(&log.note(ACCEPTANCE_NOTE)?.unwrap_or_default());
@@ -156,13 +156,12 @@ pub(super) fn mark_as_up_to_date(log: &Stream, outputs: &Path) -> Result<(), Box
     Ok(())
 }
 
-/// Whether an accepted divergence has made another replica's outputs the right ones. No server may then copy
-/// the outputs in the directory `outputs`.
-///
-/// `ACCEPTANCE_NOTE` is replicated, and has the service's last acceptance. `ACCEPTANCE_FILE` has the last
-/// acceptance with which this replica's outputs agree.
+/// Whether the outputs in the directory `outputs` are outdated, because an accepted divergence has made
+/// another replica's outputs the right ones. No server may copy outdated outputs.
 pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
+    // The note is replicated, and has the service's last acceptance.
     let Some(noted) = Reader::note(log, ACCEPTANCE_NOTE)? else { return Ok(false) };
+    // The file has the last acceptance with which these outputs agree.
     let in_file = match fs::read(outputs.join(ACCEPTANCE_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,

@@ -108,8 +108,8 @@ pub(super) struct Backfill {
 }
 
 impl Backfill {
-    /// Prepares to copy the *older* outputs from another server: those that precede the newest snapshot.
-    /// Returns `None` if there are none, because the service then computes all outputs from its log.
+    /// Prepares to copy from another server the outputs that precede the newest snapshot of `log`. Returns
+    /// `None` if there are no such outputs: the service then computes all its outputs from `log`.
     pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
         let has_older_outputs = first_output_after_newest_snapshot(log)? > 0;
         let first_computable = first_output(log)?;
@@ -130,8 +130,7 @@ impl Backfill {
         }
     }
 
-    /// Fetches the next outputs from the server `source`, and appends them. `self.source` is `None` on entry,
-    /// and is set again only after a success. So after a failure, the next step chooses a source anew.
+    /// Fetches the next outputs from the server `source`, and appends them to `outputs`.
     fn copy_batch(
         &mut self,
         cluster: &Cluster,
@@ -150,6 +149,8 @@ impl Backfill {
             replica.append(&batch)?;
             replica.wait(batch.end())?;
         }
+        // `step` has taken the source out of `self.source`. Put it back only after a success, so that a
+        // failure makes the next step choose a source again.
         self.source = Some(source);
         Ok(if batch.end() >= source_end { BackfillStep::Done } else { BackfillStep::More })
     }
@@ -164,14 +165,14 @@ impl Backfill {
     ) -> Result<BackfillStep, BoxError> {
         let next = outputs.next_sequence();
         let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
-        // A server with an earlier release can't send its outputs until it is upgraded. Wait for its upgrade
-        // only if this replica lacks outputs, and can't compute them itself.
+        // A server with an earlier release can't send its outputs until it is upgraded. Wait for that upgrade
+        // only if this replica lacks outputs that it can't compute itself.
         let waits_for_old_releases = self.has_hole(own);
         let survey = cluster.survey(service, waits_for_old_releases);
         let leader = cluster.status(service).and_then(|status| status.leader);
         let step = match self.best_offer(survey.offers, own, leader.as_deref()) {
-            // This empty stream would begin at `next`, but the offered outputs begin elsewhere. A stream's
-            // first sequence is fixed, so the caller must create the stream again.
+            // `outputs` is empty and would begin at `next`, but the offer begins at another sequence. A
+            // stream's first sequence is fixed, so the caller must create `outputs` again.
             Some((_, offer)) if own.is_empty && offer.first != next => BackfillStep::BeginAt(offer.first),
             Some((node, _)) => {
                 self.source = Some(node);
@@ -191,14 +192,15 @@ impl Backfill {
         own.next < self.first_computable
     }
 
-    /// Returns the usable offer whose outputs begin earliest, with its server's name. A usable offer covers
-    /// the whole gap between this replica's `own` outputs and the first output that it can compute.
+    /// Returns the usable offer whose outputs begin earliest, with its server's name.
     fn best_offer(
         &self,
         offers: Vec<(String, Offer)>,
         own: OwnOutputs,
         leader: Option<&str>,
     ) -> Option<(String, Offer)> {
+        // An offer is usable if it leaves no gap, neither after this replica's `own` outputs, nor before the
+        // first output that this replica can compute.
         let usable = offers.into_iter().filter(|(_, offer)| {
             let continues_own = own.is_empty || offer.first <= own.next;
             let reaches_computable = offer.next >= self.first_computable;
@@ -232,6 +234,7 @@ impl Backfill {
 /// Returns the sequence of the first output after the newest usable snapshot. Without such a snapshot,
 /// returns the sequence of the first output that the service can compute from `log`.
 fn first_output_after_newest_snapshot(log: &Stream) -> Result<Sequence, BoxError> {
+    // `first_output_for` picks the newest snapshot before a given output. `MAX` allows any snapshot.
     Ok(first_output_for(log, Sequence::MAX)?)
 }
 
@@ -261,9 +264,6 @@ impl Cluster {
 
     /// Asks the other voters which outputs they have. Returns their offers, and whether any voter is
     /// *silent*: it may have outputs, but can't say so now.
-    ///
-    /// A server with an earlier release can't send its outputs. It counts as silent only if
-    /// `waits_for_old_releases` is true.
     fn survey(&self, service: &str, waits_for_old_releases: bool) -> Survey {
         let Some(details) = self.details(service) else {
             // This server has no running replica of the service's log, so it doesn't know whom to ask.
@@ -278,7 +278,8 @@ impl Cluster {
                 Some(Response::Nothing) => {}
                 // `ask` also returns `Later` if the server doesn't respond.
                 Some(Response::Later) => survey.is_anyone_silent = true,
-                // The server runs an earlier release.
+                // The server runs an earlier release, which can't send its outputs. It counts as silent only
+                // if the caller wants to wait for its upgrade.
                 None if waits_for_old_releases => survey.is_anyone_silent = true,
                 None => {}
             }
@@ -347,8 +348,8 @@ impl Cluster {
         let outputs = hosted.pipeline.stream();
         let log_directory = self.pipelines.stream_directory(request.service);
         if is_outdated(&log_directory, outputs.directory()).ok()? {
-            // An operator has accepted a divergence, which made another replica's outputs the right ones.
-            // This server hasn't replaced its own outputs yet.
+            // The replicas have computed different outputs, and an operator has chosen those of another
+            // replica. This server hasn't replaced its own outputs yet.
             return Some(Response::Nothing);
         }
         let first = outputs.first_sequence().ok()?;
@@ -365,9 +366,9 @@ impl Cluster {
     /// `offset` and fits in one response. The second result is true if this is the last part.
     fn read_part(&self, outputs: &Stream, wanted: Range<Sequence>, offset: usize) -> Option<(Vec<u8>, bool)> {
         let part_bytes = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
-        // The parts of an encoding are fetched by separate requests, and each request encodes anew. A list of
-        // several outputs could grow between two requests, and its parts then wouldn't match. So keep such a
-        // list small enough for one part. Only a single large output, which can't change, is ever split.
+        // Each part is fetched by its own request, and each request encodes the outputs again. New outputs
+        // can arrive between two requests, and the parts of a list wouldn't match then. So a list of several
+        // outputs must fit in one part. Only a single large output is ever split, and it can't change.
         let max_bytes_of_several_outputs = part_bytes / 2;
         let encoded = encode_first_outputs(outputs, wanted, max_bytes_of_several_outputs)?;
         let rest = encoded.get(offset..)?;

@@ -42,21 +42,22 @@ impl Cluster {
         let leader = self.other_leader(service).ok_or("the receiver has no leader")?;
         let mut bytes = wire::message(wire::CHANNELS, &service);
         bytes.extend_from_slice(request);
-        // Only a response that begins with `wire::CHANNELS` comes from the receiving service. `Ok(None)`
-        // means that no server with the leader's name serves requests.
         match self.backend().request(&leader, bytes, TIMEOUT) {
+            // Only a response that begins with `wire::CHANNELS` comes from the receiving service.
             Ok(Some(response)) if response.first() == Some(&wire::CHANNELS) => Ok(response[1..].to_vec()),
             Ok(Some(_)) => {
                 Err(format!("the receiver's leader `{leader}` is stopping, or has an older build"))
             }
+            // No server with the leader's name serves requests.
             Ok(None) => Err(format!("the receiver's leader `{leader}` is down")),
             Err(error) => Err(format!("the receiver's leader `{leader}` doesn't answer: {error}")),
         }
     }
 
-    /// Handles a request from another server's `relay_messages`, without its first byte, `wire::CHANNELS`.
-    /// Passes the messages to the service that the request names, and returns the response. The response is
-    /// empty if the request is invalid, or if this program has no such service.
+    /// Passes the messages from another server's `relay_messages` to the receiving service, and returns the
+    /// response. `request` lacks its first byte, `wire::CHANNELS`.
+    ///
+    /// The response is empty if the request is invalid, or if this program has no such service.
     pub(in crate::cluster) fn receive_messages(&self, request: &[u8]) -> Vec<u8> {
         let Ok((service, messages)) = postcard::take_from_bytes::<&str>(request) else { return Vec::new() };
         match self.pipelines.kinds().services.get(service) {

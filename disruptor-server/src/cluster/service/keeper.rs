@@ -146,15 +146,15 @@ impl Keeper {
         self.pause();
     }
 
-    /// Logs this turn's `error`, unless the last turn had the same error. Then tells the replica what is
-    /// wrong with the outputs: `error`, or else a problem that was found earlier, or nothing. A replica whose
-    /// outputs have a problem reports that it isn't ready to lead.
+    /// Logs this turn's `error` if it is new, and tells the replica what is wrong with the outputs, if
+    /// anything.
     fn report(&mut self, error: Option<String>) {
         if error != self.last_error
             && let Some(error) = &error
         {
             log(format_args!("service `{}`: {error}", self.host.name));
         }
+        // While the outputs have a problem, the replica reports that it isn't ready to lead.
         let problem = if error.is_some() { error.clone() } else { self.tracked.problem() };
         self.host.replica.set_outputs_problem(problem);
         self.last_error = error;
@@ -177,8 +177,8 @@ impl Keeper {
         let reopened = self.repairer.reopen(cluster);
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else {
-            // The outputs aren't open. Ignore the error in `reopened`: they may be too damaged to open, and
-            // `check_unopened` then repairs them.
+            // If reopening has failed, the outputs may be too damaged to open. So ignore `reopened`, and let
+            // `check_unopened` repair them.
             return self.check_unopened(cluster, &name);
         };
         reopened?;
@@ -239,9 +239,10 @@ impl Keeper {
         Err(format!("`{name}` isn't open: {}", one_line(&problems)).into())
     }
 
-    /// Forgets what was tracked, and marks the outputs as unchecked, if `log` or `outputs` has been opened
-    /// anew since the last turn. Each opening creates a new `Hosted`, so comparing the pointers detects it.
+    /// Starts over if `log` or `outputs` has been reopened since the last turn: resets `self.tracked`, and
+    /// marks the outputs as unchecked.
     fn forget_if_reopened(&mut self, log: &Arc<Hosted>, outputs: &Arc<Hosted>) {
+        // Each opening creates a new `Hosted`, so equal pointers mean that nothing was reopened.
         let weak_log = Arc::downgrade(log);
         let weak_outputs = Arc::downgrade(outputs);
         if weak_log.ptr_eq(&self.tracked.log) && weak_outputs.ptr_eq(&self.tracked.outputs) {
@@ -266,8 +267,8 @@ impl Keeper {
         if !turn.is_replicated {
             return Ok(Condition::Usable);
         }
-        // Deal with damage first, because `reason_to_replace` reads the outputs. If the damage can't be
-        // repaired in this turn, go on: `serve` then marks the outputs as wrong.
+        // Deal with damage first, because `reason_to_replace` reads the outputs. Damage that has no cure in
+        // this turn stays in `tracked.damage`, which makes `serve` mark the outputs as wrong.
         if let Some(file) = damaged_file
             && let Some(cure) = self.prepare_cure(turn, &file)?
         {
@@ -337,8 +338,8 @@ impl Keeper {
                 Condition::Incomplete
             }
             BackfillStep::Waiting => Condition::Incomplete,
-            // The copy must begin at `first`. A stream's first sequence is fixed when it is created, so the
-            // stream, which is still empty, must be replaced.
+            // The outputs to copy begin at `first`, but this server's empty stream begins elsewhere. A
+            // stream's first sequence can't be changed, so create the stream again.
             BackfillStep::BeginAt(first) => {
                 self.host.set_first_output(first);
                 Condition::MustBeReplaced { reason: "it begins at another sequence" }
@@ -374,8 +375,8 @@ impl Keeper {
     fn serve_local(&self, turn: &Turn<'_>) {
         self.host.change_log_state(LogState::Restored, LogState::Usable);
         let takes_over = turn.leads && !self.host.replica.runs_output_stages();
-        // Before retention removes old outputs, it saves its plan as a note, and waits for the confirmation
-        // that the note is replicated. A local service has no replicas, so confirm all notes at once.
+        // Retention removes old outputs only after its note about the removal is confirmed as replicated. A
+        // local service has no replicas to wait for, so confirm every saved note.
         turn.outputs_mirror.confirm_notes(turn.outputs_mirror.saved_notes());
         if takes_over {
             self.take_over_stages(turn);
@@ -397,17 +398,19 @@ impl Keeper {
         outputs.stop(Duration::ZERO);
     }
 
-    /// Tells the other replicas of an accepted divergence, by saving a note in the service's log. The
-    /// operator's command normally does that. This covers a command that was interrupted, and a divergence
-    /// that the program itself has accepted.
+    /// If a divergence was accepted, but the other replicas haven't been told, tells them with a note in the
+    /// service's log.
+    ///
+    /// An operator's command to accept a divergence writes that note itself. The note is missing if the
+    /// command was interrupted, or if the program accepted the divergence without an operator.
     fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         if !self.may_note_acceptance(turn) || !is_due(self.tracked.checked_acceptance_at, RECHECK_INTERVAL) {
             return Ok(());
         }
         if acceptance::unnoted_acceptance(turn.log)?.is_some() {
-            // Writing the note needs the change lock, but waiting for that lock could deadlock: its holder
-            // may be waiting until this turn releases the log. So if the lock is taken, the next turn tries
-            // again.
+            // Writing the note needs the lock on changes to pipelines. The lock's holder may be waiting for
+            // this turn to release the log, so blocking here could deadlock. If the lock is taken, the next
+            // turn tries again.
             let Some(_one_at_a_time) = turn.cluster.pipelines.try_lock_changes() else { return Ok(()) };
             turn.cluster.note_acceptance(&self.host.name, turn.log)?;
         }
@@ -442,11 +445,12 @@ impl Keeper {
         Ok(())
     }
 
-    /// Replicates the progress of the stages and consumer groups that read the outputs. The outputs aren't
-    /// replicated, so this stores the progress in the service's log, as notes (small named values).
+    /// Copies the progress of the outputs' stages and consumer groups into notes of the service's log. The
+    /// progress reaches the other replicas that way, because only the log is replicated.
     fn export_progress(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
-        // The outputs have notes too, which `export` copies. `confirm_exported_notes` later reports
-        // `save_count` saves of them as replicated. Count first, because `export` may miss a later save.
+        // `export` also copies the outputs' own notes. Count how often they were saved, so that
+        // `confirm_exported_notes` can confirm these saves later. Count before `export`, so that the count
+        // includes no save that `export` has missed.
         let save_count = turn.outputs_mirror.saved_notes();
         self.tracked.progress.export(turn.log, turn.outputs.stream())?;
         export_groups(turn.log, turn.outputs)?;
@@ -460,24 +464,24 @@ impl Keeper {
         self.record_progress_copy(turn)
     }
 
-    /// Records that the stages' progress has just been exported or imported. A standby also records whether
-    /// it lacks an old output that a stage still needs. Such a standby couldn't run that stage, so it
-    /// shouldn't lead.
+    /// Updates `self.tracked` after the stages' progress has been exported or imported.
     fn record_progress_copy(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let oldest_output = turn.outputs.stream().first_sequence()?;
         let first_needed = self.tracked.progress.first_needed_output();
         let lacks_needed_output = first_needed.is_some_and(|needed| needed < oldest_output);
+        // A standby that lacks a needed output couldn't run the stage that needs it. `missing_output` marks
+        // such a standby as not ready to lead.
         let is_standby = !turn.leads;
         self.tracked.missing_output = if is_standby && lacks_needed_output { first_needed } else { None };
         self.tracked.progress_copied_at = Some(Instant::now());
         Ok(())
     }
 
-    /// Lets retention of the outputs go ahead. Retention first saves in a note which outputs it will remove,
-    /// and removes them only after this function has confirmed that the other replicas have that note.
+    /// Confirms the outputs' exported notes as replicated, once the other replicas have them. Retention
+    /// removes old outputs only after its note about the removal is confirmed.
     fn confirm_exported_notes(&self, turn: &Turn<'_>) {
-        // The outputs' notes were exported into the log's notes, so they are replicated once those are. With
-        // a limit of zero, this only checks, and doesn't wait.
+        // `export_progress` has copied the outputs' notes into the log's notes, so check the log's notes.
+        // With `Duration::ZERO`, the call doesn't wait.
         let are_log_notes_replicated = turn.log.wait_for_notes(Duration::ZERO);
         if are_log_notes_replicated {
             turn.outputs_mirror.confirm_notes(self.tracked.exported_note_saves);
@@ -485,11 +489,10 @@ impl Keeper {
     }
 
     /// Checks, once per `OLDER_OUTPUTS_INTERVAL`, whether another server has older outputs that this server
-    /// should have too. That can happen if an earlier release created this replica, and began its outputs at
-    /// a snapshot.
+    /// should have too. A replica that an earlier release created can lack the outputs before a snapshot.
     fn look_for_older_outputs(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let keeps_all = turn.outputs.spec().retention.unwrap_or_default() == Retention::All;
-        // Under a limited retention, it is normal to lack older outputs, unless a stage needs them.
+        // Older outputs matter only if retention keeps everything, or if a stage needs one of them.
         let wants_older = keeps_all || self.tracked.missing_output.is_some();
         if wants_older && is_due(self.tracked.checked_older_at, OLDER_OUTPUTS_INTERVAL) {
             self.tracked.peer_has_older_outputs =
@@ -513,11 +516,10 @@ impl Keeper {
         backfill.step(turn.cluster, &self.host.name, outputs, turn.leads)
     }
 
-    /// Returns why the outputs stream must be replaced, if it must.
-    ///
-    /// This also maintains the file `DIVERGED`, which marks outputs that a diverged service has written. The
-    /// file is written after a divergence, and removed once an operator has accepted the divergence.
+    /// Returns why the outputs stream must be replaced, if it must. This also writes and removes the file
+    /// `DIVERGED`, which marks outputs that a diverged service has written.
     fn reason_to_replace(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
+        // `Restored` means that the outputs haven't been checked against the log yet.
         if turn.log_state == LogState::Restored && !self.outputs_come_from_log(turn)? {
             return Ok(Some("it was computed from a log that has been replaced"));
         }
@@ -541,20 +543,22 @@ impl Keeper {
         Ok(self.reason_to_copy_from_peer(turn))
     }
 
-    /// Whether the outputs were computed from this replica of the log. A file beside the outputs records
-    /// their *origin*, which includes the log's id. If that file is missing, this writes it and returns true.
+    /// Whether the outputs were computed from this replica of the log. Outputs with no recorded origin count
+    /// as computed from it, and are recorded as such.
     fn outputs_come_from_log(&self, turn: &Turn<'_>) -> Result<bool, BoxError> {
-        // A log loses its id if it is made local again. The lock prevents that until `id` has been recorded.
+        // Another thread may turn the replicated log into a local one, which has no id. The lock holds that
+        // thread off until `id` has been recorded.
         let _origins = lock(&turn.cluster.origins);
         let id = turn.cluster.log_id(&self.host.name).ok_or("the id of the replicated log can't be read")?;
         check_or_record_origin(turn.log, id, turn.outputs.stream())
     }
 
-    /// Handles a service that has diverged. Any outputs that it has added since its start may be wrong, so if
-    /// there are some, this marks the outputs with the file `DIVERGED`. A file is needed because the
-    /// service's own report of the divergence is lost in a restart.
+    /// Marks the outputs of a diverged service with the file `DIVERGED`. Unlike the service's own report of
+    /// the divergence, the file survives a restart.
     fn mark_outputs_as_diverged(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let outputs = turn.outputs.stream();
+        // Only the outputs added since the service's start can be wrong. If there are none, no mark is
+        // needed.
         if !self.tracked.has_diverged_file && outputs.next_sequence() > self.tracked.end_at_service_start {
             files::replace(&outputs.directory().join(DIVERGED), b"")?;
             self.tracked.has_diverged_file = true;
@@ -562,10 +566,10 @@ impl Keeper {
         Ok(())
     }
 
-    /// Removes the file `DIVERGED`, which marks the outputs of a diverged service, once the service runs on
-    /// this server as the leader. That shows that an operator has accepted the divergence, so these outputs
-    /// count as correct.
+    /// Removes the outputs' marker file `DIVERGED` if their divergence has been accepted, which makes these
+    /// outputs the right ones.
     fn forget_divergence_if_accepted(&mut self, turn: &Turn<'_>, phase: Phase) -> Result<(), BoxError> {
+        // A diverged service runs as the leader only after an operator has accepted the divergence.
         let runs_as_leader = turn.leads && matches!(phase, Phase::Recovering | Phase::Live);
         if self.tracked.has_diverged_file && runs_as_leader {
             fs::remove_file(turn.outputs.stream().directory().join(DIVERGED))?;
@@ -574,14 +578,15 @@ impl Keeper {
         Ok(())
     }
 
-    /// Updates `peer_has_accepted_outputs`, at most once per `RECHECK_INTERVAL`. Accepting a divergence makes
-    /// one replica's outputs the right ones, and all others outdated. The flag is set if this server's
-    /// outputs are outdated, and another server offers outputs to copy.
+    /// Checks, at most once per `RECHECK_INTERVAL`, whether the outputs are outdated and another server
+    /// offers a replacement. Stores the answer in `peer_has_accepted_outputs`.
     fn check_if_outdated(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         if !is_due(self.tracked.checked_outdated_at, RECHECK_INTERVAL) {
             return Ok(());
         }
         self.tracked.checked_outdated_at = Some(Instant::now());
+        // The outputs are outdated if an accepted divergence has made another replica's outputs the right
+        // ones.
         let is_outdated = acceptance::is_outdated(turn.log.directory(), turn.outputs.stream().directory())?;
         self.tracked.peer_has_accepted_outputs =
             is_outdated && turn.cluster.peer_offers_outputs(&self.host.name);

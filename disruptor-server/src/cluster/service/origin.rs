@@ -33,8 +33,7 @@ impl Cluster {
         // The file with the id may have been lost, but a running replica still knows the id.
         let replicas = lock(&self.replicas);
         let replica = replicas.get(service)?;
-        // Use the id only while the replica runs. `undo_conversion`, which makes a replicated log local
-        // again, stops the replica, and a local log has no id.
+        // A stopped replica may have been made local again by `undo_conversion`, and a local log has no id.
         let is_running = replica.replication.is_some();
         is_running.then_some(replica.record.listing.id)
     }
@@ -61,9 +60,8 @@ pub(super) fn check_or_record_origin(log: &Stream, id: u64, outputs: &Stream) ->
     let current = origin_of(log.directory(), id)?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {
-        // If replicas compute different outputs, an operator can accept one replica's outputs as the right
-        // ones. Mark `outputs` as reflecting the last such decision, or they would count as outdated and be
-        // fetched again.
+        // If replicas have diverged, an operator can accept one replica's outputs. Outputs from before that
+        // acceptance are fetched again. Mark `outputs` as up to date, so that they aren't.
         acceptance::mark_as_up_to_date(log, outputs.directory())?;
         // Outputs without the file are new, or were computed from this log before it was replicated. Either
         // way, this replica is their origin.
@@ -91,9 +89,10 @@ pub(in crate::cluster) fn forget_origin(outputs: &Path, id: u64) -> io::Result<(
     files::sync_parent(&path)
 }
 
-/// Whether the `recorded` origin of some outputs still matches the `current` origin of the log. Both are
-/// texts from `origin_of`: the log's id, and the name of the newest directory to which a conflicting replica
-/// of the log was moved aside. They match if the id is the same, and no replica has been moved aside since.
+/// Whether some outputs' `recorded` origin matches the log's `current` origin.
+///
+/// `origin_of` writes an origin as `ID ASIDE`. `ID` is the log's id. `ASIDE` names the newest directory to
+/// which a conflicting replica of the log was moved aside.
 fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     let recorded = String::from_utf8_lossy(recorded);
     let Some((recorded_id, recorded_aside)) = recorded.split_once(' ') else { return false };
@@ -104,9 +103,10 @@ fn is_same_origin(recorded: &[u8], current: &str) -> bool {
     current_id == recorded_id && !was_moved_aside_since
 }
 
-/// Whether another server may copy the outputs in the directory `outputs`. They must have been computed from
-/// this server's replica of the log, and must not be known to be wrong. `log` is that replica's directory,
-/// and `id` is the log's id. Returns false if a file can't be read.
+/// Whether another server may copy the outputs in the directory `outputs`. Returns false if a file can't be
+/// read.
+///
+/// `log` is the directory of this server's replica of the log, and `id` is the log's id.
 pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
     let Ok(recorded) = fs::read(outputs.join(ORIGIN)) else { return false };
     let Ok(expected) = origin_of(log, id) else { return false };
@@ -114,9 +114,10 @@ pub(super) fn may_be_copied(log: &Path, outputs: &Path, id: u64) -> bool {
     if has_replica_diverged {
         return false;
     }
-    // If replicas compute different results, an operator can accept one replica's outputs as the right ones.
-    // `is_outdated` says that these outputs don't reflect the last such decision.
+    // If replicas have diverged, an operator can accept one replica's outputs. `is_outdated` means that
+    // `outputs` are from before that acceptance, and may be wrong.
     let Ok(is_outdated) = acceptance::is_outdated(log, outputs) else { return false };
+    // The outputs must also have been computed from this replica of the log.
     is_same_origin(&recorded, &expected) && !is_outdated
 }
 

@@ -125,8 +125,7 @@ impl Repairer {
         tracing::debug!(pipeline = name, reason, "replacing the outputs");
         let stream = outputs.pipeline.stream().clone();
         let directory = stream.directory().to_owned();
-        // A damaged stream may fail to return its first sequence. It then doesn't count as empty, and is
-        // kept.
+        // If damage makes `first` unreadable, the stream may have events, so `is_empty` below is false.
         let first = stream.first_sequence().ok();
         let is_closed = self.close_if_current(cluster, outputs)?;
         if !is_closed {
@@ -179,10 +178,10 @@ impl Repairer {
         Ok(true)
     }
 
-    /// Prepares the repair of the outputs pipeline `name`, which was too damaged to open and so needs no
-    /// closing. Stores its definition for `reopen`, and stops the service from using the outputs.
+    /// Prepares the repair of the outputs pipeline `name`, which was too damaged to open. Stores its
+    /// definition for `reopen`, and stops the service from using the outputs.
     ///
-    /// Returns false, and does nothing, if another thread has opened the pipeline meanwhile.
+    /// Returns whether the repair can go ahead. It can't if another thread has opened the pipeline meanwhile.
     fn prepare_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<bool, BoxError> {
         if cluster.pipelines.get(name).is_some() {
             return Ok(false);

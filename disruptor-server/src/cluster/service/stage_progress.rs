@@ -33,9 +33,8 @@ type StoredState = (String, Sequence, Vec<u8>);
 /// Lists the state of each consumer group, like [`STATES_NOTE`].
 const GROUPS_NOTE: &str = "outputs-groups";
 
-/// Copies the state of the consumer groups of a service's `outputs` to the service's `log`, if it has
-/// changed. The log stores it as a *note*, a small named value that is replicated. Fails unless this server
-/// leads the service.
+/// Copies the state of the consumer groups that read a service's `outputs` to the service's `log`, which
+/// replicates it. Writes only if the state has changed. Fails unless this server leads the service.
 pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxError> {
     // Several threads call this. Without the lock, a slow thread could overwrite a newer state with the older
     // state that it has read.
@@ -52,14 +51,13 @@ pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxE
     save_if_changed(log, GROUPS_NOTE, &mut last_stored, current)
 }
 
-/// Removes the progress of the outputs' stages from a service's `log`, which stores it in *notes* (small
-/// named values). Call this before converting a local log to a replicated one.
+/// Removes from a service's `log` the stored progress of the stages that read the service's outputs.
 ///
-/// The log may have such notes from an earlier conversion that was undone. The stages may have advanced
-/// since, and the next leader would rewind them to the old positions in the notes.
+/// Call this before converting a local log to a replicated one. An earlier conversion that was undone may
+/// have left old positions in `log`. The next leader would then rewind the stages to those positions.
 pub(in crate::cluster) fn remove_progress_notes(log: &Stream) -> Result<(), Error> {
     for note in [PROGRESS_NOTE, STATES_NOTE, GROUPS_NOTE] {
-        // A stream stores a note as a consumer with this name.
+        // The progress is in notes (small named values), and a stream stores each note as a consumer.
         log.remove_consumer(&format!("_note-{note}"))?;
     }
     Ok(())
@@ -101,9 +99,8 @@ impl StageProgress {
         Ok(())
     }
 
-    /// Copies the leader's progress from `log` to this server's `outputs`: the positions of the stages, their
-    /// saved states, and the consumer groups. Positions and states are skipped if they haven't changed since
-    /// the last export or import. `stages` names this server's stages, which must not be running.
+    /// Copies the leader's stage positions, saved states and consumer groups from `log` to this server's
+    /// `outputs`. `stages` names this server's stages, which must not be running.
     pub(super) fn import(
         &mut self,
         log: &Stream,
@@ -113,6 +110,7 @@ impl StageProgress {
         let mirror = Mirror::new(outputs);
         let states: Vec<StoredState> = load(log, STATES_NOTE)?;
         let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
+        // Apply only what has changed since the last export or import.
         for (consumer, from, position, outcomes) in changed(&progress, &self.last_progress) {
             // Skip stages that this server doesn't have. Their positions would block retention once this
             // server becomes the leader.
@@ -120,10 +118,10 @@ impl StageProgress {
                 mirror.apply(&Progress { consumer, from, position, outcomes })?;
             }
         }
-        // Apply the states after the positions, because `save_state` ignores a state that is ahead of its
-        // stage's position. Don't filter them by `stages`: `states` also has the notes (small named values)
-        // of `outputs`, which belong to no stage.
+        // The states must come after the positions, because `save_state` ignores a state that is ahead of its
+        // stage's position.
         for (consumer, next, bytes) in changed(&states, &self.last_states) {
+            // No filter by `stages` here: `states` also has the stream's notes, which belong to no stage.
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }
         self.import_groups(log, &mirror)?;

@@ -93,8 +93,8 @@ pub(super) async fn change_and_replicate<T: Send + 'static>(
         // The thread keeps running even if the request is cancelled, so the thread owns the permit.
         let _permit = permit;
         let result = change(&hosted)?;
-        // Usually `change` itself waits for the replicas. But if the pipeline holds a service's outputs, its
-        // groups are replicated through the service's log, which takes this extra step.
+        // Usually `change` itself waits for the replicas. But a service's outputs aren't replicated, so their
+        // groups must be copied into the service's log, which is.
         if let Some(log) = service_log
             && log.pipeline.spec().is_replicated()
         {
@@ -139,7 +139,7 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         let Some(pipelines) = pipelines.upgrade() else { return };
         let maintain = move || {
-            // Hold each pipeline only during its own turn, so that the others can close meanwhile.
+            // Keep only weak references, so that a pipeline can close while another is being maintained.
             let all: Vec<_> = pipelines.list().iter().map(Arc::downgrade).collect();
             // Skip the outputs of services that another server leads, because their groups run on that
             // server.
@@ -182,8 +182,8 @@ pub(super) async fn put_group(
     }
     let start = settings.start.unwrap_or_default();
     let options = options_of(settings);
-    // Only changing the settings of an existing group needs the admin role. So pass the result of this check
-    // on to `create_or_update`, which finds out whether that is the case.
+    // The admin role is needed only to change an existing group's settings. `create_or_update` finds out
+    // whether the request does that, so don't fail here.
     let admin_check = access.require(crate::Role::Admin);
     // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
     // readable. Flush them, so that `start` takes them into account.
@@ -215,7 +215,7 @@ fn create_or_update(
     admin_check: Result<(), ApiError>,
 ) -> Result<Response, ApiError> {
     let (status_code, start) = match stream.group(name) {
-        // The group exists and keeps its progress, so `Start::First` is only a placeholder.
+        // An existing group keeps its progress and ignores the start, so any value will do.
         Ok(_) => (StatusCode::OK, Start::First),
         // The group doesn't exist, or can't be read. A read error can be ignored here: the calls below load
         // the group again, and fail if the error persists.

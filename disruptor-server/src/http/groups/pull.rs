@@ -252,13 +252,13 @@ fn pull(
         match view.pass(event) {
             Passage::Passed => page.add(&view.mapped(*event), attempt),
             Passage::Dropped(_) => PullChoice::Skip,
-            // A filter or map fails. It didn't when it first handled this event, so the stage's definition
-            // has changed since. `Fail` makes the event a dead letter.
+            // This event has passed the `stage` before, so the stage's definition must have changed. `Fail`
+            // makes the event a dead letter.
             Passage::Failed(stage, reason) => {
                 PullChoice::Fail(format!("`{}` failed: {reason}", view.name(stage)))
             }
-            // A filter or map needs more memory than the budget allows now. The event has passed that stage
-            // under a larger budget, so the group must not skip it. `Stop` leaves it for a later pull.
+            // A filter or map needs more memory than the budget allows. The event has passed it before, under
+            // a larger budget, so the event must not be skipped. `Stop` leaves it for a later pull.
             Passage::TooLarge(_, reason) => {
                 page.obstacle = Some(Obstacle::Filter(format!("event {}: {reason}", event.sequence)));
                 PullChoice::Stop
@@ -282,8 +282,8 @@ async fn lease(
     let cluster = app.cluster.clone();
     let run = move |hosted: &Hosted| {
         let leased = pull(hosted, group, max, view, &mut page)?;
-        // Confirm that this server still leads. If it doesn't, workers may have acknowledged these events on
-        // the new leader already. On an error, dropping `leased` gives the events back to the group.
+        // Another server may have become the leader, and workers may have acknowledged these events there. So
+        // confirm that this server still leads. On an error, dropping `leased` gives the events back.
         if let Some(cluster) = cluster {
             let confirmed = cluster.confirm_lead(pipeline_to_lead(hosted.pipeline.spec()));
             confirmed.map_err(|error| ApiError::later(error.to_string()))?;
@@ -361,7 +361,7 @@ pub(in crate::http) async fn pull_events(
     let deadline = Instant::now() + wait;
     let mut stops = app.stops();
     loop {
-        // The pipeline is looked up in each round, so that a waiting worker doesn't keep it open.
+        // Look the pipeline up again for each pull, so that this request doesn't keep it open while waiting.
         let hosted = find_with_writable_groups(&app, &names.pipeline)?;
         let group = find_group(hosted.pipeline.stream(), &names.group)?;
         // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
@@ -371,7 +371,7 @@ pub(in crate::http) async fn pull_events(
         if let Some(lease_number) = lease_number {
             return Ok(page.finish(lease_number));
         }
-        // The page is empty. An `obstacle` means that an event exists, but there was no memory for it.
+        // No event was leased. An `obstacle` means that an event exists, but there was no memory for it.
         if let Some(obstacle) = page.obstacle.take() {
             return Err(obstacle.into_failure(&app));
         }

@@ -21,16 +21,19 @@ const TICKET_SCHEME: &str = "Ticket";
 
 const SEND_TOKEN: &str = "send the header `Authorization: Bearer TOKEN`";
 
-/// Returns the text that a ticket's signature covers, which ties it to one pipeline and one kind of access.
-/// `connects` is true for a ticket that opens a service's connection, and false for a ticket that reads. A
-/// connection can write, so the two texts differ: a ticket for reading must not open a connection.
+/// Returns the text that a ticket's signature covers, which ties the ticket to one pipeline and one use.
+///
+/// `connects` is true for a ticket that opens a service's connection, and false for one that only reads. A
+/// connection can write, so a ticket for reading must not be valid for it.
 pub(in crate::http) fn ticket_purpose(pipeline: &str, connects: bool) -> String {
     if connects { format!("{pipeline}/connect") } else { pipeline.to_owned() }
 }
 
-/// Removes the parameter `ticket` from the URL, so that handlers, errors and redirects never see it. Unless
-/// the request has a token, puts the ticket in the `Authorization` header. If the request is forwarded to the
-/// leader, the ticket then travels like a token.
+/// Moves the parameter `ticket` from the URL to the `Authorization` header, unless that header has a token.
+/// In that case, the ticket is dropped.
+///
+/// Handlers, errors and redirects thus never see a ticket in the URL. And if the request is forwarded to the
+/// leader, the ticket travels like a token.
 pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     let Some(query) = request.uri().query() else { return };
     // If there are several tickets, the last one counts.
@@ -115,20 +118,19 @@ fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result
     Err(unauthorized("the server doesn't know this token", help))
 }
 
-/// Returns what the holder of `ticket` may do. A ticket that names no user is called *plain*. `tickets` says
-/// which tickets this route accepts.
+/// Returns what the holder of `ticket` may do. `tickets` says which tickets this route accepts.
 fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, ApiError> {
     if names_user(ticket) {
         return identify_user(policy, ticket, tickets.user_service);
     }
     let Some(purpose) = tickets.plain_purpose else {
-        // The route accepts no plain ticket.
+        // The ticket names no user, and the route accepts no ticket of that kind.
         let detail = "a ticket allows only reading events, or connecting to a service";
         return Err(unauthorized(detail, SEND_TOKEN));
     };
     let help = "create a new ticket, and reconnect with `last_event_id`";
     // One of the server's tokens, `policy.grants`, must have issued the ticket. A server without tokens never
-    // gets here, because it doesn't check plain tickets (see `needs_check`).
+    // gets here, because `needs_check` lets such a ticket through unchecked.
     verify(policy, ticket, &policy.grants, purpose, help)
 }
 

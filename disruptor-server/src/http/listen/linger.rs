@@ -63,8 +63,9 @@ impl Unread {
         self.0.is_unread.store(is_unread, Ordering::Relaxed);
     }
 
-    /// Wraps a request's body, so that `self` reports unread input until the body is read to its end. The
-    /// handler may drop the body earlier. If `may_skip` is true, the rest of the body is then kept for
+    /// Wraps a request's body, so that `self` reports unread input until the body is read to its end.
+    ///
+    /// `may_skip` matters if the handler drops the body early. If true, the rest of the body is kept for
     /// [`take_dropped`](Self::take_dropped), so that the server can read and discard it.
     pub(super) fn watch(&self, body: Incoming, may_skip: bool) -> Body {
         self.set(!body.is_end_stream());

@@ -98,8 +98,8 @@ where
         serving.as_mut().graceful_shutdown();
         // Relaxed: only this connection's task uses the flag.
         if state.is_get.load(Ordering::Relaxed) {
-            // A GET may be a reader of events, which could hold up the shutdown by not reading its response.
-            // Cutting it off is safe, because it can resume from its last sequence.
+            // The client may be streaming events, and could hold up the shutdown by not reading them. Cutting
+            // that client off is safe, because it can resume from its last sequence.
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, serving).await;
         } else {
             let _ = serving.await;
@@ -113,7 +113,7 @@ fn http_builder(app: &App) -> http1::Builder {
     let mut http = http1::Builder::new();
     // A client that closes its sending side still gets its response.
     http.half_close(true);
-    // The setting `read_timeout` is stored in the field `pause`.
+    // `limits.pause` is the setting `read_timeout`.
     http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
     http.max_header_size(MAX_HEAD_BYTES);
     http
@@ -169,19 +169,21 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         // Relaxed: only this connection's task uses the flag.
         self.is_get.store(*request.method() == Method::GET, Ordering::Relaxed);
         self.connection.reset_close_conditions();
-        // `input` reserves memory only for a request's head. The handler reserves it for the body.
+        // The next bytes are the body. The handler reserves their memory, so `input` must not count them.
         self.input.stop_counting_head();
         let is_small = request.body().size_hint().exact().is_some_and(|bytes| bytes <= MAX_SKIPPED_BYTES);
-        // If the handler drops a small body, the server skips it by reading it to its end. With `Expect:
-        // 100-continue`, that read would ask the client to send a body that nobody wants.
+        // If the handler drops a small body, the server may read and discard the rest. But with the header
+        // `Expect: 100-continue`, that read would ask the client to send a body that nobody wants.
         let may_skip = is_small && !request.headers().contains_key(EXPECT);
         let mut request = request.map(|body| self.unread_input.watch(body, may_skip));
         request.extensions_mut().insert(self.connection.clone());
         request
     }
 
-    /// Runs just before a response is sent. `self.input` counts the bytes of each request head to reserve
-    /// memory for it, so this tells `self.input` whether the next bytes belong to a head.
+    /// Prepares the connection just before `response` is sent.
+    ///
+    /// `self.input` reserves memory for incoming bytes only while they belong to a request's head. So each
+    /// branch tells it whether a head comes next.
     fn begin_response(&self, response: &mut Response) {
         let is_streamed = response.body().size_hint().exact().is_none();
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -192,6 +194,7 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
             // The rest of the request's body may still arrive while the response is sent.
             self.input.stop_counting_head();
         } else {
+            // The next request's head follows.
             self.end_request(response);
         }
         self.start_send_timeout_if_needed(response);
@@ -209,11 +212,12 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
         }
     }
 
-    /// If a response holds reserved memory, limits how long the client may take to receive it. Such a
-    /// response has the extension `Unsent`. The connection ends when the timeout expires.
+    /// If `response` holds reserved memory, limits how long the client may take to receive it. The connection
+    /// ends when the timeout expires.
     fn start_send_timeout_if_needed(&self, response: &Response) {
+        // Only a response that holds reserved memory has the extension `Unsent`.
         if let Some(unsent) = response.extensions().get::<body::Unsent>() {
-            // The setting `read_timeout` is stored in the field `pause`.
+            // `limits.pause` is the setting `read_timeout`, which limits sending too.
             let client_is_too_slow = unsent.clone().stalled(self.app.settings().limits.pause.0);
             *lock(&self.send_timeout) = Some(Box::pin(client_is_too_slow));
         }

@@ -70,8 +70,8 @@ fn text_of(value: &RawValue) -> Cow<'_, str> {
 }
 
 impl<'a> Identity<'a> {
-    /// Returns the identity of a CloudEvent in JSON, and the data to hash with it. Returns `None` for any
-    /// other value.
+    /// Parses a CloudEvent in JSON. Returns its identifying attributes, and the data that goes into the hash
+    /// for its id. Returns `None` if `event` isn't a CloudEvent.
     fn of_json(event: &'a [u8]) -> Option<(Self, &'a [u8])> {
         // Insist on an object, because serde would also fill `Members` from an array.
         if !event.starts_with(b"{") {
@@ -86,7 +86,7 @@ impl<'a> Identity<'a> {
             partitionkey: members.partitionkey.map(text_of),
         };
         let data = match (members.data, members.data_base64) {
-            // The format forbids having both. Hash everything, so that no difference is overlooked.
+            // The format forbids having both. Hash the whole event, so that a difference in either counts.
             (Some(_), Some(_)) => event,
             (Some(data), None) | (None, Some(data)) => data.get().as_bytes(),
             (None, None) => &[],

@@ -51,10 +51,6 @@ impl Expectation {
     }
 
     /// Parses `If-Match`. Returns `None` if the header is missing or `*`, which sets no condition.
-    ///
-    /// A tag is accepted with or without quotes. A weak tag, such as `W/"7"`, is accepted too, because
-    /// proxies that compress a response weaken its tag. A tag that isn't an event's id is dropped. If no tag
-    /// is left, the condition always fails.
     fn from_if_match(headers: &HeaderMap) -> Option<Self> {
         if !headers.contains_key(IF_MATCH) {
             return None;
@@ -64,7 +60,10 @@ impl Expectation {
         if tags == ["*"] {
             return None;
         }
+        // Quotes are optional. Accept a weak tag such as `W/"7"` too, because proxies that compress a
+        // response weaken its tag.
         let ids = tags.iter().map(|tag| tag.trim_start_matches("W/").trim_matches('"'));
+        // Drop each tag that isn't an event's id. If no tag is left, the condition always fails.
         Some(Self::Pipeline(ids.filter_map(parse_event).collect()))
     }
 
@@ -76,8 +75,8 @@ impl Expectation {
         }
     }
 
-    /// Whether the condition names an event as `SEQUENCE@TIME`, and not by its sequence alone. The time tells
-    /// the event from one that has the same sequence in a recreated pipeline.
+    /// Whether the condition names an event as `SEQUENCE@TIME`, and not by its sequence alone. A recreated
+    /// pipeline reuses the sequences, so the time is needed to identify the event.
     pub(super) fn names_timed_event(&self) -> bool {
         self.events().iter().any(|event| event.time.is_some())
     }
@@ -104,11 +103,11 @@ impl Expectation {
         })
     }
 
-    /// Returns the sequences of the events that the condition names, except *foreign* events, which this
-    /// pipeline provably doesn't have. For example, `SEQUENCE@TIME` is foreign if the pipeline's event with
-    /// that sequence has another time. Fails with 412 if the condition names only foreign events.
+    /// Returns the sequences of the events that the condition names. Leaves out each event that this pipeline
+    /// provably doesn't have, and fails with 412 if it leaves out all of them.
     fn check_named_events(&self, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
         let Some(first_named) = self.events().first() else { return Ok(Vec::new()) };
+        // For example, `SEQUENCE@TIME` is foreign if this pipeline's event at `SEQUENCE` has another time.
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted));
         let sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
         if sequences.is_empty() {

@@ -74,8 +74,8 @@ fn decode_lines(body: &Bytes, max_events: usize) -> Result<Events, Undecoded> {
 
 /// Converts the rows of a CSV table to JSON events, with at most `max_bytes` of additional memory.
 fn decode_csv(body: &Bytes, mut options: Options, max_bytes: usize) -> Result<Events, Undecoded> {
-    // The conversion needs `CSV_FACTOR` times as much memory as the JSON that it produces. `options` already
-    // has a limit on the size of that JSON. Lower the limit if it is too high for `max_bytes`.
+    // The conversion needs `CSV_FACTOR` times as much memory as the JSON that it produces, so cap the size of
+    // that JSON. This returns false if the limit in `options` was already low enough.
     let has_lowered_limit = options.limit_json_bytes(max_bytes / CSV_FACTOR);
     let decoded = disruptor_decode::decode(body.clone(), options);
     if has_lowered_limit {
@@ -95,7 +95,8 @@ pub(super) async fn decode(
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events, ApiError> {
     let body_memory = memory.bytes();
-    // The decoder may use up to `limit` bytes besides the body. The first attempt doesn't reserve them.
+    // The decoder may use up to `limit` bytes besides the body. The first attempt runs without reserving
+    // them.
     let mut limit = UNRESERVED_BYTES;
     let events = loop {
         match decode_within(&body, layout, limit) {
@@ -108,8 +109,8 @@ pub(super) async fn decode(
         limit = raise_limit(limit, body.len(), available).ok_or_else(|| memory.too_large())?;
         memory.reserve_total(body_memory + limit).await?;
     };
-    // Set `memory` to what is really needed: the body, and the bytes that decoding has added. The added bytes
-    // will be in memory `COPIES` times: as they are now, and encoded for the journal.
+    // Replace the estimate `limit` with what decoding has really added to the body. The added bytes count
+    // `COPIES` times, because they are later copied when the events are encoded for the journal.
     let added_bytes = events.held_bytes().saturating_sub(body.len());
     memory.charge_total(body_memory + COPIES * added_bytes);
     Ok(events)

@@ -114,8 +114,9 @@ impl RequestKey {
         Some(Self { key: key.to_owned(), part: Some(part_number), followed_by })
     }
 
-    /// Returns the idempotency key for `count` events, as if they were the request's last. The key records
-    /// how many events precede them, and what follows the request. Fails if the request has too many events.
+    /// Returns the idempotency key in the form that the stream takes, for the last `count` events of the
+    /// request. `earlier_events` is the number of events before them. Fails if the request has too many
+    /// events.
     fn stream_key(&self, earlier_events: u64, count: usize) -> Result<IdempotencyKey<'_>, ApiError> {
         if earlier_events + count as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
@@ -282,7 +283,8 @@ impl Envelope {
         has_parameters || self.attributes().is_some() || self.cloud_mode.is_some()
     }
 
-    /// Returns the messages for some consecutive events of the request, with their envelope fields set.
+    /// Returns the events of `part` as messages, with fields such as the key and the kind set.
+    /// `earlier_events` is the number of events that precede `part` in the request.
     fn messages_with_fields<'a>(
         &'a self,
         part: Part<'a>,
@@ -291,7 +293,7 @@ impl Envelope {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
         let attributes = self.attributes();
         messages(part).zip(earlier_events as usize..).map(move |(mut message, index)| {
-            // A CloudEvent's own fields come first, so that the query's key and kind overwrite them.
+            // Apply a CloudEvent's own fields first, so that the query's key and kind overwrite them.
             if let Some(Some(fields)) = self.cloud_fields.get(index) {
                 message = fields.apply(message);
             }
@@ -336,9 +338,8 @@ impl Envelope {
         Ok(publisher.check_key(key.stream_key(earlier_events, events.len())?, messages)?)
     }
 
-    /// Queues events in chunks of at most `max_events`, and adds the chunks' receipts to `sent`. A request
-    /// with a condition is queued as one chunk. This doesn't wait for the commit. `place` says where the
-    /// events are in their request.
+    /// Queues events in chunks of at most `max_events`, and adds the chunks' receipts to `sent`. This doesn't
+    /// wait for the commit. `place` says where the events are in their request.
     ///
     /// The caller must hold the lock from `claim_idempotency_key`, so that no other request uses that key.
     pub(super) async fn publish(
@@ -349,7 +350,7 @@ impl Envelope {
         place: Place<'_>,
         sent: &mut Vec<Sent>,
     ) -> Result<(), ApiError> {
-        // `key` is the idempotency key for the request's end. `publish_chunks` adapts it to each chunk.
+        // `stream_key` assumes that `events` end the request. `publish_chunks` corrects that for each chunk.
         let key = match &self.request_key {
             Some(key) => Some(key.stream_key(place.earlier_events, events.len())?),
             None => None,
@@ -357,7 +358,8 @@ impl Envelope {
         let Some(expectation) = &self.expectation else {
             return self.publish_chunks(hosted, key, events, max_events, place, sent).await;
         };
-        // Box this future, so that the futures of all other requests stay small.
+        // A request with an `expectation` is queued as one chunk. Box that future, so that the futures of all
+        // other requests stay small.
         let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
         // The caller `store` recognises a request without events by an empty `sent`.
         if !events.is_empty() {
@@ -386,8 +388,8 @@ impl Envelope {
             let is_last_chunk = start + length >= end;
             let followed_by = if is_last_chunk { place.followed_by } else { FollowedBy::MoreEvents };
             let chunk_key = key.map(|key| key_for_chunk(key, start, followed_by));
-            // With this receipt, `hosted.publish` refuses the chunk if the journal has lost the previous one.
-            // So the request's stored events never have a gap.
+            // The request's stored events must have no gap. So pass the previous chunk's receipt: if the
+            // journal has lost that chunk, `hosted.publish` refuses this one.
             let previous_receipt = sent.last().map(|sent| &sent.receipt).or(place.previous_receipt);
             let receipt = if has_fields {
                 hosted.publish(previous_receipt, chunk_key, self.messages_with_fields(chunk, start)).await?

@@ -91,9 +91,10 @@ pub(super) async fn publish(
     publish_to(&app, &pipeline, caller, query, &headers, body, IGNORE_LOGGED).await
 }
 
-/// Publishes the events in a request's body, and returns the response. Once the events are queued, this may
-/// call `on_logged`, which lets the connection's next request start before the commit. Some requests never
-/// call it, such as streamed NDJSON and requests to a pipeline with a single producer.
+/// Publishes the events in a request's body, and returns the response.
+///
+/// `on_logged` lets the connection's next request start before the commit. It is called once the events are
+/// queued, but not for every request: not for streamed NDJSON or a single-producer pipeline, for example.
 pub(super) async fn publish_to(
     app: &Shared,
     pipeline: &str,
@@ -121,7 +122,7 @@ pub(super) async fn publish_to(
     let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
     let events = split_body(body, headers, media, csv, &mut envelope, &mut memory).await?;
     let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
-    // Enlarge the body's reservation by the fields that each queued event gets.
+    // Each queued event gets a copy of the request's fields, such as `key`. Reserve memory for those too.
     memory.reserve_total(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         envelope.check_key_reuse(&hosted, &events)?;
@@ -129,9 +130,9 @@ pub(super) async fn publish_to(
     }
 
     if envelope.expects_later_event(&hosted) {
-        // The request's condition names an event that this server lacks, so `store` would report that the
-        // pipeline was replaced or has lost events. But a newer leader may have the event, so first make sure
-        // that this server is up to date.
+        // The client expects the pipeline to have an event that this server lacks. `store` would answer that
+        // the pipeline was replaced or has lost events. But a newer leader may have the event, so first make
+        // sure that this server is up to date.
         //
         // Box this future, so that the futures of all other requests stay small.
         Box::pin(ensure_replica_is_current(app, pipeline)).await?;
@@ -159,8 +160,8 @@ async fn publish_while_reading(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
-    // A compressed body has its checksum at the end, which is too late to keep damaged lines from being
-    // published. So verify the checksum in advance. That happens only if the body is known to be small.
+    // A compressed body has its checksum at the end, so damaged lines could be published before the checksum
+    // arrives. `verify_compression` checks it in advance, but only for a body that is known to be small.
     let body = verify_compression(app, pipeline, caller, headers, body).await?;
     let decompressor = BodyDecompressor::of(headers)?;
     let streams_acks = prefers_ndjson(headers);
@@ -178,7 +179,7 @@ async fn split_body(
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events, ApiError> {
     let layout = match csv {
-        // Don't keep the content type of CSV. It describes the whole table, and not the event of one row.
+        // Each row becomes an event. The events get no content type, because it describes the whole table.
         Some(options) => Layout::Csv(options),
         None => {
             envelope.keep_content_type(headers, media, &body)?;
@@ -186,7 +187,7 @@ async fn split_body(
         }
     };
     let events = if envelope.is_binary_cloud_event() {
-        // The body is one event, so `layout` isn't needed. The caller has refused to combine this with CSV.
+        // The body is one event, so `layout` isn't needed. `publish_to` has refused such a request with CSV.
         cloud_events::binary_data(body, media)?
     } else {
         decode(body, &layout, memory).await?

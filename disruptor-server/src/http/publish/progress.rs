@@ -47,8 +47,9 @@ impl Progress {
 
     /// Records in a failure how many events were stored despite the failure.
     pub(super) fn add_count_to(self, failure: ApiError) -> ApiError {
-        // If the idempotency key is rejected before this request has stored anything new, the counted events
-        // belong to the earlier request with that key. So don't report them.
+        // If nothing is new, `self.events` counts events that an earlier request with the same idempotency
+        // key has stored. `IdempotencyKeyReused` shows that this request isn't a retry of that one. So those
+        // events aren't this request's.
         let counts_other_request = failure.has_code(Code::IdempotencyKeyReused) && !self.has_new;
         if counts_other_request { failure } else { failure.add_stored_events(self.events) }
     }

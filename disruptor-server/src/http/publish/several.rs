@@ -82,9 +82,9 @@ pub(in crate::http) async fn publish_to_several(
         access.require_pipeline(&app, pipeline)?;
     }
     let (here, elsewhere) = decode_all(&app, &headers, &body, json_by_pipeline, &mut memory).await?;
-    // Publish nothing unless every pipeline accepts the idempotency key. So ask the other leaders first.
-    // `store_here` then checks the local pipelines before it publishes. A single pipeline needs no check in
-    // advance, because publishing checks the key too.
+    // Every pipeline must accept the idempotency key before anything is published. Check the remote pipelines
+    // here, and `store_here` checks the local ones. A single pipeline needs no check in advance, because
+    // publishing checks the key too.
     let has_several_pipelines = here.len() + elsewhere.len() > 1;
     if envelope.has_idempotency_key() && has_several_pipelines {
         for remote in &elsewhere {
@@ -269,8 +269,8 @@ fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> 
     request.headers_mut().clone_from(headers);
     // The events are already decompressed.
     request.headers_mut().remove(CONTENT_ENCODING);
-    // A client's own dry-run header has no effect on this server's pipelines, so it must have none at the
-    // leader.
+    // This server's pipelines ignore a dry-run header from the client, so the leader must not act on it
+    // either.
     request.headers_mut().remove(DRY_RUN);
     // This route doesn't take CloudEvents, so the leader must not treat the array as one.
     request.headers_mut().remove("ce-specversion");

@@ -22,10 +22,10 @@ use crate::pipelines::{Claim, Hosted};
 const DEFAULT_WAIT_SECONDS: f64 = 30.0;
 const MAX_WAIT_SECONDS: f64 = 300.0;
 
-/// Publishes events, and waits until they are committed. If the query has `until`, this also waits for what
-/// that stage does with the event. `claim` keeps other requests from using this request's idempotency key.
-/// `on_logged` lets the connection's next request start early. It is called once the events are queued,
-/// unless the pipeline has a single producer.
+/// Publishes events, and waits until they are committed.
+///
+/// - `claim` is a lock on the request's idempotency key.
+/// - `on_logged` lets the connection's next request start. `publish_and_commit` decides when to call it.
 pub(super) async fn store(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -42,6 +42,8 @@ pub(super) async fn store(
         return Ok(build!(Published { sequence: last_committed }));
     };
     let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
+    // `until` names a stage whose outcome the request waits for. `check_wait` has ensured that such a request
+    // has only one event, so `receipt` is that event's.
     if let Some(stage) = envelope.query.until.as_deref() {
         let timeout = Duration::from_secs_f64(timeout_seconds);
         match wait_for_outcome(hosted, receipt, stage, timeout, envelope.is_idempotent()).await? {
@@ -69,8 +71,8 @@ async fn publish_and_commit(
     let publish_result = envelope.publish(hosted, events, max_events, Place::WHOLE_REQUEST, &mut sent).await;
     // The idempotency key needs its lock only while the events are being queued.
     drop(claim);
-    // The events' order is now fixed, so call `on_logged`, which lets the connection's next request start.
-    // But while this request holds an exclusive `turn`, the next request would fail, so it must wait.
+    // The events' order is fixed, so `on_logged` can let the connection's next request start. With an
+    // exclusive `turn`, skip the call: the next request would fail to get the turn.
     if !turn.is_exclusive() {
         on_logged();
     }

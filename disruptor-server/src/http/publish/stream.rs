@@ -49,9 +49,11 @@ struct State {
     result: Option<Result<(), ApiError>>,
 }
 
-/// Publishes all lines. If `streams_acks` is set, the response streams a line whenever events become durable.
-/// Otherwise the response is sent at the end, and its status shows whether all events were published.
-/// `decompressor` is `None` if the body isn't compressed.
+/// Publishes each line of an NDJSON body as an event.
+///
+/// - `decompressor` is `None` if the body isn't compressed.
+/// - If `streams_acks` is set, the response streams a line whenever events become durable. Otherwise the
+///   response is sent at the end, and its status shows whether all events were published.
 pub(super) async fn publish_lines(
     app: &Shared,
     hosted: Arc<Hosted>,
@@ -93,8 +95,8 @@ async fn respond_with_acks(mut state: watch::Receiver<State>) -> Result<Response
     let _ = state.wait_for(|state| state.progress.events > 0 || state.result.is_some()).await;
     let early_state = state.borrow().clone();
     if !early_state.progress.has_new {
-        // The request has stored no new event: any acknowledged ones were duplicates. If it has failed, for
-        // example because its idempotency key was rejected, `?` returns the failure with its error status.
+        // Acknowledged events, if any, were duplicates that an earlier request had stored. So a failure, such
+        // as a rejected idempotency key, still gets its error status.
         progress_or_failure(&early_state)?;
     }
     // From here on, the status is 200, and a failure is reported in the response's last line.
@@ -218,36 +220,35 @@ struct Intake<'a> {
 }
 
 impl Intake<'_> {
-    /// Publishes the whole body. `read` may hold back the newest events until it knows whether more follow.
-    /// This publishes any such events when `read` returns, even if `read` has failed.
+    /// Publishes the whole body.
     async fn run(
         mut self,
         mut body: Body,
         linger: Duration,
         stops: watch::Receiver<bool>,
     ) -> Result<(), ApiError> {
+        // `read` may leave the newest events in `held`. Publish them even if `read` has failed.
         if let Err(failure) = self.read(&mut body, linger, stops).await {
             self.publish_held(FollowedBy::Unknown).await?;
             return Err(failure);
         }
         self.publish_held(FollowedBy::EndOfRequest).await?;
-        // If the client paused for `linger` before it ended the body, `read` has already published the last
-        // events, without knowing that they were the last. Only now can the server tell whether an earlier
-        // request with the same idempotency key had more events, which is an error.
+        // If the client paused for `linger` before it ended the body, `read` has published the last events
+        // without knowing that they were the last. Their idempotency check must then be repeated.
         self.recheck_last_events()
     }
 
-    /// If the last events were published before the request's end was known, checks them against the
-    /// idempotency key again, this time as the request's end. That fails if an earlier request with the same
-    /// key had more events. Nothing is published.
+    /// Fails if an earlier request with the same idempotency key had more events than this request. Call this
+    /// once the body has ended. Nothing is published.
     fn recheck_last_events(&mut self) -> Result<(), ApiError> {
+        // The check is needed only if the last events were published before the body's end was known.
         let Some(events) = self.possibly_last_events.take() else { return Ok(()) };
         let earlier_events = self.published_events - events.len() as u64;
         self.envelope.check_key_reuse_after(self.hosted, earlier_events, &events)
     }
 
-    /// Decodes the body as it arrives, and publishes its events. The newest ones may be held back to see
-    /// whether more follow, but only until nothing has arrived for `linger`.
+    /// Decodes the body as it arrives, and publishes its events. The newest events may wait in `held` until
+    /// more events follow, or until the client has been silent for `linger`.
     async fn read(
         &mut self,
         body: &mut Body,
@@ -261,7 +262,7 @@ impl Intake<'_> {
                 Arrival::Part(part) => {
                     self.decode(&mut decoder, Some(part)).await?;
                     // Shrink the request's reserved memory to what it keeps during the next wait: the
-                    // decoder's unfinished line, and the events that are held back or may be checked again.
+                    // decoder's unfinished line, and the events in `held` and `possibly_last_events`.
                     self.memory.charge_total(COPIES * decoder.buffered_bytes() + self.kept_bytes());
                 }
                 Arrival::End => return self.decode(&mut decoder, None).await,
@@ -314,8 +315,7 @@ impl Intake<'_> {
         Ok(())
     }
 
-    /// Takes the request's next events. Without an idempotency key, they are published at once. With a key,
-    /// each stored event records whether more follow, so the newest ones wait in `held` until that is known.
+    /// Publishes the request's next events, or keeps them in `held` if the request has an idempotency key.
     async fn publish_or_hold(&mut self, events: Events) -> Result<(), ApiError> {
         if events.is_empty() {
             return Ok(());
@@ -324,6 +324,7 @@ impl Intake<'_> {
         self.reserve_for(&events).await?;
         self.held = Some(events);
         self.possibly_last_events = None;
+        // With a key, each stored event records whether more events follow. That isn't known yet.
         if self.envelope.has_idempotency_key() {
             return Ok(());
         }
@@ -331,12 +332,12 @@ impl Intake<'_> {
         self.publish_held(FollowedBy::EndOfRequest).await
     }
 
-    /// Grows the request's memory, so that these events can be published.
+    /// Reserves the memory that the request needs to publish these events.
     async fn reserve_for(&mut self, events: &Events) -> Result<(), ApiError> {
         // The events are already allocated, so count them without waiting.
         self.memory.charge_total(self.memory.bytes().max(events.held_bytes()));
-        // Publishing copies fields such as `kind` into each event of one chunk. Those copies aren't allocated
-        // yet, so wait until the memory budget has room for them.
+        // The events are published in chunks, and each event of a chunk gets a copy of the request's fields,
+        // such as `kind`. The copies aren't allocated yet, so wait until the memory budget has room for them.
         let chunk_events = events.len().min(self.max_chunk_events());
         let field_bytes = self.envelope.field_bytes(chunk_events);
         self.reserve_at_least(self.memory.bytes() + field_bytes).await

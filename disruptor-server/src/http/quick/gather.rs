@@ -50,21 +50,19 @@ impl Gather {
         self.advance_and_delay_sync(context, advance)
     }
 
-    /// Calls `advance`, which may publish events. If other connections are active, this may delay syncing
-    /// those events to the disk, so that one sync serves all connections. The task is woken after the other
-    /// connections have run, and `poll` then decides whether the sync may start.
+    /// Calls `advance`, which may publish events. If other connections are active, this may delay the sync of
+    /// those events, so that one sync serves all connections.
     fn advance_and_delay_sync<T>(
         &mut self,
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        // `delayed_sync` is a guard: it holds back the sync of the events that `advance` publishes. Unless
-        // the guard is stored in `self`, it is dropped when this function returns, and the sync may start.
+        // `delayed_sync` is a guard that holds back the sync until it is dropped.
         let (polled, delayed_sync) = corked(|| advance(self, context));
         let waits_for_sync = delayed_sync.is_some() && polled.is_pending();
         if waits_for_sync && self.are_others_active {
+            // Keep the guard while the other connections get their first turn. `poll` drops it later.
             self.delayed_sync = delayed_sync;
-            // `turns` counts how often the other connections get to run during this delay.
             self.turns = 1;
             wake_after_others(context);
         }

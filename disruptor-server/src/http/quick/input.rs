@@ -61,10 +61,11 @@ impl Input {
         if self.has_ended {
             return false;
         }
-        // The buffer keeps an incomplete request. Once that has `READ_BYTES`, reserve memory to read more.
+        // `buffer` holds the start of an incomplete request. If that start already has `READ_BYTES`, reading
+        // more needs memory from the budget.
         let needs_large_buffer = self.buffer.len() >= READ_BYTES;
         if needs_large_buffer && !self.reserve_for_large_buffer(account) {
-            // Leave the fast path. In hyper, the request can wait for memory, like any large request.
+            // The budget has no room. Stop reading, so that hyper takes over and can wait for the memory.
             self.has_ended = true;
             return false;
         }
@@ -76,11 +77,12 @@ impl Input {
         !self.has_ended
     }
 
-    /// Moves the first request from `buffer` to `parsed`, if it is complete. A request that the fast path
-    /// can't handle stays in `buffer` for hyper. In that case, `has_ended` is set, which stops the reading.
+    /// Moves the first request from `buffer` to `parsed`, if the request is complete.
     pub(super) fn parse(&mut self) {
         let bytes_before = self.buffer.len();
         let taken = take_request(&mut self.buffer);
+        // An error means that the fast path can't handle the request. It stays in `buffer`, and the reading
+        // ends, so that hyper takes over.
         self.has_ended = taken.is_err();
         let Ok(Some(request)) = taken else {
             // The request is incomplete, or doesn't suit the fast path.

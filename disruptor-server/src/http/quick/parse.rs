@@ -22,8 +22,8 @@ pub(super) const MAX_HEADERS: usize = 32;
 #[derive(Debug)]
 pub(super) struct Unusual;
 
-/// Takes the first request out of the read buffer. Returns `None` while the request is incomplete, and
-/// `Unusual` if hyper must handle it. In both cases, the buffer stays unchanged.
+/// Takes the first request out of the buffer `read`. Returns `None` while the request is incomplete, and
+/// `Unusual` if this fast path must leave the request to hyper. In both cases, `read` stays unchanged.
 pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>, Unusual> {
     if read.is_empty() {
         return Ok(None);
@@ -62,7 +62,7 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
 #[inline]
 fn check_head(head: &httparse::Request<'_, '_>, head_bytes: usize) -> Result<usize, Unusual> {
     let path = head.path.unwrap_or_default();
-    // A path with a query string parses as neither target.
+    // Both parsers reject a path that has a query string.
     let is_known = parse_publish_target(path).is_some() || parse_service_target(path).is_some();
     let is_http_1_1 = head.version == Some(1);
     if head.method != Some("POST") || !is_http_1_1 || !is_known {

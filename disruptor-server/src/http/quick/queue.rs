@@ -134,8 +134,8 @@ impl<'a> Queue<'a> {
 
     /// Polls the oldest request. If its response is ready, removes the request and returns the response.
     ///
-    /// Later requests needn't be polled here. `poll_ready_for_next` gets each of them into the log, and after
-    /// that they only wait for their events to be synced to the disk.
+    /// Later requests needn't be polled here. `poll_ready_for_next` polls each of them until the pipeline has
+    /// its events. After that, a request only waits for the sync to the disk.
     pub(super) fn poll_response(&mut self, context: &mut Context<'_>) -> Option<Answer> {
         if !self.requests.front_mut()?.poll(context) {
             return None;

@@ -70,15 +70,15 @@ impl Repeats {
         Some((head, app.settings()))
     }
 
-    /// Remembers the HTTP head of the request that is about to be checked. Pass `None` if later requests with
-    /// the same head must not skip the checks.
+    /// Remembers the HTTP head of the request that is about to be checked, for `mark_head_as_checked`. `head`
+    /// comes from `head_of`. With `None`, `mark_head_as_checked` does nothing.
     pub(super) fn set_unchecked_head(&mut self, head: Option<(Head, Arc<Policy>)>) {
         self.unchecked = head;
     }
 
-    /// Moves the newest request's HTTP head from `unchecked` to `checked`, so that later calls with the same
-    /// head skip the checks. Use this only once that request is in the service's log on this server, which
-    /// proves that the request has passed all checks.
+    /// Lets later calls skip the checks if they have the same HTTP head as the newest request.
+    ///
+    /// That request must be in the service's log on this server, which proves that it has passed all checks.
     pub(super) fn mark_head_as_checked(&mut self) {
         let Some((head, policy)) = self.unchecked.take() else { return };
         let credential = str::from_utf8(&head.text[head.credential.clone()]).unwrap_or_default();
@@ -89,9 +89,10 @@ impl Repeats {
         }
     }
 
-    /// Tries to append the call at the start of `read` to the service's log. The call must have the same HTTP
-    /// head as an earlier call that has passed the checks, and the service must accept it at once. `None`
-    /// means that nothing was appended, so the call must go through the parser and all checks.
+    /// Appends the call at the start of `read` to the service's log, if it repeats the HTTP head in `checked`
+    /// and the service accepts it at once.
+    ///
+    /// `None` means that nothing was appended, so the call must go through the parser and all checks.
     pub(super) fn try_call<'a>(
         &mut self,
         app: &'a App,
@@ -111,12 +112,12 @@ impl Repeats {
         if !is_simple_body || !pass.is_valid(app) {
             return None;
         }
-        // The rate limit still applies. Ask `admit` for one request. It returns how many may proceed.
+        // The rate limit still applies. `admit` returns how many requests may proceed.
         let may_call = || guard::admit(&pass.policy, client, arrived, 1) == 1;
         let replied =
             service::try_call(app, &head.service, body, id, pass.caller.as_ref(), arrived, &may_call)?;
-        // Because this call has succeeded, `mark_head_as_checked` will trust any head in `unchecked`. But
-        // such a head is from an earlier request, which may have failed the checks. So forget that head.
+        // `unchecked` may still hold the head of an earlier request that has failed the checks. After this
+        // call's success, `mark_head_as_checked` would trust that head. So forget it.
         self.unchecked = None;
         Some(Repeated { answer: Box::pin(await_answer(app, replied)), bytes })
     }
@@ -136,7 +137,7 @@ async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, A
 /// Whether a body needs no reservation of memory, and is within the size limit for requests.
 #[inline]
 fn is_small(body: &[u8], policy: &Policy) -> bool {
-    // A body is in memory `COPIES` times. Each connection has already reserved `FREE_BYTES`.
+    // The server holds `COPIES` copies of a body. The connection's own reservation covers `FREE_BYTES`.
     let needs_no_reservation = COPIES * body.len() <= FREE_BYTES;
     needs_no_reservation && body.len() as u64 <= policy.limits.request.0
 }

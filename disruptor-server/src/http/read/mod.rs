@@ -168,8 +168,8 @@ pub(super) async fn read(
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
-    // If a service writes to this pipeline, its events become readable only after a delayed sync. Sync now,
-    // so that a client that already has the reply to a call also finds the events from that call.
+    // A service's output events become readable only after a sync, which is normally delayed. Sync now, so
+    // that a client that has the reply to a call also finds that call's events.
     hosted.flush().await;
     let beginning = Beginning::find(&app, &pipeline, &hosted, &query, caller, &headers).await?;
     let consumer = open_consumer(&hosted, &query, beginning.sequence)?;
@@ -247,11 +247,11 @@ impl<'a> ReadPlan<'a> {
 
     /// Returns a body of server-sent events. `resume` is the id of the event before the first requested one.
     fn server_sent_body(&self, reading: Reading, resume: LastEvent) -> Body {
-        // A browser reconnects with the last id that it has received. If it has no id yet, start the body
-        // with a `greeting` that gives it `resume` as that id.
+        // A browser reconnects with the last id that it has received. If it has none yet, send it `resume`
+        // before the first event.
         let browser_has_id = self.beginning.resumes_after.is_some();
-        // But the event that `resume` names must be committed. Otherwise the server would reject the id at a
-        // reconnect, as belonging to another pipeline.
+        // Send `resume` only if its event is committed. Otherwise, when the browser reconnects, the server
+        // would take `resume` for an id from another pipeline, and reject it.
         let sends_id = !browser_has_id && resume.sequence < self.hosted.pipeline.stream().committed();
         let greeting = if sends_id { Some(id_block(resume)) } else { None };
         // The heartbeat is a comment, which browsers ignore.
@@ -292,7 +292,7 @@ impl<'a> ReadPlan<'a> {
         // With `after`, the response grows as that stage processes more of the existing events.
         let depends_on_stage = self.query.after.is_some();
         let has_removed_events = self.beginning.oldest > 0;
-        // A beginning that needn't be exact can move as retention removes more events.
+        // A request that names no exact first event gets what retention has left, which can shrink.
         let depends_on_retention = has_removed_events && !self.beginning.must_be_exact;
         depends_on_stage || depends_on_retention
     }
@@ -328,11 +328,11 @@ fn media_type(frame: Frame) -> &'static str {
     }
 }
 
-/// Whether the client can handle NDJSON heartbeats. Older releases of the Rust client can't parse a line that
-/// begins with a space; they reconnect when a connection is idle instead. Only newer releases ask for NDJSON
-/// in `Accept`.
+/// Whether the client can handle an NDJSON heartbeat, which is a space before the next line.
 fn takes_heartbeats(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+    // Old releases of the Rust client can't parse such a line, and reconnect when idle instead. Unlike newer
+    // releases, they don't ask for NDJSON in `Accept`.
     let is_old_rust_client = agent.starts_with(b"disruptor-client/") && !prefers_ndjson(headers);
     !is_old_rust_client
 }

@@ -58,15 +58,14 @@ impl Outlet {
     }
 
     /// Returns a future that waits until the socket accepts more data. The future's output is the number of
-    /// bytes to pass to [`set_room`](Self::set_room). The more connections there are, the less data each
-    /// connection may queue in the kernel.
+    /// bytes to pass to [`set_room`](Self::set_room).
     pub(super) fn wait_for_room(&self) -> impl Future<Output = usize> + Unpin + use<> {
         let account = self.reservation.account();
         let socket = self.connection.socket().clone();
         let allowed_bytes = account.share(Use::Connections);
         let used_bytes = account.used(Use::Connections);
-        // For example, if all connections together use a tenth of `allowed_bytes`, `headroom` is 10, and each
-        // may queue ten times `MIN_SEND_BYTES`. `max(1)` avoids a division by zero.
+        // The more memory all connections use, the less each may queue in the kernel. For example, if they
+        // use a tenth of `allowed_bytes`, each may queue ten times `MIN_SEND_BYTES`.
         let headroom = allowed_bytes / used_bytes.max(1);
         let max_bytes = headroom.saturating_mul(MIN_SEND_BYTES).clamp(MIN_SEND_BYTES, MAX_SEND_BYTES);
         poll_fn(move |context| socket.poll_room(context, max_bytes))

@@ -28,8 +28,7 @@ struct Page {
 }
 
 impl Page {
-    /// Returns the next part of the page. After the first event, an error just ends the page early. The
-    /// request for the next page then gets that error with its status.
+    /// Returns the next part of the page's text: some events, or the text that closes the page.
     async fn next(&mut self) -> Result<Bytes, ApiError> {
         loop {
             // A large event comes in several chunks, and the page can't end between them.
@@ -58,7 +57,8 @@ impl Page {
                 let is_cut_short = self.reading.has_reached_limit();
                 Ok(self.close(is_cut_short))
             }
-            // Reading has stopped early, but the page is valid as it is, so don't report the cause.
+            // Reading has stopped early, but the page is valid as it is, so just close it. If the error
+            // persists, the request for the next page gets it, with the right HTTP status.
             _ if ends_with_whole_event => {
                 let is_cut_short = true;
                 Ok(self.close(is_cut_short))
@@ -72,8 +72,8 @@ impl Page {
     /// an error has ended the page, so that more events may follow.
     fn close(&mut self, is_cut_short: bool) -> Bytes {
         self.is_complete = true;
-        // `next` is where the client's next page begins, which must not be before this page's start.
-        // `next_sequence` is 0 until the consumer has begun to read.
+        // The client's next page begins at `next`. Until reading has begun, `next_sequence()` is 0, so use
+        // this page's start instead.
         let next = self.reading.next_sequence().max(self.range.start);
         let has_more = is_cut_short && next < self.range.end;
         format!("],\"next\":{next},\"more\":{has_more}}}\n").into()

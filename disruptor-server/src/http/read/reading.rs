@@ -252,8 +252,8 @@ impl Reading {
         self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty())
     }
 
-    /// Waits for a permit to block a thread, as running filters does. The permits limit how many readers
-    /// block threads at once. Returns `None` only if the semaphore is closed.
+    /// Waits for a permit, which a reader needs before it blocks its thread, for example to run filters. The
+    /// permits limit how many threads are blocked at once. Returns `None` only if the semaphore is closed.
     async fn wait_for_permit(&mut self) -> Option<OwnedSemaphorePermit> {
         self.wait_freeing_buffers(Box::pin(Arc::clone(&self.filter_permits).acquire_owned())).await.ok()
     }
@@ -378,11 +378,12 @@ impl Reading {
         }
     }
 
-    /// Serializes the next events, and returns them as a chunk. If the chunk would be much larger than
-    /// `max_bytes`, its last event is split.
+    /// Serializes the next events, and returns them as a chunk of about `max_bytes` at most. The chunk may
+    /// end in the middle of a large event.
     fn begin_events(&mut self, max_bytes: usize) -> Bytes {
         let mut buffer = BytesMut::with_capacity(self.next_chunk_capacity);
-        // On a WebSocket, each event is a message of its own, so the writer puts no frame around it.
+        // A reader has `Frame::Nothing` only on a WebSocket. There, each event is a message of its own, so a
+        // chunk must not have more than one event.
         let is_websocket = self.writer.frame() == Frame::Nothing;
         let wanted_bytes = if is_websocket { ENOUGH_FOR_ONE_EVENT } else { max_bytes };
         let last = self.fill(&mut buffer, wanted_bytes);
@@ -481,8 +482,8 @@ impl Reading {
         let event = match self.consumer.poll() {
             Ok(Polled::Event(event)) => event,
             Ok(Polled::Empty) if follows => return Attempt::NoEventYet,
-            // A client that doesn't follow new events is done, even if it hasn't reached `self.until`. That
-            // happens if it reads only the events that some stage has handled, and that stage lags behind.
+            // A client that doesn't follow new events is done. It may not have reached `self.until`, if it
+            // reads behind a stage that lags.
             Ok(Polled::Empty) => return Attempt::Ended(End::Complete),
             // `Busy` means that the poll was interrupted, and should be repeated. But once a deletion has
             // begun, a long-running filter is interrupted every time, so reading must end.
@@ -490,7 +491,7 @@ impl Reading {
             Ok(Polled::Busy) => return Attempt::NoEventYet,
             Err(error) => return self.skip_or_end(error),
         };
-        // Once the client has an event, skipping a later one would leave a gap.
+        // Only the start may be skipped if retention removes it. From here on, a skip would leave a gap.
         self.skippable_start = None;
         let mut written = Written { sequence: event.sequence, offset: buffer.len(), id: None };
         if self.writer.frame() == Frame::ServerSent {
@@ -543,8 +544,10 @@ impl Reading {
     }
 }
 
-/// Returns a block of server-sent events that only sets the id with which a browser reconnects. The block has
-/// no data, so it isn't delivered as a message. Each real message keeps its event's sequence as its id.
+/// Returns a block of server-sent events that only sets the id with which a browser reconnects.
+///
+/// This id has more than the sequence, such as the event's time. It goes into a block without data, which a
+/// browser doesn't deliver as a message. So the messages can keep the plain sequence as their id.
 pub(super) fn id_block(last: LastEvent) -> String {
     format!("id: {last}\n\n")
 }

@@ -18,8 +18,11 @@ use crate::http::problem::ApiError;
 use crate::pipelines::Hosted;
 
 impl LastEvent {
-    /// Checks that `self`, the last event that a resuming reader has received, belongs to this pipeline.
-    /// Fails with 410 if it doesn't, as after the pipeline was recreated, and with 503 if that is unclear.
+    /// Checks that `self`, the last event that a resuming reader has received, belongs to the pipeline
+    /// `name`.
+    ///
+    /// Fails with 410 if the event doesn't belong to it, as after the pipeline was recreated. Fails with 503
+    /// if this server can't tell yet.
     pub(super) async fn verify(
         self,
         app: &Shared,
@@ -29,8 +32,8 @@ impl LastEvent {
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
         let source_service = replicated_service_of(app, name, hosted);
-        // A recreated pipeline has a new instance id. But that id is no use if the pipeline holds the outputs
-        // of a replicated service: each replica has the same outputs under a different id.
+        // A different instance id reveals a recreated pipeline. Skip that check for the outputs of a
+        // replicated service, because each replica has the same outputs under a different id.
         if source_service.is_none() {
             self.check_instance(name, hosted)?;
         }
@@ -42,14 +45,14 @@ impl LastEvent {
         if let Some(leader) = Leader::find(app, source_service.unwrap_or(name), headers).await? {
             return self.check_with_leader(leader, app, name, caller, headers).await;
         }
-        // There is no other leader to ask. The pipeline was replaced, unless the event may still arrive here.
+        // This server is the leader, or the pipeline isn't replicated. `confirm_absent` fails if the event
+        // may still arrive here. Otherwise the pipeline was replaced.
         self.confirm_absent(app, name, hosted, source_service).await?;
         Err(replaced(name, self))
     }
 
-    /// Fails with 410 if this event came from a pipeline other than `hosted`. `self.instance` is the id of
-    /// the event's pipeline. A different id is accepted if `hosted` was restored from a backup of that
-    /// pipeline, and the backup includes the event.
+    /// Fails with 410 if `self.instance`, the id of the pipeline that this event came from, shows that
+    /// `hosted` lacks the event. A pipeline that was restored from a backup with the event passes.
     fn check_instance(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
         let Some(instance) = self.instance else { return Ok(()) };
         if hosted.lacks_event_of(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }
@@ -73,16 +76,18 @@ impl LastEvent {
         source_service: Option<&str>,
     ) -> Result<(), ApiError> {
         self.check_absent_here(app, hosted, source_service)?;
-        // A new leader that this server doesn't know of yet may have the event.
+        // A new leader that this server doesn't know of yet may have the event. This call rules that out,
+        // waits for that leader's events, or fails.
         ensure_replica_is_current(app, source_service.unwrap_or(name)).await?;
-        // The event may have arrived during that wait.
+        // The event may have arrived meanwhile, so check again.
         let current = find(app, name)?;
         self.check_absent_here(app, &current, source_service)
     }
 
-    /// Succeeds only if this server has no event with this sequence, not even an uncommitted one, and isn't
-    /// about to produce one. Otherwise the error tells the reader to retry. `source_service` is the
-    /// replicated service whose outputs the pipeline holds, if any.
+    /// Tells the reader to retry if this server has an event at `self.sequence`, even an uncommitted one, or
+    /// may still produce one.
+    ///
+    /// `source_service` is the replicated service whose outputs `hosted` holds, if any.
     fn check_absent_here(
         self,
         app: &Shared,
@@ -124,7 +129,7 @@ impl LastEvent {
 /// Returns the replicated service whose outputs the pipeline `name` holds, if any.
 fn replicated_service_of<'a>(app: &Shared, name: &str, hosted: &'a Hosted) -> Option<&'a str> {
     let service = hosted.pipeline.spec().service.as_deref()?;
-    // A service is two pipelines, and both name it: its log, which has the service's name, and its outputs.
+    // `service` is set on two pipelines: the service's outputs, and its log, which has the service's name.
     let is_log = service == name;
     if is_log {
         return None;

@@ -37,8 +37,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Returns the response to a valid handshake, and starts the task that sends the events. This doesn't use
 /// axum's WebSocket type, which can't send fragments.
 pub(super) fn accept(headers: &HeaderMap, upgrade: OnUpgrade, reading: Reading) -> Response {
-    // Each reader has these buffers, so they are small. The client's messages are ignored, and a large event
-    // is sent in fragments.
+    // Keep the buffers small, because every connection has its own. Small ones suffice: the client's messages
+    // are ignored, and a large event is sent in fragments.
     let config = WebSocketConfig::default()
         .read_buffer_size(512)
         .write_buffer_size(FRAGMENT_BYTES / 2)
@@ -65,9 +65,9 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
         _ = stops.wait_for(|stops| *stops) => Some(End::Stopping),
         () = &mut client_closed => None,
     };
-    // Without an end, the connection is closed or broken, so nothing more can be sent.
+    // `None` means that the connection is closed or broken, so nothing more can be sent.
     let Some(end) = end else { return };
-    // Tell the client why reading has ended, and wait for its own close frame, which confirms that.
+    // Tell the client why reading has ended, and wait until the client confirms with a close frame.
     let close = async {
         let is_sent = send_end(&mut sender, &end).await.is_some();
         if is_sent {
@@ -107,8 +107,7 @@ fn close_message(end: &End) -> Message {
 async fn send(sender: &mut SplitSink<WebSocket, Message>, reading: &mut Reading) -> Option<End> {
     loop {
         // Each event is a separate message, and a large one is sent in several fragments. All fragments but
-        // the first need the opcode `Continue`. Choose the opcode before the next step, which changes
-        // `is_within_event`.
+        // the first need the opcode `Continue`. Ask `is_within_event` here, before `try_next` changes it.
         let opcode = OpCode::Data(if reading.is_within_event() { Data::Continue } else { Data::Text });
         // `feed` below only buffers a message. Flush just before waiting, so that the events that are already
         // available are sent together.

@@ -68,11 +68,11 @@ impl Beginning {
     /// with this id. `follows` says whether the reader waits for new events.
     pub(super) fn event_before(&self, hosted: &Hosted, follows: bool) -> LastEvent {
         let sequence = self.sequence - 1;
-        // A recreated pipeline reuses sequences, so the id should also have the event's time. If the reader
-        // is resuming, `resumes_after` is this same event, and may already have the time.
+        // A recreated pipeline reuses sequences, so the id should also have the event's time. A resuming
+        // reader has sent the id of this very event as `resumes_after`, so try to take the time from there.
         let mut time = self.resumes_after.and_then(|last| last.time);
         if follows && time.is_none() {
-            // This lookup can be slow, because it may have to read a whole segment file.
+            // This lookup may have to read a whole segment file, so other readers go without the time.
             time = hosted.time_of(sequence);
         }
         LastEvent { sequence, time, instance: hosted.instance }
@@ -146,8 +146,8 @@ fn search_start(
 ) -> Result<Start, ApiError> {
     let stream = pipeline.stream();
     if key.is_some() {
-        // Updating the index can take long, so do it now. Otherwise it would happen during the read, which
-        // holds one of the few permits that readers need in order to block a thread.
+        // Updating the index can take long, so do it now. Otherwise the read itself would do it, while
+        // holding one of the few permits that limit how many readers may block a thread.
         stream.update_index()?;
     }
     let from_sequence = match from {
@@ -159,14 +159,17 @@ fn search_start(
     Ok(later_start(from_sequence, since_sequence, stream.first_sequence()?))
 }
 
-/// Returns where a read starts. `from` is the requested first sequence, and `since` is the first retained one
-/// at or after the requested time. The later one usually wins. `oldest` is the first retained sequence.
+/// Returns where a read starts, which is usually the later of `from` and `since`.
+///
+/// - `from` is the requested first sequence.
+/// - `since` is the first retained event at or after the requested time.
+/// - `oldest` is the first retained event.
 fn later_start(from: Option<Sequence>, since: Option<Sequence>, oldest: Sequence) -> Start {
     match (from, since) {
         (None, None) => Start::First,
         (Some(only), None) | (None, Some(only)) => Start::At(only),
-        // Even the oldest retained event is recent enough, so events that retention has removed may be too.
-        // Starting at `since` would skip those silently. Start at `from`, so that the reader gets an error if
+        // The requested time is no later than the oldest retained event, so retention may have removed wanted
+        // events. Starting at `since` would hide that. Start at `from`, so that the reader gets an error if
         // the event at `from` is gone.
         (Some(from), Some(since)) if since <= oldest => Start::At(from),
         (Some(from), Some(since)) => Start::At(from.max(since)),
@@ -198,8 +201,7 @@ fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiErr
 }
 
 /// Explains why a service's earliest outputs are missing, in words that follow "because" in an error message.
-/// Besides retention, there is a second possible cause: a server that started the service from a snapshot
-/// lacks the outputs of earlier calls. Returns `None` if the usual error, which blames retention, applies.
+/// Returns `None` if the usual error, which blames retention, applies.
 fn cause_of_missing_outputs(app: &App, pipeline: &Pipeline) -> Option<&'static str> {
     let definition = pipeline.spec();
     // A service consists of two pipelines: its log and its outputs.
@@ -207,6 +209,8 @@ fn cause_of_missing_outputs(app: &App, pipeline: &Pipeline) -> Option<&'static s
     if !is_outputs {
         return None;
     }
+    // Retention isn't the only possible cause. A server that has started the service from a snapshot lacks
+    // the outputs of the calls before that snapshot.
     let retains_all = matches!(definition.retention.unwrap_or_default(), Retention::All);
     if retains_all {
         Some("this server started from a snapshot")

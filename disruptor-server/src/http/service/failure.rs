@@ -30,7 +30,7 @@ pub(super) fn to_http_error(service: &ServiceHost, route: Route<'_>, error: Requ
 /// Converts an error that the service itself has returned.
 fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> ApiError {
     match error {
-        // The call may be in the log already, so it must not get a 503.
+        // The call may be in the log already. A 503 would make the client retry, and so could apply it twice.
         CallError::Timeout if route == Route::Call => unknown_outcome("no reply arrived before the timeout"),
         CallError::Interrupted { reason } if route == Route::Call => unknown_outcome(&reason),
         // These two arms are for queries, which change nothing, and are safe to repeat.

@@ -200,8 +200,10 @@ pub(super) struct Request<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-/// Responds to a call or a query. `on_logged` runs once a call has its place in the log, so that HTTP's fast
-/// path can start the connection's next request before this one has its reply.
+/// Responds to a call or a query.
+///
+/// `on_logged` runs once a call is in the log. The connection can then start its next request, without
+/// waiting for this call's reply.
 pub(super) async fn respond(
     app: &App,
     request: Request<'_>,
@@ -224,7 +226,7 @@ pub(super) async fn respond(
     let body = decode(body, headers)?;
 
     let arrived = Instant::now();
-    // The service gets this verified identity as its caller. `caller` here is only the client's address.
+    // The service is told who calls: the verified `identity`. The local `caller` is only a network address.
     let identity = access.caller();
     let replied = match route {
         Route::Call if body.is_empty() => return Err(no_input()),
@@ -263,8 +265,7 @@ async fn call_and_wait(
     wait_for_reply(responding, arrived + timeout).await
 }
 
-/// Returns which call a query must wait for, and for how long. A linearizable query must also wait for every
-/// call that was committed before it, so this asks the cluster for the last such sequence.
+/// Returns the sequence that the service must have processed before a query runs, and the query's timeout.
 async fn limits_of_query(
     app: &App,
     service: &ServiceHost,
@@ -275,6 +276,7 @@ async fn limits_of_query(
     // The sequence -1 is before the first call, so by default a query waits for no call.
     let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
     if options.linearizable {
+        // The query must also see every call that is already committed. The cluster knows the last one.
         let confirmed = read_index(app, service, limits).await?;
         limits.after = limits.after.max(confirmed);
     }
@@ -282,10 +284,10 @@ async fn limits_of_query(
 }
 
 /// Tries once to append a call to the service's log, and returns a future for the body of the response. This
-/// is the fast path for a request whose HTTP head equals one that has already passed all checks.
+/// is a shortcut for a request with the same HTTP head as an earlier request that has passed all checks.
 ///
-/// Returns `None` if the call wasn't appended. The request must then take the usual path, which reports why.
-/// `id` is the idempotency key, and `may_call` checks the rate limit.
+/// `id` is the idempotency key, and `may_call` checks the rate limit. Returns `None` if the call wasn't
+/// appended. The request must then go through `respond`, which retries or reports the error.
 pub(super) fn try_call(
     app: &App,
     name: &str,

@@ -198,7 +198,7 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
         (Action::AcceptDivergence(sequence), Some(cluster)) => cluster.accept_divergence(&host, sequence),
         (action, _) => host.backend.operate(action),
     };
-    // An action is neither a call nor a query. Its errors are described like those of a query.
+    // `to_http_error` needs a `Route`, and actions have none. So describe their errors like a query's.
     blocking(run).await?.map_err(|error| match error {
         Error::Unavailable(error) => to_http_error(service, Route::Query(None), error.into()),
         Error::Failed(error) => to_http_error(service, Route::Query(None), CallError::Failed(error).into()),
@@ -206,9 +206,11 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
     })
 }
 
-/// Returns the service's status after an operator's action. Actions such as a skip start a recovery, so this
-/// waits until the service is no longer recovering, and the status shows whether the action has worked. After
-/// `RECOVERY_TIMEOUT`, or when the server stops, it returns the status as it is.
+/// Waits until the service isn't recovering, and returns its status. Stops waiting after `RECOVERY_TIMEOUT`,
+/// or when the server stops.
+///
+/// An operator's action may start a recovery, and only the status after the recovery shows whether the action
+/// has worked. `is_snapshot` says that the action was to take a snapshot.
 async fn status_after_recovery(app: &App, service: &ServiceHost, is_snapshot: bool) -> ServiceStatus {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {

@@ -86,9 +86,11 @@ async fn wait_for_reply_after(
     responding.await
 }
 
-/// Calls `send`. While that fails because the service is busy or recovering, calls it again whenever the
-/// service makes progress or changes its status. Returns the last error if the server stops, or once
-/// `timeout` has passed since `arrived`. A recovery is awaited for at most `RECOVERY_TIMEOUT`.
+/// Calls `send`, and retries while the service is busy or recovering. A retry happens whenever the service
+/// makes progress or changes its status.
+///
+/// Gives up, and returns the last error, when the server stops or `timeout` has passed since `arrived`. For a
+/// recovering service, the timeout is at most `RECOVERY_TIMEOUT`.
 pub(super) async fn send_with_retries<T>(
     app: &App,
     service: &ServiceHost,
@@ -96,14 +98,14 @@ pub(super) async fn send_with_retries<T>(
     timeout: Duration,
     send: impl Fn() -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
-    // Most requests succeed at once, so the first attempt doesn't listen for changes. If it fails, a change
-    // may have been missed, so the loop makes the second attempt without waiting.
+    // Most requests succeed at once, so try once without the cost of listening for changes.
     match send() {
         Err(error) if retry_time_limit(&error, timeout).is_some() => {}
         sent => return sent,
     }
     loop {
-        // Start to listen before the attempt, so that a change right after the attempt isn't missed.
+        // Start to listen, and only then try again. Otherwise a change right after a failed attempt could be
+        // missed.
         let changed = service.backend.changed();
         let error = match send() {
             Ok(sent) => return Ok(sent),

@@ -22,14 +22,14 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Returns the checksum of the first `SAMPLE_BYTES`, or of all bytes if there are fewer. An index uses it
-    /// as the key for fingerprints that may [begin alike](Self::begins_like).
+    /// Returns the checksum of the first `SAMPLE_BYTES`, or of all bytes if there are fewer. Fingerprints
+    /// that match by `begins_like` have the same checksum, so it can serve as a key to look them up.
     pub(super) fn first_block_checksum(&self) -> u32 {
         self.head
     }
 
-    /// Whether both files have at least `SAMPLE_BYTES`, and those first bytes are equal. If so, one file may
-    /// be a prefix of the other, but their fingerprints aren't enough to be sure.
+    /// Whether both files begin with the same full block of `SAMPLE_BYTES`. This suggests, but doesn't prove,
+    /// that one file is a prefix of the other.
     pub(super) fn begins_like(&self, other: &Self) -> bool {
         self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
     }
@@ -88,8 +88,10 @@ impl Content {
         Ok(bytes)
     }
 
-    /// Returns the content's fingerprint. It covers a plain file up to `disk_bytes`, and a compressed file up
-    /// to `max_decompressed_bytes`.
+    /// Returns a fingerprint of the content, up to a limit that depends on the kind of file:
+    ///
+    /// - Plain: the offset `disk_bytes` in the file, where leading zeros (`self.hole`) count too.
+    /// - Compressed: the first `max_decompressed_bytes` of the content.
     pub(super) fn fingerprint(
         &self,
         disk_bytes: u64,

@@ -176,9 +176,9 @@ impl Entry {
         let max_decompressed_bytes = u64::MAX;
         let to_cache = match content.fingerprint(self.version.size, max_decompressed_bytes) {
             Ok(fingerprint) => Ok(fingerprint),
-            // This error isn't cached, so that the next call tries again.
+            // Return without caching, so that the next call tries again.
             Err(error) if may_be_temporary(&error) => return Err(error),
-            // Any other error comes from a damaged compressed file, and is cached like a fingerprint.
+            // A lasting error comes from a damaged compressed file. Cache it, because a retry would fail too.
             Err(error) => Err(format!("the archive is damaged or incomplete: {error}")),
         };
         self.cache.fingerprint.get_or_init(|| to_cache).clone().map_err(io::Error::other)

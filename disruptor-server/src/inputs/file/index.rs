@@ -120,16 +120,17 @@ pub(super) struct Missing {
 }
 
 impl Missing {
-    /// Makes the missing files searchable by name, and by two digests of their beginning: the hash in `head`,
-    /// and the fingerprint's checksum of the first block. `missing` has their indices in `files`.
+    /// Indexes the missing files by name and by their first bytes. `missing` has their indices in `files`.
     pub(super) fn new(files: &[Known], missing: impl Iterator<Item = usize>) -> Self {
         let mut all = Self::default();
         for at in missing {
             let Known { name, head: (length, sha256), fingerprint, is_gone, .. } = &files[at];
             all.names.add(name, at);
+            // `sha256` is the hash of the file's first `length` bytes.
             let by_hash = all.heads.entry(*length).or_default();
             by_hash.entry(sha256.clone()).or_default().push(at);
-            // An equal first block is a weak match. It doesn't count for a file that is recorded as gone.
+            // The first block's checksum is weaker evidence, so use it only for a file that may still
+            // reappear.
             if !*is_gone && let Some(fingerprint) = fingerprint {
                 all.first_blocks.entry(fingerprint.first_block_checksum()).or_default().push(at);
             }
@@ -149,7 +150,8 @@ impl Missing {
                 candidates.extend(same_head);
             }
         }
-        // If the entry doesn't match the input's path, it may be a rotated, shorter copy of a missing file.
+        // If the input's path is `app.log`, an entry such as `app.log.1` doesn't match it. Such an entry may
+        // be a shorter copy of a missing file, made by log rotation.
         if !entry.matches_path()
             && let Some(same_first_block) = self.first_blocks.get(&fingerprint.first_block_checksum())
         {

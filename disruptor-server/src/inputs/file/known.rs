@@ -143,23 +143,25 @@ impl Known {
         if let Some(begins_alike) = self.has_head(start) {
             return begins_alike;
         }
-        // `start` is too short to tell. The same inode then suggests that the file was truncated, and isn't a
-        // copy. That is only a guess, because a cloned disk has the same inodes.
+        // `start` is too short to tell, so guess from the inode. With the same inode, `entry` is probably the
+        // original file after a truncation. The guess can be wrong, because a cloned disk has the same
+        // inodes.
         let looks_truncated = self.id.is_same(&entry.id);
         !looks_truncated
     }
 
-    /// Whether a new leader should expect to find a copy of this file. That is so if a former leader might
-    /// have read the file, and might still have it.
+    /// Whether a new leader should expect to find a copy of this file, because a former leader might have
+    /// read the file and might still have it.
     pub(super) fn is_inheritable(&self) -> bool {
+        // The input skips this file.
         if self.is_left_out {
             return false;
         }
         if !self.is_gone {
             return true;
         }
-        // `is_elsewhere` means that the file was marked as gone only by a leader that never had it. The
-        // server that read the file might still have it, unless a different file has taken its name.
+        // `is_elsewhere` is set when a leader that never had the file marks it as gone. An earlier leader
+        // might then still have the file, unless a different file has taken its name (`is_replaced`).
         self.is_elsewhere && !self.is_replaced
     }
 
@@ -181,9 +183,9 @@ impl Known {
         self.is_left_out || !self.has_invalid_content && self.consumed() >= self.length()
     }
 
-    /// Whether `entry` starts with all the known bytes of this content.
+    /// Whether the file `entry` begins with the content that this record describes. More bytes may follow.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
-        // Compare the recorded first bytes, the *head*. An empty head would match every file.
+        // Compare the first bytes. If none are recorded, every file would match, so count that as a mismatch.
         let has_same_head = self.head_bytes() > 0 && self.has_head(entry.start()?) == Some(true);
         if !has_same_head {
             return Ok(false);
@@ -199,8 +201,8 @@ impl Known {
         }
     }
 
-    /// Records that the content is now in `entry`, and has this fingerprint. The entry may also be the same
-    /// file as before, which has grown.
+    /// Updates this record after its content was found in the file `entry`, which has this `fingerprint`.
+    /// `entry` can be another file, or the same file after it has grown.
     pub(super) fn move_to(&mut self, entry: &Entry, fingerprint: Fingerprint) -> io::Result<()> {
         let start = entry.start()?;
         // Record the first bytes, by which the file is recognized. The file may have grown since its
@@ -208,8 +210,8 @@ impl Known {
         let head_bytes = start.len().min(fingerprint.length as usize);
         self.set_head(&start[..head_bytes]);
         if self.was_read_by_first_release(entry) {
-            // This record is from the program's first release, which has read the whole file. Mark all of the
-            // content as read: `replay` is a number of bytes whose events aren't published again.
+            // The program's first release has read the whole file. Record that in `replay`, the number of
+            // bytes whose events aren't published again.
             self.replay = fingerprint.length;
         }
         self.fingerprint = Some(fingerprint);
@@ -237,8 +239,8 @@ impl Known {
 
     /// Records that the file is present, with the name and the id of `entry`.
     pub(super) fn found_as(&mut self, entry: &Entry) {
-        // A *held* entry is a file that was deleted or renamed, and that the input still has open. Such an
-        // entry may still carry the name that the file has lost.
+        // The input can keep a file open after the file is deleted or renamed (`is_held`). `entry.name` may
+        // then still be the file's old name.
         let has_lost_name = self.name == entry.name && entry.is_held();
         if !has_lost_name {
             // The file owns `entry.name`, so it no longer counts as replaced by another file.
@@ -251,13 +253,14 @@ impl Known {
         self.is_elsewhere = false;
     }
 
-    /// Counts the file's event with this index as published, because a restart has found it in the stream.
+    /// Counts the file's events up to and including `index` as published. A restart has found that event,
+    /// with this `payload`, in the stream.
     pub(super) fn note_recovered(&mut self, index: u64, payload: &[u8]) {
         self.published = self.published.max(index + 1);
-        // Keep the checksum of the published events up to date, too. The user may have corrected an error in
-        // the file meanwhile, and the file is then recognized only by that checksum. The checksum covers the
-        // file's first events without a gap, so only the event directly after them can be added.
+        // Update `published_checksum` too. If the user has corrected an error in the file meanwhile, the file
+        // is recognized only by that checksum.
         let (covered_events, old_checksum) = self.published_checksum.unwrap_or_default();
+        // The checksum covers the events `0..covered_events`, and can only be extended by the next one.
         let is_next_event = index == covered_events;
         if is_next_event {
             let new_checksum = checksum(old_checksum, std::iter::once(payload));
@@ -302,14 +305,15 @@ pub(super) struct AllKnown {
 impl AllKnown {
     /// Returns the state of an input that has seen no file yet.
     pub(super) fn new() -> Self {
-        // A file's number is part of its events' ids, and the stream drops an event with a repeated id. So
-        // start the numbers at the current time, above any that an earlier input of the same name has used.
+        // `next` is the number for the next new file, and becomes part of the ids of that file's events. The
+        // stream drops an event with a repeated id. So start at the current time, above any number that an
+        // earlier input of the same name has used.
         let now_micros = time(SystemTime::now()) / 1_000;
         Self { next: now_micros, ..Self::default() }
     }
 
-    /// Fills in the fields that this program's first release didn't store. Call it before any file's
-    /// `published` count changes: the migration copies that count to `events`, and needs the stored value.
+    /// Fills in the fields that this program's first release didn't store. Call this before any file's
+    /// `published` count changes, because it copies that count.
     pub(super) fn migrate(&mut self) {
         // Only the first release stored no `origin`.
         let from_first_release = self.files.iter_mut().filter(|known| known.origin.is_empty());
@@ -341,8 +345,9 @@ impl AllKnown {
         self.files.iter().map(|known| known.origin.as_str()).collect()
     }
 
-    /// Lets the unread file with this number take over the CSV schema of its predecessor, because some
-    /// programs don't write the header again after their log is rotated. Returns whether a schema was moved.
+    /// Moves the CSV schema of a log's previous file to the unread file `number`. Returns whether it did.
+    ///
+    /// Some programs don't write the CSV header again after their log is rotated.
     pub(super) fn inherit_schema(&mut self, number: u64) -> bool {
         let Some(known) = self.get(number) else { return false };
         let is_unread = known.published == 0 && known.consumed() == 0;
@@ -353,15 +358,15 @@ impl AllKnown {
         let family = without_rotation_suffix(&known.origin).to_owned();
         let Some(schema) = self.take_newest_schema(&family, number) else { return false };
         let known = self.get_mut(number).expect("it was just found");
-        // `schema` is what the file later passes on to its own successor. Reading the file may overwrite it.
+        // The log's next file will take over `known.schema`, which may change as this file is read.
         known.schema = Some(schema.clone());
         // `inherited` never changes. The decoder starts with it, so the file is always decoded the same way.
         known.inherited = Some(schema);
         true
     }
 
-    /// Takes the CSV schema from the most recently modified file of `family`, which is a log and its
-    /// rotations. Files without a schema are ignored, and so is the file numbered `heir`, which will get it.
+    /// Removes and returns the newest CSV schema in `family`, which is a log and its rotations. `heir` is the
+    /// number of the file that will get the schema.
     fn take_newest_schema(&mut self, family: &str, heir: u64) -> Option<Schema> {
         let files = &self.files;
         let families = self.families.get_or_insert_with(|| indices_by_family(files));

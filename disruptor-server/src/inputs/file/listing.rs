@@ -128,20 +128,20 @@ impl Selector {
         naming(name, &|original| self.matches(original))
     }
 
-    /// Returns the rotation scheme that has produced `name`, if it is a rotated name of one of this input's
-    /// files. `origins` has the names under which the input's known files were first found.
+    /// If `name` is a rotated name of one of this input's files, returns how rotation has changed the name.
+    /// `origins` has the names under which the input's known files were first found.
     fn own_naming(&self, name: &str, origins: &HashSet<&str>) -> Option<Naming> {
         // `original` is the name before rotation. A pattern may also match files that other programs rotate
-        // into the same directory. So with a pattern, the input must know the original, or have it now.
+        // into the same directory. So with a pattern, `original` must be a known name, or must exist in the
+        // input's directory.
         let is_own = |original: &str| {
             self.pattern.is_none() || origins.contains(original) || self.directory.join(original).exists()
         };
         naming(name, &|original| self.matches(original) && is_own(original))
     }
 
-    /// Searches the directory of the input's path for the files with these ids, whatever their names are now.
-    /// Returns the files that it can open, as entries with the role `Held`: files that the input can read
-    /// only because it keeps them open.
+    /// Searches the input's directory for the files with these ids, whatever their names are. Opens each
+    /// file, and returns it as an entry with the role `Held`. A file that can't be opened is left out.
     pub(super) fn find_moved(&self, ids: &[FileId]) -> Vec<Entry> {
         // Narrow the search by inode first, which needs no file's metadata.
         let names = self.names_with_inodes_of(ids);
@@ -177,9 +177,11 @@ impl Selector {
         directory.ancestors().take(2).any(|it| it == self.directory)
     }
 
-    /// Lists the files that match the input's path, and the rotated files in the same directory and in the
-    /// directories of `archives`. `origins` has the names under which the known files were first found. Fails
-    /// only if the input's own directory can't be read.
+    /// Lists the files that match the input's path, and their rotated versions. Fails only if the input's own
+    /// directory can't be read.
+    ///
+    /// `archives` are the known places of rotated files. `origins` has the names under which the known files
+    /// were first found.
     pub(super) fn list(&self, archives: &[Archive], origins: &HashSet<&str>) -> Result<Listing, String> {
         let mut listing = Listing::default();
         let role = |name: &str| self.role_in_own_directory(name, archives, origins);
@@ -226,9 +228,9 @@ impl Selector {
         }
     }
 
-    /// Returns the role `Rotated` if the file `name` in `directory` belongs to one of `archives`. An archive
-    /// is a directory with rotated files, together with their *naming*: the way rotation changes a name.
-    /// `origins` has the original name of each known file.
+    /// Returns the role `Rotated` if one of `archives` covers the file `name` in `directory`. The archive
+    /// must have that directory, and the file's `naming`, such as a numbered suffix. `origins` has the
+    /// original name of each known file.
     fn role_in_archive(
         &self,
         directory: &Path,
@@ -236,7 +238,7 @@ impl Selector {
         archives: &[Archive],
         origins: &HashSet<&str>,
     ) -> Option<Role> {
-        // Determining the naming may read the disk, so first make sure that this directory is an archive.
+        // `own_naming` may read the disk, so check the directory first.
         if !archives.iter().any(|it| it.directory == directory) {
             return None;
         }
@@ -245,12 +247,11 @@ impl Selector {
         Some(Role::Rotated { since: archive.since })
     }
 
-    /// Finds the rotated files that [`list`](Self::list) misses, given the same `archives` and `origins`, so
-    /// that the caller can discover new archives. It searches the input's directory, the directories that the
-    /// operator allows, and their direct subdirectories.
+    /// Finds the rotated files that [`list`](Self::list) misses when it is given the same `archives` and
+    /// `origins`. The caller learns new archives from these files.
     ///
-    /// `foreign` collects the directories that belong to other programs, because they have a current log file
-    /// with a name like the input's. The search skips them.
+    /// `foreign` has the directories that are known to belong to other programs. The search skips them, and
+    /// adds any new ones.
     pub(super) fn search(
         &self,
         archives: &[Archive],
@@ -263,7 +264,8 @@ impl Selector {
                 continue;
             }
             if self.is_foreign(&directory) {
-                // Remember it, so that it stays excluded while that program's log file is briefly missing.
+                // Another program's log file is here or in the parent directory. That file can be missing
+                // briefly, so remember the directory.
                 foreign.insert(directory);
                 continue;
             }
@@ -276,14 +278,14 @@ impl Selector {
 
     /// Describes a rotated file that a search has found in `directory`.
     fn describe_rotated_file(&self, entry: Entry, directory: &Path, origins: &HashSet<&str>) -> RotatedFile {
-        // `own_naming` has just succeeded for this name during the search. It can return `None` now only if
-        // the file with the unrotated name has disappeared since.
+        // The search has already found a naming for this file. So the fallback applies only if the unrotated
+        // file has disappeared since.
         let naming = self.own_naming(&entry.name, origins).unwrap_or(Naming::Other);
-        // The file obviously belongs to the input if it is in the input's directory or directly below it, and
-        // is named like an existing file of the input plus a suffix, as `app.log.1` is.
+        // For example, `app.log.1` obviously belongs to the input if `app.log` exists, and the rotated file
+        // is in the same directory or in a direct subdirectory.
         let is_obviously_own = self.is_near(directory) && self.is_rotation_of_existing_file(&entry.name);
-        // An archive records where rotated files are, and how they are named. If the caller keeps this one,
-        // `list` finds the file from then on. Unknown files there that are older than `since` are skipped.
+        // With this archive, `list` finds the file, and others in `directory` with the same `naming`. Unknown
+        // files that are older than this file then count as older than the input.
         let archive = Archive { directory: directory.to_owned(), naming, since: entry.version.modified };
         RotatedFile { entry, archive, is_obviously_own }
     }

@@ -106,9 +106,9 @@ impl Positions {
     /// Loads the positions from the file, or returns `None` if there is no such file.
     fn load_file(&self) -> Result<Option<AllKnown>, String> {
         let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
-        // The previous process may have written the positions, and ended before it synced their directory. So
-        // sync it now. The positions hold the file numbers that go into event ids, and a power failure must
-        // not lose those numbers once such events are published.
+        // The previous process may have ended before it synced the file's directory, so a power failure could
+        // still lose the file. The positions give each input file a number, which goes into event ids. Those
+        // numbers must be durable before such an event is published.
         files::sync_parent(&self.file)
             .map_err(|error| format!("cannot sync {}: {error}", self.file.display()))?;
         serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error))
@@ -154,13 +154,12 @@ impl Positions {
         Err(io::Error::new(error.kind(), self.unreadable(&error)))
     }
 
-    /// Stores the positions atomically, so a crash leaves either the old or the new ones. A replicated
-    /// pipeline stores them in a note of its stream, and a local pipeline in a file.
-    ///
-    /// The input's thread may still run after its pipeline has stopped. It must not overwrite the positions
-    /// of a new pipeline with the same name, so both ways of storing guard against such a late write.
+    /// Stores the positions atomically: in a note of the stream if the pipeline is replicated, or else in a
+    /// file.
     pub(super) fn store(&self, known: &AllKnown, progress: &Progress) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
+        // This thread can outlive its pipeline, and a new pipeline can have the same name. Both arms keep a
+        // late write from overwriting the new pipeline's positions.
         match &self.note {
             // Once a new pipeline has reopened the stream, `save_note` fails on this old handle.
             Some(Note { stream, name }) => stream
@@ -175,8 +174,8 @@ impl Positions {
         }
     }
 
-    /// Waits until the replicas have the *note*, the value in the stream that holds the positions. Returns at
-    /// once in a local pipeline, which has no note. Fails only if the input is told to stop.
+    /// In a replicated pipeline, waits until the replicas have the stored positions, and then removes any
+    /// local file of positions. Fails only if the input is told to stop.
     pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
         let Some(Note { stream, .. }) = &self.note else { return Ok(()) };
         while !stream.wait_for_notes(POLL_INTERVAL) {
@@ -185,8 +184,8 @@ impl Positions {
                 return Err(Stop::Asked);
             }
         }
-        // Any local file of positions is now obsolete. First remove its *witness*, a marker that the file
-        // should exist, and then the file. A failure is harmless, because the note takes precedence.
+        // The witness is a marker which says that the file should exist, so remove it first. A failure is
+        // harmless, because the replicated positions take precedence.
         let _ = files::remove_witness(&self.file).and_then(|()| fs::remove_file(&self.file));
         Ok(())
     }

@@ -71,11 +71,11 @@ impl Lost<'_> {
     }
 
     /// Whether `entry` looks like a rotated copy of this lost file, judging only by its name and its age.
-    /// Only a copy that was made after `input_start`, the input's first start, counts.
+    /// `input_start` is when the input first started.
     fn may_be_rotated_copy(&self, entry: &Entry, input_start: Time) -> bool {
         let created = entry.id.created.unwrap_or(entry.version.modified);
         let last_write = self.known.version.modified;
-        // Rotation makes its copy after the file's last write.
+        // Rotation makes its copy after the file's last write. Copies from before `input_start` don't count.
         let is_new_enough = created >= last_write && created > input_start;
         // `origin` is the name under which this file was first found, such as `app.log`.
         let is_original_name = |name: &str| name == without_rotation_suffix(&self.known.origin);
@@ -116,14 +116,14 @@ impl Scanner {
         rules: &Rules<'_>,
     ) -> Result<Option<Scan>, String> {
         let Some(scan) = self.scan_once(before.clone(), held, rules)? else { return Ok(None) };
-        // Each `include_` step repeats the scan if it finds more files. A repeated scan starts from `base`,
-        // which is `before` plus the directories that `include_new_archives` discovers.
+        // The two `include_` steps look for more files, and repeat the scan if they find any. They start from
+        // `base`, a copy of `before` to which `include_new_archives` adds the directories that it discovers.
         let mut base = before.clone();
         let Some(scan) = self.include_new_archives(scan, &mut base, held, rules)? else { return Ok(None) };
         let Some(mut scan) = self.include_moved_files(scan, &base, held, rules)? else { return Ok(None) };
 
-        // `archives` are directories with rotated files, and `foreign` are directories of other programs. If
-        // either list has changed, set `has_changed`, which makes the caller store `scan.known`.
+        // The discovered directories are `archives`, which have rotated files, and `foreign` ones, which
+        // belong to other programs. `has_changed` makes the caller store `scan.known`.
         let has_changed_directories = base.foreign != before.foreign || base.archives != before.archives;
         scan.matches.has_changed |= has_changed_directories;
         // `scan.known` has any new archives already, but may lack the new foreign directories.
@@ -280,10 +280,11 @@ impl Scanner {
         earlier.version != entry.version && earlier.cache.is_damaged()
     }
 
-    /// Searches for new *archives*, which are directories into which the input's files were rotated, and adds
-    /// them to `known.archives`. It searches at once if a known file is *lost*, which means that `scan`
-    /// hasn't found it for certain. Otherwise it searches only once in each `SEARCH_INTERVAL`.
+    /// Searches for more directories into which the input's files were rotated, and adds them to
+    /// `known.archives`.
     fn find_archives(&mut self, known: &mut AllKnown, scan: &Scan, selector: &Selector) {
+        // If `scan` may have missed a known file, search at once. Otherwise search once per
+        // `SEARCH_INTERVAL`.
         let mut lost_files = scan.lost_files(&known.files);
         let has_searched_recently = || self.last_searched_at.is_some_and(|at| at.elapsed() < SEARCH_INTERVAL);
         if lost_files.is_empty() && has_searched_recently() {
@@ -301,8 +302,8 @@ impl Scanner {
             let is_own_and_recent = is_obviously_own && entry.version.modified > input_start;
             let contains_lost_file = mark_found(&mut lost_files, &entry, &archive.directory, input_start);
             if is_own_and_recent || contains_lost_file {
-                // The input skips unknown files in the archive that are older than `archive.since`. Make it
-                // skip at least those from before `input_start`.
+                // The input won't read the archive's unknown files that are older than `archive.since`. Files
+                // from before `input_start` must be among those.
                 archive.since = archive.since.max(input_start);
                 add_archive(&mut known.archives, archive);
             }
@@ -341,8 +342,10 @@ fn was_truncated(scan: &Scan, relisted: &[Entry]) -> bool {
     let versions_now: HashMap<_, _> = relisted.iter().map(|entry| (entry.id, entry.version)).collect();
     let was_written = |entry: &Entry| versions_now.get(&entry.id).is_some_and(|now| *now != entry.version);
 
-    // A fingerprint identifies a file's content up to some length. The scan has recognized files by their old
-    // fingerprints, and then taken current ones. Check both kinds. `index` is a position in `entries`.
+    // A fingerprint identifies a file's first bytes. The scan has relied on two kinds, so check both:
+    // - the old fingerprints, by which it recognized the files
+    // - the current fingerprints, which it took afterwards
+    // Each fingerprint is paired with its file's `index` in `entries`.
     let current_fingerprints = matches.numbers.iter().enumerate().filter_map(|(index, &matched_number)| {
         let number = matched_number?;
         let fingerprint = known.get(number)?.fingerprint?;
@@ -409,7 +412,7 @@ impl Scan {
         }
         let ids: Vec<_> = missing.iter().map(|known| known.id).collect();
         let mut moved = selector.find_moved(&ids);
-        // Omit a file that is fully read and still has its old name, and a file that this scan has already.
+        // Omit two kinds of file: a fully read one that still has its old name, and one that is in this scan.
         let is_fully_read_with_old_name =
             |entry: &Entry| missing.iter().any(|known| known.name == entry.name && known.is_read());
         let is_in_scan = |entry: &Entry| self.entries.iter().any(|scanned| scanned.id == entry.id);

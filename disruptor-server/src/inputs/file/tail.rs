@@ -65,8 +65,8 @@ impl Tail {
         content: &Content,
     ) -> Result<Self, Stop> {
         restore_decoder(&mut reading, options, known, entry, content)?;
-        // `known.events` counts the file's events before the position. `known.published` can be greater, for
-        // example after a restart. The events in between are decoded again, but not published again.
+        // `known.events` counts the events before the stored position. Later events may be published already,
+        // so `known.published` can be greater. `reading` decodes those again, but doesn't publish them twice.
         reading.processed_events = known.events;
         reading.published_events = known.published;
         let path = entry.path.clone();
@@ -135,8 +135,8 @@ impl Tail {
         if let Some(csv_schema) = decoder.schema() {
             known.schema = Some(csv_schema);
         }
-        // `checksum` covers `processed_events` events. While a file is being read a second time, that count
-        // can lag behind `published_events`. Store the checksum only if it covers all published events.
+        // `checksum` covers the processed events. While a file is read a second time, these can be fewer than
+        // the published events. Store the checksum only if it covers exactly the published events.
         if processed_events == published_events {
             known.published_checksum = Some((*published_events, *checksum));
         }
@@ -160,19 +160,20 @@ impl Tail {
     /// `None` if it couldn't get back there.
     fn restart_point(&self) -> Option<RestartPoint> {
         let decoder = &self.reading.decoder;
-        // In UTF-8 with one event per line, a new decoder can resume at the end of the last decoded line, the
-        // `checkpoint`. `self.offset` counts all bytes that the decoder was given.
+        // `checkpoint` succeeds only for UTF-8 with one event per line. A new decoder can then resume after
+        // the last decoded line. `self.offset` counts all bytes that the decoder was given, decoded or not.
         if let Some((undecoded_bytes, lines)) = decoder.checkpoint() {
             return Some(RestartPoint { offset: self.offset - undecoded_bytes as u64, lines, replay: 0 });
         }
-        // Otherwise a new decoder must `replay` all those bytes. That works only if they end between events.
+        // Otherwise a new decoder must decode the first `self.offset` bytes again. That works only if those
+        // bytes end between two events.
         let is_between_events = decoder.is_settled();
         is_between_events.then_some(RestartPoint { offset: 0, lines: 0, replay: self.offset })
     }
 }
 
-/// Brings the decoder and the checksum of `reading` to the position in `known`. It skips the bytes before
-/// that position if it can, and decodes them again otherwise.
+/// Brings the decoder and the checksum of `reading` to the stored position, `known.consumed()`. Skips the
+/// bytes before that position if possible, and decodes them again otherwise.
 fn restore_decoder(
     reading: &mut Reading,
     options: Options,
@@ -183,12 +184,12 @@ fn restore_decoder(
     if known.consumed() == 0 {
         return Ok(());
     }
-    // `known` stores the position in `offset` if a new decoder can resume there, and in `replay` if the bytes
-    // before it must be decoded again. The greater of the two applies, and `consumed` returns it.
+    // The position is the greater of `known.offset` and `known.replay`. A new decoder can resume only at an
+    // `offset`.
     let is_stored_as_offset = known.offset >= known.replay;
     // A CSV file is always decoded from its start.
     let can_skip = is_stored_as_offset && options.format != Format::Csv;
-    // Skipping needs the stored checksum, because only decoding would compute it again.
+    // If no checksum is stored, the bytes must be decoded anyway, to compute it.
     if can_skip && let Some(checksum) = known.checksum {
         reading.decoder = Decoder::resume(options, known.lines);
         reading.checksum = checksum;
@@ -197,15 +198,16 @@ fn restore_decoder(
     replay(reading, entry, content, known.consumed())
 }
 
-/// Decodes a file's first `bytes` again without publishing, for a decoder that can't resume at an offset.
-fn replay(reading: &mut Reading, entry: &Entry, content: &Content, bytes: u64) -> Result<(), Stop> {
-    let mut reader = content.reader(0).map_err(unreadable(entry))?.take(bytes);
+/// Decodes the first `length` bytes of a file again, and discards their events. This restores a decoder that
+/// can't resume at an offset.
+fn replay(reading: &mut Reading, entry: &Entry, content: &Content, length: u64) -> Result<(), Stop> {
+    let mut reader = content.reader(0).map_err(unreadable(entry))?.take(length);
     while let Some(chunk) = read_chunk(&mut reader).map_err(unreadable(entry))? {
         reading.decoder.push(chunk);
         reading.discard()?;
     }
-    // The first `bytes` end between two events. So if their last line has no line feed, it is still a
-    // complete event that was handled before. `flush` makes the decoder return that line too.
+    // All events in these bytes were handled before, even a last line without a line feed. The decoder holds
+    // such a line back until `flush`.
     reading.decoder.flush();
     reading.discard()
 }

@@ -91,17 +91,17 @@ struct Losses {
 impl Losses {
     /// Returns the initial state for a counter of lost events. `total` is the first value read from it.
     fn baseline(kind: AlertKind, total: u64) -> Self {
-        // An event has *expired* if retention removed it before it was handled. That counter survives
-        // restarts. Treat its first value as already seen, so that old losses raise no new alert.
+        // The `Expired` counter (events that retention removed before they were handled) survives restarts.
+        // Its first value can include old losses, which must not raise a new alert.
         let already_seen = if kind == AlertKind::Expired { total } else { 0 };
         Self { total: already_seen, ..Self::default() }
     }
 
-    /// Takes `total`, the latest value of a counter of lost events, and returns the updated state. `recent`
-    /// grows with each loss, and is reset once there has been no loss for [`LOSS_WINDOW`].
+    /// Returns the updated state, given `total`, the latest value of a counter of lost events.
     fn update(self, total: u64, now: Instant) -> Self {
         // A counter that decreases has been reset, so its whole value is new.
         let added = total.checked_sub(self.total).unwrap_or(total);
+        // `recent` adds up the losses, and goes back to 0 once `LOSS_WINDOW` has passed without a loss.
         let is_last_loss_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
         let carried_over = if is_last_loss_recent { self.recent } else { 0 };
         let last = if added > 0 { Some(now) } else { self.last };
@@ -166,12 +166,13 @@ impl Alerts {
         }
     }
 
-    /// Records the current figures of a pipeline's groups and stages in their trackers, which the alerts
-    /// about progress are based on. Each tracker moves from `earlier` to `self.trackers`, or is created.
+    /// Records a `Reading` for each of a pipeline's groups and stages, in its `Tracker`. The trackers detect
+    /// slow or stalled progress.
     fn track(&mut self, sample: &Sample, earlier: &mut HashMap<Subject, Tracker>, now: Instant) {
         let status = &sample.status;
         let mut record = |name: &str, reading: Reading| {
             let subject = Subject::new(&status.name, name);
+            // Reuse the tracker from the previous observation, if `earlier` has one.
             let mut tracker = earlier.remove(&subject).unwrap_or_else(|| Tracker::new(reading, now));
             tracker.record(reading, now);
             self.trackers.insert(subject, tracker);
@@ -319,7 +320,8 @@ fn find_in_server(observed: &Observed, found: &mut Vec<Finding>) {
     found.extend(observed.space.and_then(rules::disk));
     found.extend(observed.limits.iter().filter_map(rules::system_limit));
     found.extend(rules::servers_down(&observed.down));
-    // An outage of the whole cluster is reported below as critical, so omit the warning about a part of it.
+    // An outage under the name `CLUSTER` affects all replicated pipelines, and is reported below as critical.
+    // The warning that a part of the cluster is unreachable would then add nothing.
     let has_cluster_outage = observed.outages.0.contains_key(CLUSTER);
     if !has_cluster_outage && let Some(reason) = &observed.cluster_problem {
         found.push(rules::cluster_unreachable(reason));

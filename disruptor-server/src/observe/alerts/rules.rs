@@ -134,9 +134,9 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
     Some(finding)
 }
 
-/// Reports a pipeline that is stopped or accepts no events. The server runs a *served* pipeline itself. Any
-/// other pipeline is run by the program that embeds the server.
+/// Reports a pipeline that is stopped or accepts no events.
 pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
+    // `is_served` is true if the server runs the pipeline, and false if the embedding program does.
     let finding = match (status.state, status.source.is_served()) {
         (PipelineState::Stopped, true) => Finding::new(
             Warning,
@@ -156,7 +156,7 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
             format!("The pipeline accepts no events: {}", status.problem.as_deref()?),
             "Fix the cause. Agents resume by themselves; a failed pipeline must be started again.".to_owned(),
         ),
-        // This includes a served pipeline that accepts no events, which the rule `outage` reports.
+        // `(Unavailable, true)` ends up here too, because the function `outage` reports it.
         _ => return None,
     };
     Some(finding)

@@ -33,12 +33,11 @@ impl Stage<'_> {
         Some(finding.in_stage(&self.status.name))
     }
 
-    /// Writes the alert for a limit that the stage exceeds. `Stuck` means that one call of its handler takes
-    /// too long, and `Stalled` that events wait while the stage makes no progress.
+    /// Writes the alert for a limit that the stage exceeds.
     fn violation_finding(&self, violation: &Violation, now: SystemTime) -> Finding {
         let StageStatus { name, position, waiting, .. } = self.status;
-        // Choose the event that the alert names. A stage that the server runs itself (`is_served`) may be
-        // retrying a whole batch, so name its `position`. For any other stage, prefer its `current` event.
+        // The alert normally names the `current` event. But a stage that the server runs itself (`is_served`)
+        // may be retrying a whole batch, so its alert names the batch's start, `position`.
         let event = match self.details.reading.current {
             Some(current) if !self.source.is_served() => current,
             _ => *position,
@@ -50,9 +49,11 @@ impl Stage<'_> {
                 format!("{name} has halted: {}", self.halt_reason().unwrap_or_default()),
                 "No events are skipped while it is halted.".to_owned(),
             ),
+            // One call of the stage's handler takes too long.
             AlertReason::Stuck => {
                 alert(AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
             }
+            // `Stalled` means that events wait while the stage makes no progress.
             AlertReason::Stalled if self.status.last_error.is_some() => alert(
                 AlertKind::NoProgress,
                 format!("{name} can't get past event {event}{}", self.error_suffix()),
@@ -111,10 +112,10 @@ impl Stage<'_> {
         Finding::new(AlertLevel::Warning, AlertKind::Backlog, text, help).with_events(*waiting)
     }
 
-    /// Reports that the stage is paused or stopped, or else that it has recent dead letters. This is only for
-    /// stages of a program that embeds the server. If the server runs the stage itself (`is_served`), other
-    /// rules report these problems.
+    /// Returns an alert if the stage is paused or stopped, or has recent dead letters.
     fn pause_stop_or_dead_letters(&self) -> Option<Finding> {
+        // Other rules cover the stages that the server runs itself. This one is for the stages of a program
+        // that embeds the server.
         if self.source.is_served() {
             return None;
         }

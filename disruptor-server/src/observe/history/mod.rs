@@ -85,13 +85,11 @@ struct Sampling {
 }
 
 impl Track {
-    /// Stores `point`, the metrics of the time interval number `step`. `None` means that there is no data.
-    /// The point goes into `hour`, the fine series of the last hour, and is later merged into the coarser
-    /// `day`.
+    /// Stores `point`, the metrics of the time interval with the number `step`. `None` means no data.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
-        // `day` has one point for every `MERGED_POINTS` points of `hour`. Step N of `day` is complete once
-        // `hour` has reached step `N * MERGED_POINTS`.
+        // Each point of `day` merges `MERGED_POINTS` (12) points of `hour`. For example, step 2 of `day`
+        // merges the steps 13 to 24 of `hour`, and so is complete once `step` reaches 24.
         let last_complete_day_step = step / MERGED_POINTS;
         let is_day_up_to_date = self.day.end() == last_complete_day_step;
         if !is_day_up_to_date {
@@ -186,9 +184,10 @@ impl Tracks {
 }
 
 impl History {
-    /// Time since 1970 is divided into numbered steps. Returns the step whose end is nearest to `time`. It
-    /// rounds, because samples may be slightly late, or early if the clock was adjusted.
+    /// Returns the number of the step whose end is nearest to `time`. Step N ends `N * STEP_SECONDS` seconds
+    /// after the Unix epoch.
     fn step(time: SystemTime) -> u64 {
+        // Round, because a sample may be slightly late, or early if the clock was adjusted.
         (time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + STEP_SECONDS / 2) / STEP_SECONDS
     }
 
@@ -214,10 +213,10 @@ impl History {
         self.pipelines.retain(|name, _| names.contains(name));
         // A closed pipeline has no counters to read. It keeps its earlier points, and gets no new one.
         for sample in samples.iter().filter(|sample| !sample.is_closed) {
-            // A rate is the growth of a counter since the previous sample. A pipeline that the server has
-            // added since the last call has no previous sample, but its counters began at zero. At the first
-            // call, or if the embedding program runs the pipeline, the counters may include much older
-            // events. The pipeline's first sample is then only a baseline for the next one.
+            // A rate needs a counter's previous value, which is missing for a pipeline's first sample.
+            // Usually the server has just added that pipeline, so zero is right. But the counters may include
+            // much older events at the first call, or if the embedding program runs the pipeline. The first
+            // sample then gives no point, and is only the baseline for the next one.
             let may_have_older_events = is_first_call || !sample.status.source.is_served();
             let sampling = Sampling { step, seconds, needs_baseline: may_have_older_events };
             let tracks = self.pipelines.entry(sample.status.name.clone()).or_default();

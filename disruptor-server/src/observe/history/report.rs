@@ -21,8 +21,8 @@ struct Frame {
 }
 
 impl Frame {
-    /// Divides `span` into at most `max_steps` steps for a response, ending at the last sample. Each step
-    /// merges the same number of stored points.
+    /// Lays out a response for the time `span` that ends at the last sample. The response has at most
+    /// `max_steps` steps, and each step merges the same number of stored points.
     fn new(history: &History, span: Span, max_steps: Option<u64>) -> Self {
         let stored_in_span = match span {
             Span::Day => DAY_POINTS,
@@ -34,7 +34,8 @@ impl Frame {
         // The oldest points are left out if they don't fill a step.
         let steps = stored_in_span / stored_per_step;
 
-        // `Span::Day` uses a coarser series, in which one point stands for `MERGED_POINTS` ordinary points.
+        // Find the numbers of the last and first stored points. `history.last_step` is the number of the last
+        // sample. For `Span::Day`, one stored point stands for `MERGED_POINTS` samples.
         let last_stored =
             if span == Span::Day { history.last_step / MERGED_POINTS } else { history.last_step };
         let first_stored = (last_stored + 1).saturating_sub(steps * stored_per_step);

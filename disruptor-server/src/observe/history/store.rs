@@ -44,8 +44,8 @@ impl StoredSeries {
         Self { end: series.end(), runs: series.runs().map(to_numbers).collect() }
     }
 
-    /// Converts the stored runs back to a series. A *run* is a number of consecutive steps with the same
-    /// point. If the runs cover more than `max_points` steps, they are damaged, and the result is empty.
+    /// Converts the stored runs back to a series. A *run* is a point that repeats `length` times. If the
+    /// lengths add up to more than `max_points`, the runs are damaged, and the result is empty.
     fn to_series(&self, max_points: u64) -> Series {
         let to_run = |numbers: &Vec<f32>| {
             // A run without data has only its length.
@@ -76,7 +76,8 @@ impl History {
                 day: line.day.to_series(DAY_POINTS),
                 ..Track::default()
             };
-            // The file doesn't store `last_step`, so take the highest step at which a line's points end.
+            // `last_step` numbers the time interval of the latest sample. The file doesn't store it, so take
+            // the latest end of any `hour` series.
             history.last_step = history.last_step.max(track.hour.end());
             let tracks = history.pipelines.entry(line.pipeline).or_default();
             if let Some(stage) = line.stage {

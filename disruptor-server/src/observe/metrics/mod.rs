@@ -75,7 +75,7 @@ impl Observer {
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let replicas = self.wanted_replicas(is_wanted);
         let alerts = self.wanted_alerts(is_wanted, http.is_some());
-        // `samples` shows a pipeline as unavailable if it has an outage, which means that it takes no events.
+        // `outages` lists the pipelines that accept no events. Their samples show them as unavailable.
         let samples = self.samples(&self.outages(), is_wanted);
         let disk = lock(&self.disk).clone();
         let mut scrubs = self.scrubs.records();

@@ -68,8 +68,8 @@ impl PipelineCrashes {
 }
 
 impl CrashGuard {
-    /// Calls `run`, which handles the event at `sequence`. Fails instead if the verdict on an earlier crash
-    /// forbids that.
+    /// Calls `run`, which handles the event at `sequence`. Fails instead if the stage has crashed there
+    /// before, and isn't allowed to retry.
     #[inline]
     pub(crate) fn handle<T>(
         &self,
@@ -79,7 +79,7 @@ impl CrashGuard {
     ) -> Result<T, Failure> {
         let Some(recorder) = &self.recorder else { return run() };
         let place = Place { id: self.id, sequence };
-        // A clean stop resets the count of crashes, but keeps the verdicts, so check both.
+        // A clean stop resets `consecutive_crashes`, but not `crashed_at`, so check both.
         let follows_crash = recorder.consecutive_crashes > 0 || self.crashed_at.get().is_some();
         // Keeps `place` in a file during `run`, where the next process finds it even after a kill.
         let _marker = if follows_crash { self.refuse_or_mark(recorder, place, stopper)? } else { None };
@@ -98,10 +98,11 @@ impl CrashGuard {
         self.handle(activity as Sequence, stopper, run)
     }
 
-    /// Calls `run`, and blames `activity` if this thread raises a fatal signal meanwhile. If the process is
-    /// killed, `activity` isn't blamed, because nothing is written to a file in advance. So prefer this to
-    /// [`run_or_refuse`](Self::run_or_refuse) for work that a kill would often interrupt by chance: frequent
-    /// work, and work that waits for the network.
+    /// Calls `run`, and blames `activity` if this thread raises a fatal signal meanwhile.
+    ///
+    /// Unlike [`run_or_refuse`](Self::run_or_refuse), this never blames `activity` if the process is killed.
+    /// So prefer it for work that a kill would often interrupt by chance: frequent work, and work that waits
+    /// for the network.
     #[inline]
     pub(crate) fn blame_crash_on<T>(&self, activity: Activity, run: impl FnOnce() -> T) -> T {
         let place = Place { id: self.id, sequence: activity as Sequence };
@@ -109,8 +110,8 @@ impl CrashGuard {
         run()
     }
 
-    /// Fails if the verdict on an earlier crash forbids the event or activity at `place`. Otherwise writes a
-    /// marker if one is needed, which tells the next process what the stage was doing if this one is killed.
+    /// Fails if an earlier crash forbids the stage to run the event or activity at `place`. Otherwise returns
+    /// a `Marker` if one is needed. The marker keeps `place` in a file, for the next process to find.
     fn refuse_or_mark<'a>(
         &self,
         recorder: &'a Recorder,
@@ -121,8 +122,8 @@ impl CrashGuard {
             if let Some(refusal) = self.refusal(recorder, &record) {
                 return Err(refusal);
             }
-            // A crash in an activity, such as saving a snapshot, also applies while the stage is starting.
-            // Only then can the places differ, and the retry of the activity comes later.
+            // The places differ if the stage is only starting, and `record` is a crash in a later activity,
+            // such as saving a snapshot. That activity is retried when the stage reaches it.
             let is_retry_of_crash = record.place == place;
             if is_retry_of_crash {
                 self.crashed_at.set(None);
@@ -135,8 +136,6 @@ impl CrashGuard {
 
     /// Writes a marker for the event or activity at `place`, if it might have crashed the previous process.
     /// The marker tells the next process what the stage was doing if this process dies too.
-    ///
-    /// Such an event is in the stage's backlog: it was already committed when the stage started.
     fn mark_if_needed<'a>(
         &self,
         recorder: &'a Recorder,
@@ -145,7 +144,8 @@ impl CrashGuard {
     ) -> Option<Marker<'a>> {
         let earlier_places = self.visited_places.get();
         self.visited_places.set(earlier_places.saturating_add(1));
-        // An activity has a negative sequence, so it always counts as part of the backlog.
+        // The backlog is the events that were committed when the stage started, so the previous process may
+        // have handled them. An activity has a negative sequence, so it always counts as backlog.
         let is_in_backlog = place.sequence < self.backlog_end;
         let needs_marker = match recorder.consecutive_crashes {
             0 => false,
@@ -170,6 +170,7 @@ impl CrashGuard {
     /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
     /// may retry.
     fn refusal(&self, recorder: &Recorder, record: &Record) -> Option<Failure> {
+        // `signals_here` counts the fatal signals at `place`, and `signals_anywhere` all of the stage's.
         let Record { place, signals: signals_here, kills, stage_signals: signals_anywhere, .. } = *record;
         let task = describe_task(place.sequence);
         let killed = format!(
@@ -196,10 +197,10 @@ impl CrashGuard {
     }
 }
 
-/// Whether the verdict on a crash applies at `sequence`. A verdict always applies where the crash happened.
-/// After a crash outside an event, such as while saving a snapshot, it also applies when the stage starts.
+/// Whether the verdict on a stage's crash at `crashed_at` applies when the stage reaches `sequence`.
 fn verdict_applies(crashed_at: Sequence, sequence: Sequence) -> bool {
-    // An `Activity` is stored as a negative sequence.
+    // A negative sequence is an `Activity`, such as saving a snapshot. The verdict on a crash in an activity
+    // already applies when the stage starts.
     let was_outside_event = crashed_at < 0;
     let is_starting = sequence == Activity::Start as Sequence;
     sequence == crashed_at || (was_outside_event && is_starting)

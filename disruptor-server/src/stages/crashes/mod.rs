@@ -106,8 +106,8 @@ impl Crashes {
         }
         // From here on, a fatal signal is recorded in `.running`.
         signals::install();
-        // Stages note in `.running` what they are busy with only if the recorder's count is above 0. They
-        // must do so while a suspected stage has yet to retry, even if a clean stop has reset `crashes` to 0.
+        // While a stage has yet to retry a suspected crash, all stages must write to `.running` what they are
+        // doing. They do so only if the count is above 0, so use at least 1, even after a clean stop.
         let assumed_crashes = if has_suspects(&records) { crashes.max(1) } else { crashes };
         let recorder = Arc::new(Recorder::new(directory, running_file, assumed_crashes, records));
         *lock(&self.0) = Some(Arc::clone(&recorder));

@@ -81,8 +81,8 @@ impl State {
         self.is_slot_used.len() - 1
     }
 
-    /// Records that the stage `id` has retried the event or activity of its last crash without crashing. Also
-    /// ends its turn to run alone, so that the other stages can go on.
+    /// Records that the stage `id` has got past the place of its last crash. Also ends its turn to run alone,
+    /// so that the other stages can go on.
     fn clear_suspect(&mut self, id: StageId) {
         // A turn expires, so if this stage was slow, another stage may have the turn by now.
         if self.turn.is_some_and(|turn| turn.suspect == id) {
@@ -134,34 +134,35 @@ impl Recorder {
         }
     }
 
-    /// Writes a marker, which tells the next process that a stage was at `place` if this process dies. If
-    /// another stage has the turn to run alone, this first waits until that turn ends or expires.
+    /// Writes a marker that a stage is at `place`. If this process dies, the next one finds the marker.
     pub(super) fn mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
+        // If another stage has the turn to run alone, wait until that turn ends or expires.
         let mut state = self.wait_while(stopper, State::is_turn_taken);
         let slot = self.set_marker(&mut state, place);
         Marker { recorder: self, place, slot, is_suspect: false }
     }
 
-    /// Prepares a stage to retry `place`, where it last crashed. Waits for a limited time until the stage can
-    /// run alone, so that another crash can have only one cause. Then writes a marker, which tells the next
-    /// process that the stage was at `place`.
+    /// Like `mark`, for a stage that retries `place`, where it last crashed. The stage first waits for a
+    /// limited time until it can run alone, so that another crash can have only one cause.
     pub(super) fn wait_to_run_alone_and_mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
+        // While this stage has the turn, the other stages can set no new markers.
         let claimed_at = self.claim_turn(place.id, stopper);
         // Any other stage that has a marker is still busy, so let it finish.
         let mut state =
             self.wait_while(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
-        // However long the wait has taken, the suspect runs alone for up to `ISOLATION_TIMEOUT` from now.
+        // Renew the turn, so that this stage may run alone for `ISOLATION_TIMEOUT`, however long it has
+        // waited.
         state.turn = Some(Turn { suspect: place.id, expires: Instant::now() + ISOLATION_TIMEOUT });
         let slot = self.set_marker(&mut state, place);
         Marker { recorder: self, place, slot, is_suspect: true }
     }
 
-    /// Claims the turn to run alone for `suspect`, a stage that is about to retry its crash. If another stage
-    /// has the turn, this first waits until that turn ends or expires. Returns the time of the claim.
+    /// Gives the stage `suspect` the turn to run alone, and returns the time at which that turn begins. If
+    /// another stage has the turn, this first waits until its turn ends or expires.
     fn claim_turn(&self, suspect: StageId, stopper: &Stopper) -> Instant {
         let mut state = self.wait_while(stopper, State::is_turn_taken);
         let now = Instant::now();
-        // The turn covers two timeouts: the suspect first waits for the busy stages, and then runs alone.
+        // One timeout is for waiting until the busy stages finish, and one is for running alone.
         state.turn = Some(Turn { suspect, expires: now + 2 * ISOLATION_TIMEOUT });
         now
     }
@@ -169,7 +170,8 @@ impl Recorder {
     /// Writes `place` to a free slot of the file `.running`, and returns the slot's index.
     pub(super) fn set_marker(&self, state: &mut State, place: Place) -> usize {
         let slot = state.take_slot();
-        // If this server has stopped, it has unlinked the file. So this write can't affect a later server.
+        // This write is harmless even after the server has stopped. The file is then unlinked, so a later
+        // server never sees the marker.
         log::write_marker(&self.running_file, slot, place);
         slot
     }
@@ -178,8 +180,8 @@ impl Recorder {
     pub(super) fn clear_marker(&self, state: &mut State, slot: usize) {
         log::erase_marker(&self.running_file, slot);
         state.is_slot_used[slot] = false;
-        // Threads wait only while a stage has the turn to run alone. That stage waits until all other markers
-        // are cleared, and the other stages wait until its turn ends.
+        // Nobody waits unless a stage has the turn to run alone. That stage may be waiting for this marker to
+        // go, or the other stages for the turn to end.
         if state.turn.is_some() {
             self.changed.notify_all();
         }

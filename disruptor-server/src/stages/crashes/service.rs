@@ -41,8 +41,8 @@ struct ServiceCrashes {
 }
 
 impl PipelineCrashes {
-    /// Returns the hooks through which a service records its crashes. This pipeline is the service's log.
-    /// Returns `None` if crashes aren't recorded, as in a dry run.
+    /// Returns the hooks that record the crashes of the service whose log is this pipeline. Returns `None` if
+    /// crashes aren't recorded, as in a dry run.
     pub(crate) fn isolation(&self) -> Option<Arc<dyn Isolation>> {
         Some(Arc::new(ServiceCrashes {
             recorder: self.recorder.clone()?,
@@ -115,13 +115,14 @@ impl Isolation for ServiceCrashes {
     /// Notes that `handler` is about to run at `sequence`, in case it crashes. Fails if `handler` has crashed
     /// at that sequence too often already.
     fn enter(&self, handler: u64, sequence: Option<Sequence>) -> Result<(), String> {
-        // `sequence` is `None` while a state is saved. The negative number `Activity::Save` stands in for it.
+        // `None` means that the handler saves its state. The negative `Activity::Save` then serves as the
+        // sequence.
         let place = self.place(handler, sequence.unwrap_or(Activity::Save as Sequence));
-        // The check takes a lock, so skip it for the sequences at which it can't fail.
+        // The check takes a lock, and can't fail above `highest_forbidden`.
         if place.sequence <= self.highest_forbidden.load(Ordering::Relaxed) {
             self.check_crash_records(place)?;
         }
-        // This writes nothing yet. Until `leave`, a fatal signal on this thread writes `place` to the file.
+        // If this thread gets a fatal signal before `leave`, the signal handler writes `place` to the file.
         signals::enter(&self.recorder.running_file, place);
         Ok(())
     }
@@ -130,14 +131,16 @@ impl Isolation for ServiceCrashes {
         signals::leave();
     }
 
-    /// Writes a marker to the file `.running`. If the process ends during the recovery, the marker tells the
-    /// next process so. Fails if the process has ended too often during earlier recoveries.
+    /// Records that the service's recovery begins. Fails if the process has ended too often during earlier
+    /// recoveries.
     fn begin_recovery(&self) -> Result<(), String> {
         let mut marker_slot = lock(&self.recovery_marker_slot);
         let mut state = lock(&self.recorder.state);
         self.check_recovery(&state.records)?;
-        // Up to this sequence, `enter` checks whether earlier crashes forbid a handler to run.
+        // `enter` looks for earlier crashes of a handler only up to `highest_forbidden`.
         self.highest_forbidden.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
+        // Write a marker to the file `.running`. If the process ends during the recovery, the next process
+        // finds the marker there.
         if marker_slot.is_none() {
             *marker_slot = Some(self.recorder.set_marker(&mut state, self.recovery_place()));
         }

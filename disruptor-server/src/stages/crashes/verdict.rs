@@ -100,8 +100,8 @@ fn judge_kill(records: &mut Vec<Record>, running: &[Place], now: u64) {
     }
 }
 
-/// Counts a fatal signal against the stage that raised it at `fatal`. The other stages that were `running`
-/// get a new verdict too, but nothing is added to their counts.
+/// Counts a fatal signal against the stage that raised it. `fatal` names that stage, and what it was doing.
+/// The other stages that were `running` get a new verdict too, but nothing is added to their counts.
 fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now: u64) {
     for &place in running.iter().filter(|place| place.id != fatal.id) {
         let mut bystander = carry_over(records, place, now);
@@ -113,23 +113,21 @@ fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now:
     let mut culprit = carry_over(records, fatal, now);
     culprit.signals += 1;
     culprit.stage_signals += 1;
-    // Stages record what they run only once there has been a crash. So an empty `running` proves nothing,
-    // and the culprit counts as alone only if `running` lists the culprit and no other stage.
+    // `running` can be empty although other stages ran, because stages record their work only after a first
+    // crash. So the culprit counts as alone only if `running` lists exactly the culprit.
     let ran_alone = *running == [fatal];
     culprit.verdict = verdict_on_culprit(&culprit, ran_alone);
     records.push(culprit);
 }
 
-/// Returns a new record for a crash at `place`, and removes the stage's earlier record from `records`. The
-/// new record doesn't count this crash yet, and the caller must add it to `records`.
-///
-/// `stage_signals` counts fatal signals anywhere in the stage, so it always carries over. `signals` and
-/// `kills` count crashes at one place, so they carry over only while the stage is stuck at that place.
+/// Removes the stage's earlier record from `records`, and returns a new one for a crash at `place`. The
+/// caller must count the crash in the new record, and add that record to `records`.
 fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
     let mut record =
         Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
     let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return record };
     let earlier = records.swap_remove(index);
+    // `stage_signals` counts for the whole stage, but `signals` and `kills` count only for one place.
     record.stage_signals = earlier.stage_signals;
     let is_stuck_at_same_place = earlier.place == place && earlier.verdict != Verdict::Cleared;
     if is_stuck_at_same_place {

@@ -87,8 +87,8 @@ impl<'a> Kind<'a> for &'a ExecStage {
 
 impl Exec {
     fn new(stage: ExecStage, environment: &Environment, source: String) -> Self {
-        // The definition only names the program. The operator's configuration has its command line, and
-        // `check` has made sure that the name is there.
+        // `stage` only names the program, and the operator's configuration has the command line.
+        // `Kind::check` has made sure that the configuration has this name.
         let command = environment.permissions.programs[&stage.program].clone();
         // A bare line has only the event's data, without its sequence, time and key.
         let is_bare = !stage.envelope;
@@ -146,8 +146,9 @@ impl Exec {
     }
 
     /// Stops the program, because any further output would be mistaken for responses to the next events.
-    /// Returns `Failure::Attempt` if an event may have caused the `trouble`, which leads to a dead letter
-    /// after several attempts. Otherwise returns `Failure::Wait`, which retries without limit.
+    /// Returns:
+    /// - `Failure::Attempt` if an event may have caused the `trouble`. Several of these make a dead letter.
+    /// - `Failure::Wait` otherwise, which retries without limit.
     fn stop_program_after(&mut self, trouble: Trouble) -> Failure {
         // Dropping the `Program` stops it.
         self.program = None;
@@ -161,7 +162,7 @@ impl Exec {
             }
             // A repeated SIGTERM, like any other failure, may be caused by an event.
             Trouble::EventsSuspect(reason) | Trouble::Terminated(reason) => Failure::Attempt(reason),
-            // The program may have written extra lines only because it was still starting.
+            // The extra lines may be a start-up banner that came late. So give the next start more time.
             Trouble::MaybeBanner(reason) => {
                 self.gets_full_timeout_to_start = true;
                 Failure::Wait(reason)
@@ -170,11 +171,12 @@ impl Exec {
     }
 }
 
-/// Returns the event's outcome if the program's response refuses the event. `false` or `{"reject": REASON}`
-/// rejects the event, and `{"error": REASON}` makes it a dead letter.
+/// Returns the event's outcome if the program's response refuses the event:
+/// - `false` or `{"reject": REASON}` rejects the event.
+/// - `{"error": REASON}` makes it a dead letter.
 ///
-/// `may_be_data` means that the response may be ordinary data that happens to have one of these keys. An
-/// object then counts as a refusal only if it has no other key, and `REASON` is a string.
+/// With `may_be_data`, an object may be ordinary data that happens to have one of these keys. It then counts
+/// as a refusal only if it has no other key, and `REASON` is a string.
 fn refusal(response: &[u8], may_be_data: bool) -> Option<Outcome> {
     if response == b"false" {
         return Some(Outcome::Rejected("the program answered `false`".to_owned()));
@@ -262,8 +264,8 @@ impl Handler for Exec {
         std::mem::take(&mut self.refused)
     }
 
-    /// Fails if the program has written an extra line since the last batch. The next batch would detect that
-    /// too, but there may be no next batch.
+    /// Fails if the program has written a line after its responses to the last batch. The next batch would
+    /// detect such a line too, but there may be no next batch.
     fn sync(&mut self) -> Result<(), Failure> {
         let Some(program) = &mut self.program else { return Ok(()) };
         program.check_quiet().map_err(|trouble| self.stop_program_after(trouble))

@@ -152,11 +152,10 @@ impl Program {
         })
     }
 
-    /// Waits up to `limit` for the program to start reading its input. Whatever it writes before that is its
-    /// banner, and is discarded.
+    /// Waits up to `limit` for the program to start reading its input. Discards its banner, which is whatever
+    /// it writes before that.
     ///
-    /// If the program hasn't started by then, later extra output may be excused as a late banner. With
-    /// `is_full_timeout`, there is no such excuse: `limit` is all the time that the program gets to start.
+    /// `is_full_timeout` means that `limit` is all the time that the program gets to start.
     pub(super) fn skip_banner(&mut self, limit: Duration, is_full_timeout: bool) -> Result<(), Trouble> {
         let deadline = Instant::now() + limit;
         loop {
@@ -169,7 +168,7 @@ impl Program {
                 break;
             }
         }
-        // A program that is still starting may write its banner during the first batch.
+        // If the program may still be starting, extra output during the first batch may be a late banner.
         let was_seen_reading = self.input_thread.is_some();
         self.may_be_starting = !was_seen_reading && !is_full_timeout;
         Ok(())
@@ -193,8 +192,8 @@ impl Program {
         }
     }
 
-    /// Returns the error for a program that has written more lines than it received. It blames the current
-    /// events, unless the extra line may come from an earlier batch, or be a start-up message (a banner).
+    /// Returns the error for a program that has written more lines than it received.
+    /// `may_be_from_earlier_batch` means that the extra line may stem from a batch before the current one.
     fn stray_line_trouble(&self, may_be_from_earlier_batch: bool) -> Trouble {
         let name = &self.name;
         let output = quote(&self.received);
@@ -209,6 +208,7 @@ impl Program {
             log(format_args!("{reason}"));
             Trouble::EventsBlameless(reason)
         } else if self.may_be_starting {
+            // The extra line may be a start-up message.
             Trouble::MaybeBanner(reason)
         } else {
             Trouble::EventsSuspect(reason)
@@ -270,11 +270,11 @@ impl Program {
         true
     }
 
-    /// Waits 1 to 20 ms for output. Later rounds of the caller's loop wait longer. Returns false, without
-    /// waiting, if the deadline has passed.
+    /// Waits for output for 1 to 20 ms, longer as the caller's `round` grows. Returns false, without waiting,
+    /// if the deadline has passed.
     fn back_off(&self, round: u32, deadline: Instant) -> Result<bool, Trouble> {
-        // The caller may spend its first `YIELDING_ROUNDS` rounds yielding, without calling this function.
-        // The `%` restarts the count after those rounds, so that the first delay is still short.
+        // If the caller yields at first, the first `round` here is `YIELDING_ROUNDS`. The `%` maps that to 0,
+        // so that the first delay is still short.
         let sleeping_round = round % YIELDING_ROUNDS;
         let delay = Duration::from_millis(u64::from(sleeping_round).clamp(1, 20));
         let wake_up = deadline.min(Instant::now() + delay);
@@ -306,8 +306,8 @@ impl Program {
             self.check_quiet()?;
         }
         let had_earlier_batch = self.written_bytes > 0;
-        // The program is known to have finished a batch only if its `input_thread` was seen waiting for more
-        // input. Without that thread, a stray line of the earlier batch may still be on its way.
+        // `input_thread` is set if a thread of the program was seen waiting for more input. If it is `None`,
+        // the program may not have finished the earlier batch, and may still write a stray line for it.
         let may_be_from_earlier_batch = had_earlier_batch && self.input_thread.is_none();
         self.bytes_before_batch = self.written_bytes;
         let sent_bytes = self.exchange(lines, count, timeout)?;
@@ -363,7 +363,7 @@ impl Program {
         Ok(has_written_more || self.is_still_unread(intake))
     }
 
-    /// Whether the program has still not read the whole batch. `intake` is how much it had read when the
+    /// Whether a part of the batch is still unread. `intake` is how much the program had read when the
     /// batch's last response arrived.
     fn is_still_unread(&self, intake: Intake) -> bool {
         match intake {
@@ -432,14 +432,16 @@ impl Program {
     }
 
     /// Waits for extra output after a batch's `responses`, if the wait is worth its cost. Extra output would
-    /// show that one of the `responses` is really something else, such as a log line. `intake` is how much of
-    /// the batch the program had read when the last response arrived.
+    /// show that one of the `responses` is really something else, such as a log line.
+    ///
+    /// `intake` is how much of the batch the program had read when the last response arrived.
     fn wait_for_extra_output(
         &mut self,
         responses: &[Vec<u8>],
         intake: Intake,
         timeout: Duration,
     ) -> Result<(), Trouble> {
+        // Responding before the whole batch is read is suspicious, and justifies a full wait.
         let had_input_left = intake != Intake::Read;
         // If the program's thread that reads the input is known, the wait ends as soon as that thread blocks.
         let is_wait_cheap = self.input_thread.is_some();
@@ -450,14 +452,14 @@ impl Program {
         // only in the two cases below.
         let is_first_text = !self.responds_with_text && responses.iter().any(|response| is_text(response));
         if is_first_text {
-            // Setting this before the wait does no harm: if more output follows, the program is stopped.
-            self.responds_with_text = true;
             // The first line that isn't JSON might be a log line, with the real response still to come. If
-            // nothing follows, the program does respond with text, so later text needs no wait.
+            // more output follows, the program is stopped. Otherwise it does respond with text, and later
+            // text needs no wait.
+            self.responds_with_text = true;
             return self.watch_output_for(SUSPICION_TIME.min(timeout));
         }
         if self.may_be_starting {
-            // The program was slow to start, so its input thread may be found only now.
+            // The program was slow to start. This wait searches again for its `input_thread`.
             return self.watch_output_for(SEARCH_TIMEOUT);
         }
         Ok(())

@@ -134,20 +134,21 @@ enum Candidates {
 }
 
 impl Ledger {
-    /// Reads the ledger, which lists the stage's files, or creates a new one. Drops the entries of files that
-    /// are gone, or whose events aren't this pipeline's, and saves the result. `look_up` tells whether the
-    /// pipeline's stream has a given event.
+    /// Opens or creates the ledger, which lists the stage's files. `look_up` tells whether the pipeline's
+    /// stream has a given event.
     pub(super) fn open(
         location: Location,
         look_up: impl FnMut(&Stamp) -> io::Result<InStream>,
     ) -> io::Result<Self> {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.create_directory()?;
+        // List only the files that hold this pipeline's events, and that still exist.
         ledger.entries = ledger.own_entries(look_up)?;
         ledger.forget_missing()?;
         ledger.save()?;
         let ledger_path = &ledger.location.ledger;
-        // If the pipeline is replicated, the ledger may be in the stage's configured `directory` instead.
+        // The ledger is in the pipeline's directory, unless the pipeline is replicated and the stage has a
+        // configured `directory`.
         let is_in_pipeline_directory = ledger_path.starts_with(&ledger.location.pipeline_directory);
         if is_in_pipeline_directory {
             // Create a witness: an empty file that shows that the ledger has been written. If the ledger is
@@ -236,12 +237,13 @@ impl Ledger {
         }
     }
 
-    /// Returns the candidates if the ledger was never written. The stage may be new, or may have run while
-    /// its pipeline was local, or under a release that kept no ledger.
+    /// Returns the files that may be this stage's, given that `location.ledger` was never written.
     fn candidates_without_ledger(&self) -> io::Result<Candidates> {
+        // If the stage ran before its pipeline was replicated, it has left a ledger at `local_ledger`.
         match fs::read(&self.location.local_ledger) {
             Ok(text) => self.candidates_from_ledger(&text),
             Err(error) if error.kind() == ErrorKind::NotFound => {
+                // The stage is new, or has run under a release that kept no ledger.
                 Ok(Candidates::Found(self.files_of_earlier_release()?))
             }
             Err(error) => Err(error),
@@ -365,8 +367,9 @@ impl Ledger {
         Ok((file, path))
     }
 
-    /// Returns the entry for a new file that will begin with this event. It has the newest entry's suffix,
-    /// unless that gives a name that is taken.
+    /// Returns the entry for a new file that will begin with the event `first`. The file's name will consist
+    /// of that event's sequence and the entry's `suffix`. Reuses the newest entry's suffix if the name is
+    /// free.
     fn choose_entry(&self, first: Stamp) -> io::Result<Entry> {
         let suffix = match self.entries.last() {
             Some(last) => last.suffix.clone(),

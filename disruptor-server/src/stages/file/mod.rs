@@ -59,8 +59,8 @@ impl<'a> Kind<'a> for &'a FileStage {
         let consumer = Mutex::new(context.stream.consumer(Start::Live));
         Recipe::new(move || {
             Files::open(location.clone(), &stage, &mut lock(&consumer)).map_err(|error| {
-                // `Files::open` syncs the lines that the stage has written earlier, so after an error those
-                // lines may be lost. `Rewind` makes the stage get their events again.
+                // `Files::open` syncs the lines that the stage wrote earlier. If it fails, those lines may be
+                // lost. So return `Rewind`, which delivers their events to the stage again.
                 Failure::Rewind(format!("cannot open the files in {}: {error}", location.directory.display()))
             })
         })
@@ -220,11 +220,11 @@ impl Current {
 impl Files {
     /// Opens the ledger, which lists the stage's files. If possible, reopens the newest file for appending.
     fn open(location: Location, stage: &FileStage, consumer: &mut Consumer) -> io::Result<Self> {
-        // The ledger forgets a file if the pipeline's stream doesn't have its events. That happens if an
-        // earlier pipeline with the same name wrote the file, or if the events were lost in a failover.
+        // The ledger forgets a file if `find_in_stream` shows that its events aren't this stream's. Such a
+        // file comes from an earlier pipeline with the same name, or has events that were lost in a failover.
         let ledger = Ledger::open(location, |stamp| find_in_stream(consumer, stamp))?;
-        // `find_in_stream` has moved the consumer to old events. Move it away, so that it closes the journal
-        // segment with those events, and retention can remove that segment.
+        // `find_in_stream` has left `consumer` at old events, with their journal segment open. Move
+        // `consumer` to the stream's end, so that retention can remove that segment.
         consumer.seek(Start::Live).map_err(io::Error::other)?;
         let current = match ledger.newest()? {
             Some(path) => Current::resume(path)?,
@@ -256,8 +256,8 @@ impl Files {
         Failure::Wait(format!("cannot write to {}: {error}", self.ledger.directory().display()))
     }
 
-    /// Searches the stage's files for the line of the event `sequence`, which may have been written before a
-    /// crash or a failure. The buffer has that line from the offset `start` to its end.
+    /// Whether the stage's files already have the line of the event `sequence`, from before a crash or a
+    /// failure. The line to look for is `self.buffer[start..]`.
     fn search_files_for_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
         let mut search = self.take_search(sequence);
         let has_line = search.advance_and_compare(sequence, &self.buffer[start..])?;
@@ -275,11 +275,11 @@ impl Files {
         }
     }
 
-    /// Takes back a `search` that has just looked for the event `sequence`. If the files may have later
-    /// events too, the search is kept for the next event. Otherwise it is dropped.
+    /// Keeps `search`, which has just looked for the event `sequence`, if the files may have later events
+    /// too.
     fn prepare_next_search(&mut self, search: Search, sequence: Sequence) {
         if search.has_ended() {
-            // The search has read all files, so events after `sequence` can't be in them.
+            // The search has read all files without finding a later event, so later events need no search.
             self.maybe_written_up_to = self.maybe_written_up_to.min(sequence);
         } else if sequence < self.maybe_written_up_to {
             self.search = Some(search);

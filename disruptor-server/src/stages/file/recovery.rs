@@ -41,13 +41,13 @@ impl Search {
         }
     }
 
-    /// Returns whether the files have exactly this `line` for the event `sequence`. It reads on to the first
-    /// line whose sequence is at least `sequence`, and compares that one. It never goes back, so `sequence`
-    /// must grow from call to call.
+    /// Returns whether the files have exactly this `line` for the event `sequence`.
+    ///
+    /// The search never goes back, so `sequence` must grow from call to call.
     pub(super) fn advance_and_compare(&mut self, sequence: Sequence, line: &[u8]) -> io::Result<bool> {
         self.last_sought = sequence;
-        // If an earlier call has read far enough, `self.line` already has the line to compare. A line that
-        // isn't an event has no sequence, and so is skipped.
+        // Read until `self.line` has the event `sequence` or a later one, which it may have already. Skip
+        // lines that aren't events: their `line_sequence` is `None`.
         while self.line_sequence.is_none_or(|found| found < sequence) {
             if !self.read_next_line()? {
                 break;

@@ -103,14 +103,14 @@ impl Client {
             Err(error) if failed_to_connect => Err(Error::Unreachable(error.to_string())),
             Err(ureq::Error::Timeout(_)) => Err(Error::Timeout),
             Err(ureq::Error::Io(error)) if is_disconnect(&error) => {
-                // From now on, verify that a new connection stays open before it is used. If an earlier
-                // disconnect has already turned that on, this request's connection was verified.
+                // From now on, `AllowedOnly::connect` verifies that a new connection stays open. If the flag
+                // was set already, the connection that has just broken had passed that check.
                 let is_verified = state.must_verify_new_connections;
                 state.must_verify_new_connections = true;
                 Err(Error::Broken { reason: error.to_string(), is_verified })
             }
-            // Any other error, such as a response that isn't HTTP, is treated like a failure to connect, so
-            // it doesn't count against the events.
+            // Report any other error, such as a response that isn't HTTP, as `Unreachable` too. The failure
+            // then doesn't count against the events in the request.
             Err(error) => Err(Error::Unreachable(error.to_string())),
         }
     }
@@ -161,7 +161,7 @@ impl AllowedOnly {
         let origin = Origin::of(details.uri).map_err(refused)?;
         self.permissions.targets.check(&origin).map_err(refused)?;
         let found = DefaultResolver::default().resolve(details.uri, details.config, details.timeout)?;
-        // This is just an empty list of addresses. ureq has its constructor on the trait `Resolver`.
+        // Start with an empty list. ureq creates one only through a `Resolver`, and any resolver will do.
         let mut allowed = NoLookup.empty();
         for address in self.permissions.targets.allowed_addresses(&origin, &found).map_err(refused)? {
             allowed.push(address);
@@ -178,7 +178,8 @@ impl Connector for AllowedOnly {
         details: &ConnectionDetails<'_>,
         _: Option<()>,
     ) -> Result<Option<Self::Out>, ureq::Error> {
-        // On an error below, `is_connecting` stays true, which tells the client that connecting has failed.
+        // On an error below, `is_connecting` stays true. `Client::post` then knows that connecting has
+        // failed.
         lock(&self.state).is_connecting = true;
         // `details` has no addresses, because ureq was given the resolver `NoLookup`.
         let resolved = ConnectionDetails {
@@ -189,9 +190,9 @@ impl Connector for AllowedOnly {
             ..*details
         };
         let mut transport = self.inner.connect(&resolved, None)?.ok_or(ureq::Error::ConnectionFailed)?;
-        // After a broken connection, check that the new one stays open, because a proxy without a backend
-        // accepts connections and closes them at once. A TLS connection needs no such check, because its
-        // handshake has already proved that the target is up.
+        // A proxy without a backend accepts connections, and closes them at once. So if an earlier connection
+        // has broken, check that this one stays open. With TLS, the handshake already proves that the target
+        // is up.
         if lock(&self.state).must_verify_new_connections && !transport.is_tls() {
             thread::sleep(self.verify_time);
             if !transport.is_open() {

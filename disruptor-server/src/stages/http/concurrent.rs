@@ -89,9 +89,8 @@ impl Concurrent {
             // if it must stop. After a timeout, the supervisor offers the event again.
             return self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
         }
-        // Reading ahead must leave memory for this stage's threads, and for other stages. So this stage takes
-        // at most about a quarter of the memory that all stages share, and reserves no more while any stage
-        // waits for memory.
+        // Leave memory for this stage's threads, and for other stages. So stop at about a quarter of the
+        // memory that all stages share, and reserve no more while any stage waits for memory.
         let account = &self.link.account;
         let quarter_of_share = account.share(Use::Stages) / 4;
         let is_at_limit = self.unfinished_bytes >= MAX_WINDOW_BYTES.min(quarter_of_share);
@@ -150,8 +149,8 @@ impl Concurrent {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         let mut reports = Vec::new();
         while let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
-            // The stage will resume at its first unfinished event, and send all later events again, even the
-            // finished ones. To avoid that, try to finish the events before `last_finished`. Start no others.
+            // When the stage resumes, it resends everything from its first unfinished event on, even finished
+            // events. So try to close the gaps below `last_finished`, the highest finished sequence.
             self.start_due_requests_before(self.last_finished);
             if self.schedule.in_flight() == 0 {
                 break;
@@ -173,9 +172,8 @@ impl Concurrent {
     }
 }
 
-/// Starts a request, and returns whether it has started. If the memory budget has no room for another thread,
-/// this only returns false. If this server may have lost the lead, or a thread can't start, this also sets an
-/// error in the stage's status.
+/// Starts a request, and returns whether it has started. If this server may have lost the lead, or a thread
+/// fails to start, this also sets an error in the stage's status.
 fn try_start(request: &Arc<Request>, lease: &mut Lease, pool: &Pool, link: &Link) -> bool {
     // Requests start long after their events were taken, and another server may lead by now.
     if let Err(failure) = lease.check() {
@@ -183,6 +181,7 @@ fn try_start(request: &Arc<Request>, lease: &mut Lease, pool: &Pool, link: &Link
         return false;
     }
     match pool.start(request) {
+        // False means that the memory budget has no room for another thread, which isn't an error.
         Ok(is_started) => is_started,
         Err(error) => {
             let reason = system::explain(&format_args!("cannot start a thread: {error}"));

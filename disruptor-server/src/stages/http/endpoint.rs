@@ -105,20 +105,20 @@ impl Endpoint {
         body: &[u8],
     ) -> Result<(), FailedRequest> {
         match self.post(client, headers, body) {
-            // The connection broke, but perhaps not because of this request: the target may have closed an
-            // idle connection, or may be down behind a proxy. To find out, resend the request on a verified
-            // connection, which is a new one that the client has first seen to stay open.
+            // This request may not have caused the break: the target may have closed an idle connection, or
+            // may be down behind a proxy. To find out, resend it. `is_verified` would mean that the client
+            // had already ruled out both causes.
             Err(Error::Broken { is_verified: false, .. }) => self.resend(client, headers, body),
             sent => self.require_success(sent).map_err(FailedRequest::from),
         }
     }
 
-    /// Sends a request once more after its connection broke. After a break, the client opens a new
-    /// connection, and checks that it stays open before it sends anything.
+    /// Sends a request again after its connection broke. `client` opens a new connection for it, and first
+    /// checks that the target keeps that connection open.
     fn resend(&self, client: &mut Client, headers: &EventHeaders, body: &[u8]) -> Result<(), FailedRequest> {
         let sent = self.post(client, headers, body);
-        // If the new connection breaks too, the events in `body` are to blame. The original request and this
-        // one then both count as failed attempts.
+        // If even that connection breaks, the events in `body` must be the cause. Then the first request
+        // counts as a failed attempt too.
         let counts_twice = matches!(sent, Err(Error::Broken { .. }));
         self.require_success(sent).map_err(|failure| FailedRequest { failure, counts_twice })
     }

@@ -140,16 +140,15 @@ fn media_type(event: &Event<'_>) -> Option<HeaderValue> {
     match content_type(event).and_then(|media| media.parse().ok()) {
         Some(declared) => Some(declared),
         None if event.is_json() => Some(HeaderValue::from_static(content::JSON)),
-        // An event with attributes is sent as a CloudEvent, whose `Content-Type` is one of its attributes. A
-        // default type would give the event an attribute that it never had.
+        // An event with attributes is sent as a CloudEvent. The receiver reads `Content-Type` as one more
+        // attribute, so a default would give the event an attribute that it never had.
         None if has_attributes_besides_content_type(event) => None,
         None => Some(HeaderValue::from_static("application/octet-stream")),
     }
 }
 
-/// Hashes what identifies this stage's delivery of an event: `source`, and the event's sequence, time and id.
-/// A request's id is made from this hash. Every replica gets the same hash, because it uses only fields of
-/// the event that the journal stores.
+/// Returns the hash from which a request's id is made. It covers `source`, and the event's sequence, time and
+/// id. The journal stores all three fields, so every replica gets the same hash.
 fn identity(source: &str, event: &Event<'_>) -> Sha256 {
     Sha256::new()
         .chain_update(delivery_id(source, event))

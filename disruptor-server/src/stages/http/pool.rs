@@ -181,13 +181,13 @@ impl Shared {
         }
     }
 
-    /// Waits for a request. Returns `None` if the calling thread must end, because it was unused for too
-    /// long, the pool is dropped, or other stages need its memory. The thread is then no longer counted, and
-    /// its memory is released.
+    /// Waits for a request. Returns `None` if the calling thread must end.
     fn next_request(&self) -> Option<Arc<Request>> {
         let mut state = self.wait_while_idle();
         let request = state.requests.pop_front();
         if request.is_none() {
+            // The thread was unused for too long, the pool is dropped, or other stages need the thread's
+            // memory. Stop counting the thread, which releases that memory.
             let other_threads = state.threads - 1;
             state.set_threads(other_threads);
         }

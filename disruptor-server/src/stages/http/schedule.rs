@@ -214,13 +214,13 @@ impl Schedule {
         Report::Failed(failure.reason().to_owned())
     }
 
-    /// Pauses the whole stage if the target seems to be down, or has asked for a delay. In the first case,
-    /// the stage also begins to probe, which means that it sends only one request at a time.
+    /// Pauses the whole stage if the target seems to be down, or has asked for a delay.
     fn pause_if_needed(&mut self, sequence: Sequence, failure: &Failure, now: Instant) {
         // Several requests in flight may fail in the same outage. A pause that has already begun isn't
         // extended for each of them.
         if self.suggests_outage(sequence) && self.paused_until.is_none() {
             self.paused_until = Some(now + self.backoff.next_delay());
+            // After the pause, send only one request at a time.
             self.is_probing = true;
         }
         let requested_delay = failure.min_delay();
@@ -237,8 +237,7 @@ impl Schedule {
             return true;
         }
         // This event has failed before, so the target may be refusing only this event. Assume an outage only
-        // if other events are failing too, and `is_probing` is set. That flag means that an outage was
-        // suspected earlier, and no response since then has suggested that the target is back.
+        // if one is still suspected from an earlier failure (`is_probing`), and other events are failing too.
         let are_others_failing = self.failing.len() > 1;
         self.is_probing && are_others_failing
     }

@@ -49,11 +49,12 @@ impl Serial {
         }
     }
 
-    /// Sends the body, which holds these `events`. If the connection breaks twice, two attempts have failed,
-    /// but an error reports only one. So the failure is also kept, for the next `finish` to return again.
+    /// Sends `self.body`, which holds these `events`.
     fn send_body(&mut self, events: Events, headers: &EventHeaders) -> Result<(), Failure> {
         let sent = self.endpoint.send(&mut self.client, headers, &self.body);
         let Err(FailedRequest { failure, counts_twice }) = sent else { return Ok(()) };
+        // `send` may have tried twice, with the connection breaking both times. That is two failed attempts,
+        // but the returned error counts as only one. So keep the failure for the next `finish` to return.
         if counts_twice {
             self.uncounted_attempt = Some(Uncounted { events, failure: failure.clone() });
         }
@@ -102,8 +103,8 @@ impl Handler for Serial {
             Content::Event(sequence, headers) => (Events::only(sequence), headers),
             Content::Lines(headers) => (headers.events, headers.finish()),
         };
-        // Each error from `finish` counts as one failed attempt. But the previous call may have sent these
-        // events twice. In that case, report its second failure now, without sending anything.
+        // The previous `finish` may have failed twice to send these events, but its error counted as only one
+        // attempt. If so, report the second failure now, without sending anything.
         let uncounted = self.uncounted_attempt.take();
         if let Some(uncounted) = uncounted
             && uncounted.events == events

@@ -88,9 +88,10 @@ impl<'a> Line<'a> {
             ["PING"] => Some(Self::Ping),
             ["PONG"] => Some(Self::Pong),
             ["INFO" | "+OK", ..] => Some(Self::Notice),
-            // `MSG subject sid [reply-to] total` announces a message, and `HMSG` adds the size of its headers
-            // before the total. So for `MSG`, that size is "0". `sid` and `reply-to` aren't needed.
+            // The format is `MSG subject sid [reply-to] total`, where `total` is the size in bytes. A `MSG`
+            // has no headers, so their size is "0".
             ["MSG", subject, .., total] => Head::parse(subject, "0", total).map(Self::Message),
+            // `HMSG` also gives the size of the headers.
             ["HMSG", subject, .., headers, total] => Head::parse(subject, headers, total).map(Self::Message),
             ["-ERR", ..] => {
                 let reason = line["-ERR".len()..].trim().trim_matches('\'');

@@ -84,13 +84,13 @@ struct Refusal {
 const TOO_LARGE: [u32; 2] = [10054, 10097];
 
 impl Refusal {
-    /// Returns a failure that counts against the event if the message is too large. After any other refusal,
-    /// the stage waits and retries.
+    /// Converts JetStream's refusal to a failure:
+    /// - `Attempt` if the message is too large. The event becomes a dead letter after several attempts.
+    /// - `Wait` for any other refusal. The stage retries without limit.
     fn to_failure(&self) -> Failure {
         let reason = format!("JetStream rejected the message: {}", self.description);
-        // The reply's status doesn't show that the message is too large: JetStream also sends 400 if the
-        // account is full, or if the stream takes no more writes. So use `err_code`. Early releases of
-        // JetStream send no code, and then the description decides.
+        // Use `err_code`, because the status 400 can also mean a full account, or a stream that takes no more
+        // writes. Early releases of JetStream send no `err_code`.
         let is_too_large = match self.err_code {
             Some(code) => TOO_LARGE.contains(&code),
             None => self.description.contains("size exceeds"),

@@ -113,6 +113,7 @@ impl<'a> Exchange<'a> {
         silence: Silence,
     ) -> Self {
         let read_timeout = peer.app.settings().limits.pause.0;
+        // The timer `ticks` must be fast enough for the read timeout, and for heartbeats if there are any.
         let shortest_timeout = match silence.for_heartbeats() {
             Some(allowed_silence) => allowed_silence.min(read_timeout),
             None => read_timeout,
@@ -142,10 +143,11 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Serves the connection, and completes with the reason why it ends. An error ends the connection at
-    /// once, whereas a `pending_end` waits until the requests in flight are answered.
+    /// Serves the connection, and completes with the reason why it ends.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
         match self.advance(context) {
+            // If `pending_end` is set, the connection ends, but only after the requests in flight are
+            // answered.
             Ok(()) if self.owes_outcomes() => Poll::Pending,
             Ok(()) => self.pending_end.take().map_or(Poll::Pending, Poll::Ready),
             Err(end) => Poll::Ready(end),
@@ -153,10 +155,12 @@ impl<'a> Exchange<'a> {
     }
 
     /// If the client's session has closed, appends a frame that says why. Call this when the connection ends.
-    /// Otherwise the client would have to reconnect to learn the reason, but its credentials may have expired
-    /// by then. Only version 2 of the protocol allows this frame at the end of a connection.
+    ///
+    /// Without this frame, the client would have to reconnect to learn the reason, and its credentials may
+    /// have expired by then.
     pub(super) async fn tell_end_of_session(&mut self) {
         let Ok(calls) = &mut self.calls else { return };
+        // Only version 2 of the protocol allows this frame at the end of a connection.
         let speaks_version_2 = self.inbox.extension.is_some();
         if !speaks_version_2 {
             return;
@@ -195,8 +199,8 @@ impl<'a> Exchange<'a> {
         if self.peer.app.is_stopping() {
             self.begin_to_end(End::stopping());
         }
-        // Replies come first, because their callers are waiting. Then alternate, because sending makes room
-        // for more requests, and receiving can produce more to send.
+        // Send first, because clients are waiting for the replies. Then alternate: sending makes room for
+        // more requests, and receiving can produce more to send.
         self.send(context)?;
         loop {
             let has_received = self.receive(context)?;
@@ -205,6 +209,7 @@ impl<'a> Exchange<'a> {
                 break;
             }
         }
+        // Count this connection's buffers against the memory budget.
         let bytes_held_by_calls = self.calls.as_ref().map_or(0, |calls| calls.held_bytes());
         self.socket.charge_buffers(bytes_held_by_calls);
         while let Some(tick) = self.ticks.poll(context) {
@@ -267,7 +272,7 @@ impl<'a> Exchange<'a> {
 
     /// Handles the frames that have arrived, until a limit in `may_read` is reached.
     fn read_frames(&mut self, context: &mut Context<'_>) -> Result<(), End> {
-        // This limit shrinks while replies are large.
+        // `window` is the number of calls that may be unanswered. It shrinks while replies are large.
         let max_unanswered = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
         while self.may_read(max_unanswered) {
             if self.inbox.poll_frame(self.peer, self.socket, context)?.is_pending() {
@@ -275,8 +280,9 @@ impl<'a> Exchange<'a> {
                 self.has_read_all = !self.inbox.is_throttled();
                 break;
             }
-            // If the client has a session, `may_read` allows reading even at the limit, but only to see that
-            // the client is alive. So if the message just read has calls or queries, it must wait.
+            // At the limit, `may_read` still lets the server read from a client with a session, to see that
+            // the client is alive. If the message that was just read has calls or queries, leave it in the
+            // inbox.
             let is_at_limit = self.unanswered_calls >= max_unanswered;
             if is_at_limit && self.inbox.has_requests() {
                 break;
@@ -323,13 +329,12 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Whether the server may read another frame from the client.
-    ///
-    /// `max_unanswered` keeps replies from piling up on the server. The protocol's own limit on
-    /// unacknowledged calls isn't enough for that, because a client can acknowledge replies that it hasn't
-    /// read.
+    /// Whether the server may read another frame from the client. `max_unanswered` is the limit on calls that
+    /// wait for their reply.
     #[inline]
     fn may_read(&mut self, max_unanswered: usize) -> bool {
+        // Keep replies from piling up on the server. The protocol already limits the unacknowledged calls,
+        // but a client can get around that by acknowledging replies that it hasn't read.
         if self.unanswered_calls >= max_unanswered && !self.may_read_for_signs_of_life() {
             return false;
         }
@@ -345,8 +350,8 @@ impl<'a> Exchange<'a> {
         self.socket.batch_has_room(staged_bytes)
     }
 
-    /// Whether to keep reading although too many calls are unanswered. If the client has a session, the
-    /// server must read to see that the client is alive. Reading stops at a message with calls or queries.
+    /// Whether to keep reading although too many calls are unanswered. A client with a session times out if
+    /// it is silent, so the server reads on until it meets a message with calls or queries.
     #[inline]
     fn may_read_for_signs_of_life(&self) -> bool {
         self.has_session() && !self.inbox.has_requests()
@@ -358,7 +363,8 @@ impl<'a> Exchange<'a> {
         self.silence.of_client.is_some()
     }
 
-    /// Drops a running query, so that queries that nobody waits for can't keep the server from reading calls.
+    /// Drops a running query that the client has cancelled. Otherwise the query would still count towards
+    /// `MAX_QUERIES`, beyond which the server stops reading from this client.
     fn cancel_query(&mut self, number: u64) {
         if self.queries.iter().any(|query| query.number == number) {
             // `FuturesUnordered` can't remove a single future, so rebuild it.
@@ -379,8 +385,10 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Appends the calls that are staged in `self.calls` to the log. While the service is busy, this is
-    /// pending. `deferred_batch` is then set, and its `changed` future completes when it is time to retry.
+    /// Appends the calls that are staged in `self.calls` to the log.
+    ///
+    /// If the service is busy, this returns `Pending`, and sets `deferred_batch`. The future `changed` in
+    /// there wakes the task at the service's next progress, and the next poll tries again.
     #[inline]
     fn poll_admit_to_log(&mut self, context: &mut Context<'_>) -> Poll<Result<(), CallError>> {
         let Ok(calls) = &mut self.calls else { return Poll::Ready(Ok(())) };
@@ -390,8 +398,8 @@ impl<'a> Exchange<'a> {
         // Calls that are tried again keep their first time of arrival.
         let arrived = self.deferred_batch.as_ref().map_or(self.inbox.arrived, |batch| batch.arrived);
         if self.deferred_batch.is_none() {
-            // The first attempt usually succeeds, so it doesn't create a `changed` future. After a `Busy`,
-            // the loop below creates one, and tries again at once.
+            // The first attempt usually succeeds, so save the cost of creating `changed`. After a `Busy`, the
+            // loop below creates it, and tries again at once.
             match calls.admit(self.inbox.acknowledged, arrived) {
                 Err(CallError::Busy) => {}
                 result => return Poll::Ready(result),
@@ -429,8 +437,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Moves new replies and errors of calls from the service into `self.calls`, where they wait to be
-    /// written. If that fails, the service has ended the connection.
+    /// Moves the calls' new replies and errors from the service into `self.calls`, where they wait to be
+    /// written. If the service has ended the connection, this begins to end it here too.
     #[inline]
     fn collect_outcomes(&mut self, context: &mut Context<'_>) {
         if self.is_ended_by_service {
@@ -521,16 +529,17 @@ impl<'a> Exchange<'a> {
     /// alive too. A browser needs that prompt, because it may throttle timers, but still delivers messages.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
-        // Heartbeats should be at most a third of `silence` apart. One is due if the next tick is too late.
+        // `silence` is how long one side may send nothing. Heartbeats should be at most a third of that
+        // apart, so send one now if waiting for the next tick would exceed that gap.
         let gap_at_next_tick = self.since_heartbeat + tick;
         let is_due = self.silence.for_heartbeats().is_some_and(|silence| gap_at_next_tick > silence / 3);
         if !is_due || self.socket.has_unsent_bytes() {
             return Ok(());
         }
         self.since_heartbeat = Duration::ZERO;
-        // Every call that the client sends from now on comes after `last_processed` in the log. If the client
-        // reconnects with unanswered calls, it sends this sequence back. The service can then tell whether it
-        // might have applied those calls, and forgotten them since.
+        // The heartbeat carries the sequence of the last processed log entry. Calls that the client sends
+        // afterwards come later in the log. If the client reconnects with unanswered calls, it sends this
+        // sequence back. The service can then tell whether it might have applied and forgotten those calls.
         let last_processed = match &self.calls {
             Ok(calls) => calls.processed(),
             // A client that may only query has no calls in the log, and -1 precedes every entry.
@@ -548,8 +557,8 @@ impl<'a> Exchange<'a> {
             let detail = "other requests need the memory of this connection";
             self.begin_to_end(refuse_for_memory(&self.peer.app, detail).into());
         }
-        // On Raft, end the connection if no majority confirms in time that this server still leads. Only
-        // connections with heartbeats have this check.
+        // A leader that is cut off may be replaced without noticing. So end the connection unless a Raft
+        // majority confirms in time that this server still leads. This applies only if there are heartbeats.
         if let Some(allowed_silence) = self.silence.for_leadership() {
             leadership::confirm(self.peer, allowed_silence)?;
         }
@@ -599,8 +608,8 @@ impl<'a> Exchange<'a> {
         if idle_for >= limit { Err(End::Idle) } else { Ok(()) }
     }
 
-    /// Returns the counter that shows whether a client with a session is alive: the bytes received so far.
-    /// Returns `None`, which resets the idle timeout, while the server is behind with reading.
+    /// Returns the number of bytes received so far, which shows whether a client with a session is alive. If
+    /// the server is behind with reading, the client isn't to blame, so `None` resets the idle timeout.
     fn progress_in_bytes(&self) -> Option<u64> {
         if self.has_read_all { Some(self.socket.received_bytes()) } else { None }
     }
@@ -660,8 +669,8 @@ fn start_query<'a>(
     Ok(async move {
         let _held = memory;
         let name = if name.is_empty() { None } else { Some(&name[..]) };
-        // `after` is the sequence that the service must have processed before it runs the query. For a
-        // linearizable query, it is a special value, and the cluster supplies the sequence.
+        // The query runs once the service has processed the sequence `limits.after`. `LINEARIZABLE` is only a
+        // placeholder, so ask the cluster for the real sequence.
         if after == LINEARIZABLE {
             limits.after = read_index(&peer.app, &peer.service, limits).await?;
         }

@@ -66,6 +66,7 @@ impl Inbox {
     /// Takes the connection's first message, and returns the hello with which it must begin. A request for a
     /// session that directly follows the hello becomes part of the result.
     pub(super) fn take_hello(&mut self, message: Bytes) -> Result<Hello, ApiError> {
+        // The extension has the fields that version 2 of the protocol adds to the hello.
         self.extension = Extension::of_hello(&message);
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);

@@ -15,25 +15,25 @@ use crate::http::problem::ApiError;
 use crate::services::ServiceHost;
 use crate::util::lock;
 
-/// Fails if this server has waited for a quarter of `silence` for a Raft majority to confirm that it still
-/// leads. `silence` derives from how long the client and the server may send nothing on this connection.
+/// Fails if this server has waited for `silence / 4` for a Raft majority to confirm that it still leads.
 /// Without a Raft cluster, this always succeeds.
 ///
-/// Call this regularly, because it also starts the background checks that ask the majority: one at a time,
-/// and at most ten per `silence`. All connections to the service share these checks.
+/// `silence` is a time limit that the calling connection derives from its heartbeat timeouts. Call this
+/// regularly, because it also starts the background checks that ask the majority.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
     let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
+    // All connections to the service share the checks.
     let mut check = lock(&peer.service.leader_check);
     let now = Instant::now();
-    // Store `silence` for connections that are still being opened, which have none of their own yet.
+    // `wait_until_unconfirmed` uses this for new connections, which have no `silence` of their own yet.
     check.silence = Some(silence);
 
     let check_interval = silence / 10;
     let since_last_check = check.began.map_or(Duration::MAX, |began| now - began);
     let is_check_due = !check.is_running && since_last_check >= check_interval;
     if is_check_due {
-        // Checks run only while there are connections, so the last check may be long ago. If it is, forget
-        // whether it failed.
+        // Checks run only while there are connections, so the last check may be long ago. A failure from
+        // that long ago no longer counts.
         let follows_long_gap = since_last_check >= 2 * silence;
         if follows_long_gap {
             check.unconfirmed_since = None;
@@ -73,8 +73,8 @@ async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout:
 /// The caller runs this while it opens a connection for a session. The client has only a grace period in
 /// which to reconnect, and must not spend that time waiting for a server that may no longer lead.
 pub(super) async fn wait_until_unconfirmed(peer: &Peer) -> ApiError {
-    // This connection has no `silence` of its own yet, so use the one that `confirm` last stored for another
-    // connection to the service. If there is none, wait forever.
+    // `confirm` needs a time limit, `silence`, and this connection has none yet. So borrow the limit of
+    // another connection to the service. If no connection has stored one, wait forever.
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
     loop {
         tokio::time::sleep(silence / 10).await;

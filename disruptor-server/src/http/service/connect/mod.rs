@@ -96,8 +96,8 @@ impl Peer {
 
     /// Converts the error with which the service ends an open connection.
     fn end_for_service_error(&self, error: CallError) -> End {
-        // `Recovering` can also mean that the service works, and has only ended this connection. In that case
-        // there is no outage, and the client is told to connect again.
+        // The service also reports `Recovering` when it works, but has ended this one connection. The missing
+        // `outage_reason` shows that case. Tell the client to connect again.
         if error == CallError::Recovering && self.service.outage_reason().is_none() {
             let detail = "a failover, a recovery, the end of the session or a newer connection of this \
                           client has ended the connection";
@@ -116,9 +116,9 @@ impl Peer {
         Hello { client, caller: Some(identity.clone()), ..hello }
     }
 
-    /// Returns the size of the largest WebSocket message that the client may send. It has room for the
-    /// largest body with its frame, and is never below the protocol's minimum.
+    /// Returns the size of the largest WebSocket message that the client may send.
     fn max_message_bytes(&self) -> usize {
+        // Every server must accept `MIN_MESSAGE_BYTES`. Adding it also leaves room for the frame's header.
         self.max_body_bytes + wire::MIN_MESSAGE_BYTES
     }
 }
@@ -167,7 +167,8 @@ pub(in crate::http) async fn connect(
         .ok_or_else(|| refuse_for_memory(&app, "the server has no memory for another connection now"))?;
     // A client without the role `write` may still connect and query. Only its calls get this error.
     let may_call = access.require(Role::Write);
-    // This is the verified identity that handlers see. The parameter `caller` is only an IP address.
+    // `access.caller()` is the verified identity that handlers see. The variable `caller` is something
+    // else: only an IP address.
     let identity = access.caller();
     let max_request_bytes = max_request_bytes(&app, &pipeline, caller);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
@@ -213,8 +214,8 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
     let silence = write_session_state(peer, socket, &inbox, &calls);
     let _counted = peer.service.count_connection();
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
-    // When the server stops, this task must wake up, so that `exchange.poll` notices the stop. The future
-    // `stopped` wakes it: that future is still alive, and got this task's waker in the `select!` above.
+    // `exchange.poll` notices that the server stops only if something wakes this task. `stopped` does that,
+    // although it isn't polled again: it is still alive, and has this task's waker from the `select!` above.
     let end = poll_fn(|context| exchange.poll(context)).await;
     if matches!(end, End::Failed(_)) {
         // If the connection has failed because its session has closed, tell the client why.
@@ -224,7 +225,8 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
 }
 
 /// Waits for the client's hello, and then connects the client to the service so that it can make calls.
-/// `may_call` is an error if the client may only query.
+///
+/// `may_call` is an error if the client may only query. This then returns that error as `Ok(Err(..))`.
 async fn accept_hello(
     peer: &Peer,
     socket: &mut Socket,
@@ -243,11 +245,11 @@ async fn accept_hello(
     Ok(Ok(calls))
 }
 
-/// Appends the welcome to the outgoing message. Returns the credit that it grants, which is how many calls
-/// may be unacknowledged.
+/// Appends the welcome frame to the outgoing message. Returns the `credit` that the frame grants: how many
+/// unacknowledged calls the client may have.
 fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> usize {
-    // Every new call of this connection comes after `sequence` in the log. If the client reconnects with
-    // unanswered calls, it sends `sequence` back to tell the service how early in the log they can be.
+    // All new calls of this connection will be logged after `sequence`. If the client reconnects with
+    // unanswered calls, it sends `sequence` back. The service then knows that those calls can't be earlier.
     let (credit, sequence) = match calls {
         Ok(calls) => (calls.credit(), calls.sequence()),
         // A client that may only query has no calls in the log, and -1 precedes every entry.
@@ -263,10 +265,10 @@ fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsO
     credit
 }
 
-/// Appends the state of the client's session, if it has one, to the outgoing message. Returns how long each
-/// side may be silent, which depends on that session.
+/// Appends the state of the client's session, if it has one, to the outgoing message. Returns the limits on
+/// how long the server and the client may each go without sending anything.
 fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> Silence {
-    // The hello may limit how long the server is silent. Only a session adds a limit for the client.
+    // The server's limit comes from the client's hello. The client gets a limit only with an open session.
     let mut silence = Silence::asked_by(inbox.extension);
     let Ok(calls) = calls else { return silence };
     match calls.session() {
@@ -276,8 +278,8 @@ fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &
             let client_limit = silence.set_client_limit(grace_period, read_timeout);
             let silence_millis = u32::try_from(client_limit.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
-            // The client sees only whole messages. While a large message crosses a slow link, the server
-            // would seem silent.
+            // The client sees a message only once all of it has arrived. On a slow link, a large message
+            // would make the server seem silent for too long.
             socket.keep_messages_small();
         }
         SessionState::Closed(ending) => exchange::session_closed_frame(ending).encode(socket.outgoing()),
@@ -323,9 +325,9 @@ async fn try_open(peer: &Peer, hello: &Hello) -> Attempt {
         }
     };
     let Ok(opened) = waited else {
-        // Report the timeout as a 503, so that the client tries again. Don't use `outcome_unknown`, as other
-        // timeouts do. In response to a hello, that code means that the service has forgotten the client, so
-        // the client would abandon its unanswered calls.
+        // Report the timeout as a 503, so that the client tries again. The usual code for a timeout,
+        // `outcome_unknown`, would be wrong here: in reply to a hello, it means "the service has forgotten
+        // you", and the client would abandon its unanswered calls.
         return Attempt::Failed(ApiError::later("the service hasn't finished its earlier calls"));
     };
     match opened {

@@ -14,8 +14,7 @@ const MIN_TICK: Duration = Duration::from_millis(10);
 pub(super) struct Ticks(Interval);
 
 impl Ticks {
-    /// Creates a timer that ticks four times in each `limit`, which is the shortest timeout to be checked.
-    /// The period stays between `MIN_TICK` and `MAX_TICK`.
+    /// Creates a timer for checking timeouts, of which `limit` is the shortest.
     pub(super) fn new(limit: Duration) -> Self {
         let period = (limit / 4).clamp(MIN_TICK, MAX_TICK);
         let mut interval = interval_at(Instant::now() + period, period);
@@ -23,8 +22,8 @@ impl Ticks {
         Self(interval)
     }
 
-    /// If a tick is due, returns the timer's period. The caller counts that as the time that has passed, even
-    /// if the tick is late.
+    /// If a tick is due, returns the time to count as passed since the last tick. That is always one period,
+    /// even if the tick is late, so that clients aren't blamed for a slow server.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Option<Duration> {
         if self.0.poll_tick(context).is_ready() { Some(self.0.period()) } else { None }
     }

@@ -23,8 +23,10 @@ pub(super) struct Silence {
 }
 
 impl Silence {
-    /// Returns a new connection's limits on silence. Only the server has a limit at first, and the client
-    /// asks for that limit in the `extension` of its hello. Version 1 of the protocol has no extension.
+    /// Returns for how long each side of a new connection may be silent. The client has no limit yet.
+    ///
+    /// The client asks for the server's limit in `extension`, a part of its first frame. Version 1 of the
+    /// protocol has no extension, and so no limit.
     pub(super) fn asked_by(extension: Option<Extension>) -> Self {
         let Some(extension) = extension else { return Self { of_client: None, of_server: None } };
         let asked = Duration::from_millis(extension.silence_millis.into());
@@ -40,18 +42,16 @@ impl Silence {
     }
 
     /// Returns the time within which the server must send several heartbeats, or `None` if none are needed.
-    /// Heartbeats keep the server from being silent for longer than `of_server`. They also prompt the client
-    /// to respond, which keeps the client from being silent for longer than `of_client`.
     pub(super) fn for_heartbeats(self) -> Option<Duration> {
+        // Both limits count: a heartbeat ends the server's silence, and the client's response ends its own.
         shorter(self.of_client, self.of_server)
     }
 
-    /// Returns the `silence` for [`confirm`](super::leadership::confirm), which fails if it has waited for a
-    /// quarter of that time for a majority to confirm this leader. Returns `None` if neither side's silence
-    /// is limited, in which case the connection has no heartbeats.
+    /// Returns the argument `silence` for [`confirm`](super::leadership::confirm), or `None` if neither side
+    /// has a limit. `confirm` fails once it has waited `silence / 4` for a majority to confirm this leader.
     pub(super) fn for_leadership(self) -> Option<Duration> {
-        // The client gives up on a server that is silent for `of_server`. A leader that is cut off should end
-        // the connection about as soon. Doubling `of_server` makes `confirm` wait for at most half of it.
+        // A client gives up on a silent server after `of_server`. It should get away from a leader without a
+        // majority about as soon. With the doubled value, `confirm` fails after at most `of_server / 2`.
         let twice_of_server = self.of_server.map(|silence| 2 * silence);
         shorter(self.of_client, twice_of_server)
     }

@@ -129,8 +129,8 @@ impl Socket {
             let received = ready!(self.stream.poll_next_unpin(context));
             match received {
                 Some(Ok(Message::Binary(message))) => {
-                    // The stream reserves memory for an arriving message according to `message_bytes`. This
-                    // message is complete, so start the count again.
+                    // `message_bytes` counts the bytes of the arriving message, to reserve memory for it.
+                    // This message is complete, so start the count again.
                     self.stream.get_mut().message_bytes = 0;
                     return Poll::Ready(Ok(message));
                 }
@@ -156,10 +156,10 @@ impl Socket {
         if self.large_batch_memory.is_some() { LARGE_BATCH_BYTES } else { SMALL_BATCH_BYTES }
     }
 
-    /// Whether a batch of calls or replies that has `bytes` is still below its size limit. Once a batch
-    /// reaches the small limit, this tries to reserve memory for large batches, which raises the limit for
-    /// the rest of the connection.
+    /// Whether a batch of calls or replies with this many `bytes` is still below its size limit.
     pub(super) fn batch_has_room(&mut self, bytes: usize) -> bool {
+        // Once a batch reaches the small limit, try to reserve memory for large batches. If that succeeds,
+        // `max_batch_bytes` stays large for the rest of the connection.
         if bytes >= SMALL_BATCH_BYTES && self.large_batch_memory.is_none() {
             self.large_batch_memory =
                 self.excess_memory.account().try_reserve(Use::Buffers, BATCH_COPIES * LARGE_BATCH_BYTES);
@@ -167,8 +167,9 @@ impl Socket {
         bytes < self.max_batch_bytes()
     }
 
-    /// From now on, adds no more frames to an outgoing message once it has `SMALL_BATCH_BYTES`. A client sees
-    /// only whole messages, so while a large message crosses a slow link, the server would seem silent.
+    /// Makes each outgoing message end once it has reached `SMALL_BATCH_BYTES`.
+    ///
+    /// A client sees only whole messages, so a large one on a slow link would make the server seem silent.
     pub(super) fn keep_messages_small(&mut self) {
         self.has_small_messages = true;
     }
@@ -189,14 +190,14 @@ impl Socket {
         self.stream.get_ref().received_bytes
     }
 
-    /// Charges the connection's buffers to the memory budget: `outgoing`, and `other_bytes` that the caller
-    /// holds. They are already allocated, so they are charged even if the budget has no room.
+    /// Charges `outgoing`, and `other_bytes` in the caller's buffers, to the memory budget.
     pub(super) fn charge_buffers(&mut self, other_bytes: usize) {
         let used = self.outgoing.capacity() + other_bytes;
         // Other reservations already cover two buffers of `max_batch_bytes`: one for calls, one for replies.
         let reserved = 2 * self.max_batch_bytes();
         let excess_bytes = used.saturating_sub(reserved).next_multiple_of(STEP_BYTES);
         if excess_bytes != self.excess_memory.bytes() {
+            // The buffers are already allocated, so charge them even if the budget has no room.
             self.excess_memory.resize(excess_bytes);
         }
     }
@@ -210,9 +211,8 @@ impl Socket {
         holds_extra_memory && self.excess_memory.account().is_contended(Use::Requests)
     }
 
-    /// Whether this connection should close to free memory: its receive buffer is still large from an earlier
-    /// message, no large message is arriving now, and other requests are waiting for memory. The buffer never
-    /// shrinks, so only closing frees it.
+    /// Whether this connection should close, because other requests need the memory of its receive buffer.
+    /// After a large message that buffer never shrinks, so only closing frees it.
     pub(super) fn should_close_to_free_memory(&self) -> bool {
         let Metered { memory, message_bytes, .. } = self.stream.get_ref();
         let has_large_buffer = memory.bytes() > BATCH_COPIES * LARGE_BATCH_BYTES;
@@ -230,9 +230,9 @@ impl Socket {
         if self.has_unsent_bytes() { Some(self.flushes) } else { None }
     }
 
-    /// Sends the outgoing message. A large message is sent in fragments, because the WebSocket library's
-    /// write buffer never shrinks once it has grown.
+    /// Sends `outgoing` as one message.
     pub(super) fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<Result<(), End>> {
+        // Send a large message in fragments, because the WebSocket library's write buffer never shrinks.
         while self.has_unsent_bytes() {
             // Flush the previous fragment and any pongs, so that the library's buffer is empty for the next.
             ready!(self.stream.poll_flush_unpin(context)).map_err(|_| End::Gone)?;

@@ -257,7 +257,7 @@ impl Follower {
 
     /// Stores the positions, with the sequence from which `recover` must read the stream after a restart.
     fn store(&mut self) -> Result<(), Stop> {
-        // `next_sequence` is 0 until this run publishes an event. `max` keeps the earlier sequence then.
+        // Until this run publishes an event, `next_sequence` is 0, so `max` keeps the stored sequence.
         self.known.sequence = self.known.sequence.max(self.feed.next_sequence());
         self.positions.store(&self.known, &self.feed.progress)?;
         self.last_stored_at = Instant::now();
@@ -269,8 +269,8 @@ impl Follower {
     /// are read: after a restart or a failover, the input must be able to recognize every file from which it
     /// may have published events.
     fn store_scanned(&mut self, scanned: &mut AllKnown) -> Result<(), Stop> {
-        // Record the sequence from which `recover` must read the stream after a restart. `next_sequence` is 0
-        // until this run publishes an event, and `max` keeps the earlier sequence then.
+        // Record the sequence from which `recover` must read the stream after a restart. Until this run
+        // publishes an event, `next_sequence` is 0, so `max` keeps the stored sequence.
         scanned.sequence = scanned.sequence.max(self.feed.next_sequence());
         self.positions.store(scanned, &self.feed.progress)?;
         self.positions.wait_for_replicas(&self.feed.progress)?;
@@ -331,8 +331,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Stores the positions at the end of a pass, if they have unstored changes. That happens at once after a
-    /// file's error, and in a one-shot input. Otherwise it happens once per store interval.
+    /// Stores the positions after the files of a scan are read, if they have changed and a store is due.
     fn store_if_due(&mut self) -> Result<(), Stop> {
         let is_urgent = self.has_new_file_error || self.is_one_shot;
         self.has_new_file_error = false;
@@ -352,11 +351,10 @@ impl Follower {
         }
     }
 
-    /// Closes each file that the input was reading, if the file is now gone, has moved to another inode, or
-    /// must be read from its start again. Warns of the files that were truncated.
+    /// Closes each file that the input was reading, if `scan` has found it gone, moved or rewritten. Warns of
+    /// the files that were truncated.
     ///
-    /// This compares `self.known`, which already has the result of `scan`, with the known files `before` the
-    /// scan.
+    /// `before` has the known files from before the scan, and `self.known` has those from after it.
     fn close_changed_files(&mut self, before: &AllKnown, scan: &Scan) -> Result<(), Stop> {
         let existing_inodes = LazyCell::new(|| listed_inodes(scan));
         for file_index in 0..self.known.files.len() {
@@ -365,8 +363,8 @@ impl Follower {
             if !is_followed(earlier) {
                 continue;
             }
-            // A known file stands for its content. The content leaves its inode if it is gone, or if it is
-            // now in another file, such as a copy.
+            // The input tracks a file by its content, not by its inode. That content may be gone, or it may
+            // now be in another inode, such as that of a copy.
             let has_left_inode = is_gone || inode != earlier.id;
             if has_left_inode && existing_inodes.contains(&earlier.id) {
                 // The old inode is still there, but no longer has the content, so it was truncated.
@@ -398,29 +396,29 @@ impl Follower {
         Ok(())
     }
 
-    /// Publishes the last line of the gone file at `file_index`, if that line has no line break and `tail`
-    /// has read the whole file. Nothing more can follow, so the line is complete. An error only causes a
-    /// warning, since no retry is possible.
+    /// Publishes the last line of a file that has disappeared for good, if that line has no line break. Does
+    /// nothing unless `tail` has read the whole file.
     fn publish_last_line(&mut self, file_index: usize, mut tail: Tail) -> Result<(), Stop> {
         let known = &mut self.known.files[file_index];
         if tail.offset != known.length() {
             return Ok(());
         }
-        // Make the decoder treat its buffered bytes as a complete line.
+        // Nothing more can follow, so make the decoder treat its buffered bytes as a complete line.
         tail.reading.decoder.flush();
         match tail.publish(known, &mut self.feed) {
             Err(Stop::Asked) => return Err(Stop::Asked),
+            // No retry is possible, so only warn.
             Err(Stop::Error(reason)) => self.feed.progress.warn(reason),
             Ok(()) => self.has_unstored_changes = true,
         }
         Ok(())
     }
 
-    /// Reports the lines of a gone file that weren't read, or that may have been added unnoticed.
+    /// Reports that lines may be lost, for a file that has disappeared for good.
     fn report_lost_lines(&self, known: &Known, name: &str) {
         let progress = &self.feed.progress;
-        // The file at the input's own path could still grow, unlike a rotated one. If no scan of this run has
-        // found it, it may have grown since the last run.
+        // A file at the input's own path can still grow, unlike a rotated file. If no scan has seen the file
+        // since this input was last started, lines may have been added unnoticed.
         let was_at_input_path = self.selector.single_file().is_some_and(|path| path.ends_with(name));
         let may_have_grown_unseen = was_at_input_path && self.unseen_this_run.contains(&known.number);
         if !known.is_read() {

@@ -32,16 +32,17 @@ enum ReadError {
 }
 
 impl ReadError {
-    /// Converts this error into the record that keeps the file from being read until a retry. The failed
-    /// attempt began at `started`. If the error is a request to stop, this returns that request instead.
+    /// Converts this error into a `Blocked`, which says when the file may be read again. `started` is when
+    /// the failed attempt began. A request to stop is passed on as `Err`.
     fn into_blocked(self, entry: &Entry, started: Instant) -> Result<Blocked, Stop> {
         let (reason, invalid_version) = match self {
             Self::Io(Stop::Error(reason)) => (reason, None),
+            // This version of the file is invalid, so a retry must wait until the file changes.
             Self::Content(Stop::Error(reason)) => (reason, Some(entry.version)),
             Self::Io(Stop::Asked) | Self::Content(Stop::Asked) => return Err(Stop::Asked),
         };
-        // Wait at least ten times as long as this attempt took. Each attempt decodes a CSV file from its
-        // start, which can be slow.
+        // An attempt can be slow, because a CSV file is decoded from its start each time. So wait at least
+        // ten times as long as this attempt took.
         let now = Instant::now();
         let delay = RETRY_INTERVAL.max(10 * started.elapsed());
         Ok(Blocked { reason, invalid_version, retry_at: now + delay })
@@ -88,11 +89,11 @@ fn has_partial_event(tail: &Tail) -> bool {
     !tail.reading.decoder.is_settled()
 }
 
-/// Decides what happens to the partial event at the end of a file. `is_idle` says that the file hasn't been
-/// written to for `IDLE_TIME`.
+/// Tells the decoder whether to treat the partial event at the end of a file as complete. `is_idle` says that
+/// the file hasn't been written to for `IDLE_TIME`.
 fn decode_partial_event(tail: &mut Tail, is_idle: bool) {
-    // A row with an unclosed quote would never end, even while more rows are appended. Such a row counts as
-    // stuck after `IDLE_TIME`, and flushing makes the decoder report its error.
+    // After an unclosed quote, all appended lines become part of one row, which never ends. So flush that row
+    // after `IDLE_TIME`, even if the file keeps growing. The decoder then reports the error.
     let is_stuck = tail.ends_with_line && tail.unclosed_for(IDLE_TIME).is_some();
     if is_idle || is_stuck {
         // The rest of the event probably won't come, so treat the event as complete.
@@ -111,10 +112,10 @@ impl Follower {
     /// Reads and publishes the new data in a file. Returns false if the file has changed since the scan,
     /// which must then be repeated.
     ///
-    /// An error in reading doesn't fail this call. It only blocks this file.
+    /// A read error doesn't fail this call. It only blocks this file until a retry, and the result is true.
     pub(super) fn publish_new_events(&mut self, number: u64, entry: &Entry) -> Result<bool, Stop> {
-        // A *tail* holds a file's handle and decoder between scans. A file with a tail isn't finished even if
-        // it is read to its end: the handle may have to be closed, or the decoder flushed.
+        // `tails` keeps a file's handle and decoder between scans. While a file is in `tails`, work may
+        // remain even if all its bytes are read: closing the handle, or flushing the decoder.
         let is_finished = self.known(number).is_read() && !self.tails.contains_key(&number);
         if is_finished || self.is_blocked(number, entry) {
             return Ok(true);
@@ -171,8 +172,8 @@ impl Follower {
             // the file again.
             return Ok(false);
         }
-        // Any other error must drop the tail, so that the retry begins at the stored position. So take the
-        // tail out of `tails` before the `?` on `opened`.
+        // After any other error, the retry must begin at the stored position, not at the tail's offset. So
+        // remove the tail before `?` can return the error.
         let kept_tail = self.tails.remove(&number);
         let content = opened.map_err(io_error(entry))?;
         let file = Opened { number, entry, content, fingerprint };
@@ -184,8 +185,8 @@ impl Follower {
         self.read_from_tail(file, tail)
     }
 
-    /// Publishes a file's events from `tail.offset` up to the length that the scan has measured. Returns
-    /// false, and keeps the tail, if the file has changed since the scan.
+    /// Publishes a file's events from `tail.offset` up to the length that the last scan has measured. Returns
+    /// false if the file has changed since that scan.
     fn read_from_tail(&mut self, file: Opened<'_>, mut tail: Tail) -> Result<bool, ReadError> {
         tail.update_path_if_renamed(file.entry);
         let unread_bytes = file.fingerprint.length.saturating_sub(tail.offset);

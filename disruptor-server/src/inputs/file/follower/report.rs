@@ -70,27 +70,27 @@ impl Follower {
         }
     }
 
-    /// Adds the files that the scan couldn't read. Each blocks the input if the input can't do without it.
+    /// Adds the files that the scan couldn't read. `single_file` is `None` if the input's path is a pattern.
     fn add_unreadable_files(&self, all: &mut Vec<Obstacle>, scan: &Scan, single_file: Option<&Path>) {
         let needs_every_file = self.is_one_shot && !self.input.skip_mistakes;
         for file in &scan.unreadable {
             let is_only_file = single_file == Some(file.path.as_path());
-            // A directory or a FIFO that a pattern matches isn't needed.
+            // A pattern may match a directory or a FIFO by accident, so only a regular file is needed.
             let is_blocking = is_only_file || (needs_every_file && file.is_file);
             let reason = format!("cannot read {}: {}", file.path.display(), file.reason);
             all.push(Obstacle { reason, is_blocking });
         }
     }
 
-    /// Blocks the input if its only file is missing, in two cases: if the input is one-shot, and if the
+    /// Adds a blocking obstacle if the input's only file is missing, and either the input is one-shot or the
     /// former leader has read the file.
     fn add_missing_single_file(&self, all: &mut Vec<Obstacle>, scan: &Scan, path: &Path) {
         if self.is_one_shot && scan.entries.is_empty() && !path.exists() {
             let reason = format!("cannot read {}: there is no such file", path.display());
             all.push(Obstacle { reason, is_blocking: true });
         }
-        // A file that is shorter here than on the former leader counts as missing too. Such a file is
-        // already listed as an obstacle, so don't list it twice.
+        // `lacks_inherited` is also true for a file that is shorter here than on the former leader. But
+        // `obstacles` has already listed such a file.
         let is_reported_as_short = !scan.matches.short_file_reasons.is_empty();
         if !is_reported_as_short && self.lacks_inherited(path) {
             let cause = "is missing or empty on this server, but the former leader has read it";
@@ -109,10 +109,10 @@ impl Follower {
 
     /// Returns a warning if the former leader had the newest file of a pattern, and this server lacks it.
     fn missing_newest_file(&self) -> Option<String> {
-        // Older files may have been removed on purpose, so the warning ends once a newer file is found.
+        // Check only the newest file, because older files may have been removed on purpose.
         let newest = self.known.files.last()?;
-        // `is_elsewhere` is set once a new leader has waited for the file in vain. That leader may have been
-        // another server, so also check `inherited`: the files that this server hasn't found.
+        // `is_elsewhere` says that a new leader, perhaps another server, has waited for the file in vain.
+        // `inherited` lists the former leader's files that this server hasn't found.
         let is_missing_here = newest.is_elsewhere && self.inherited.contains(&newest.number);
         if !is_missing_here {
             return None;

@@ -34,11 +34,12 @@ struct Newcomer {
 }
 
 impl Newcomer {
-    /// Whether this file, which is shorter than `known`, may be `known` in the middle of a rewrite in place.
+    /// Whether a program may be in the middle of rewriting `known` in place, so that this shorter file is the
+    /// unfinished result.
     fn may_be_rewrite_of(&self, known: &Known) -> bool {
         let has_same_name = known.name == self.entry.name && self.entry.matches_path();
-        // A rewrite is plausible if the old content has only just disappeared, or if this file is still
-        // growing back to that content.
+        // A rewrite is plausible if the content of `known` has only just disappeared, or if this file may
+        // still be growing back to that content.
         has_same_name && (has_just_gone_missing(known) || self.may_be_growing_into(known))
     }
 
@@ -47,9 +48,10 @@ impl Newcomer {
         self.begins_like(known) && self.entry.version.age() < SETTLE_TIME
     }
 
-    /// Whether this file counts as a rotated copy of `known`, although it is shorter. A copy is shorter if
-    /// the original has grown after it was copied. Returns false unless `known` was read to its end.
+    /// Whether this file counts as a rotated copy of `known`, although it is shorter. That happens if `known`
+    /// grew after it was copied. Returns false unless `known` was read to its end.
     fn is_rotated_copy_of(&self, known: &Known) -> bool {
+        // If the input's path is `app.log`, a rotated file such as `app.log.1` doesn't match it.
         let is_rotated = !self.entry.matches_path();
         is_rotated && self.begins_like(known) && known.is_read()
     }
@@ -69,10 +71,11 @@ enum Shorter {
 }
 
 impl Matcher<'_> {
-    /// Decides by its content what the entry is, and records that.
+    /// Decides by its content whether a scanned file (`entries[entry_index]`) is a known file, a copy or a
+    /// new file, and records the decision.
     ///
-    /// `unmatched` has the entries that weren't recognized by their inode. `missing` has the known files for
-    /// which this scan has found no entry.
+    /// `unmatched` has the entries that weren't recognized by their inode. `missing` has the known files,
+    /// from earlier scans, for which this scan has found no entry.
     pub(super) fn match_by_content(
         &mut self,
         entry_index: usize,
@@ -83,6 +86,7 @@ impl Matcher<'_> {
         let file =
             Newcomer { entry_index, fingerprint: entry.fingerprint()?, is_live: self.is_live(&entry), entry };
         let candidates = self.candidates(&file, unmatched, missing)?;
+        // This is a known file whose whole content is at the start of the entry.
         let continued = self.find_continued(&file, &candidates)?;
         // The entry has exactly the content of a known file, so that file has only moved.
         if let Some(known_index) = continued
@@ -96,8 +100,8 @@ impl Matcher<'_> {
         {
             return self.add_copy(entry_index, original);
         }
-        // The entry is a known file that has grown. Copies must be ruled out first: a copy's additional bytes
-        // are also in its original, so reading both files would publish those bytes twice.
+        // The entry is a known file that has grown. Copies are ruled out first, because a copy can look like
+        // a grown file too. Reading both the copy and its original would publish the new bytes twice.
         if let Some(known_index) = continued {
             return self.continue_in(known_index, entry_index);
         }
@@ -107,7 +111,7 @@ impl Matcher<'_> {
     /// Handles a `file` that is neither a moved nor a grown form of any known file in `candidates`. It may be
     /// a rewritten file, an incomplete file, or a shorter copy. Otherwise it is new.
     fn match_other_content(&mut self, file: &Newcomer, mut candidates: Vec<usize>) -> io::Result<()> {
-        // The cases below concern files that are read, and a left-out file never is.
+        // The input never reads a left-out file, so none of the cases below applies to one.
         candidates.retain(|known_index| !self.all.files[*known_index].is_left_out);
         // An edited file is read again from its start, skipping the events that are already published.
         if let Some(known_index) = self.find_rewritten(&file.entry, &candidates)? {
@@ -129,9 +133,10 @@ impl Matcher<'_> {
         }
     }
 
-    /// Returns the indices of the known files that `file` might be, best candidate first. They come from
-    /// `missing`, a lookup table of the known files that this scan hasn't found. `unmatched` has the entries
-    /// that weren't recognized by their inode.
+    /// Returns the indices of the known files that `file` might be, best candidate first.
+    ///
+    /// `missing` is a lookup table of the known files that this scan hasn't found. `unmatched` has the
+    /// scanned files that weren't recognized by their inode, which compete with `file` for a match.
     fn candidates(
         &self,
         file: &Newcomer,
@@ -141,9 +146,10 @@ impl Matcher<'_> {
         let files = &self.all.files;
         // These have the same name as the file, or the same first bytes.
         let mut candidates = missing.candidates(&file.entry, &file.fingerprint)?;
-        // `missing` is built once for each scan, so it still lists files that earlier entries have matched.
+        // `missing` is built once for each scan, so drop the known files that have been matched since.
         candidates.retain(|known_index| self.entry_of[*known_index].is_none());
-        // The longest is best. Among equally long files, prefer one that isn't gone, and then the newest.
+        // The longest is best. Among equally long files, prefer one that the input hasn't given up as gone,
+        // and then the newest.
         candidates.sort_by_key(|&known_index| {
             let known = &files[known_index];
             (Reverse(known.length()), known.is_gone, Reverse(known_index))
@@ -152,19 +158,22 @@ impl Matcher<'_> {
         Ok(candidates)
     }
 
-    /// Whether `file` is allowed to match `known`, provided that the content fits, which the caller checks.
-    /// The `unmatched` entries compete with `file` for that match.
+    /// Whether `file` may be matched to `known` if their contents fit. `unmatched` has the other scanned
+    /// files that could be matched to `known` instead.
     fn may_hold_content(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
+        // Stricter rules apply to a live file, which a program presumably writes to.
         if file.is_live && !self.may_live_file_continue(file, known, unmatched) {
             return false;
         }
-        // Once `known` is recorded as gone, a file with an unrelated name no longer matches it.
+        // `is_gone` means that the input has stopped waiting for `known` to reappear. After that, only a file
+        // with a related name can match it.
         !known.is_gone || is_related(&file.entry, known)
     }
 
-    /// Whether `file`, to which a program is writing, may continue `known`. The rules are strict, because a
-    /// new log may begin with the same bytes as an old one, and a wrong match would skip those bytes.
+    /// Whether `file`, to which a program is writing, may be matched to `known`. The rules are strict: a new
+    /// log may begin with the same bytes as an old one, and a wrong match would skip those bytes.
     fn may_live_file_continue(&self, file: &Newcomer, known: &Known, unmatched: &HashSet<usize>) -> bool {
+        // If `known` is left out, the input never reads it, and after a match wouldn't read `file` either.
         if known.is_left_out || !has_name_or_inode_of(&file.entry, known) {
             return false;
         }
@@ -188,9 +197,8 @@ impl Matcher<'_> {
     fn find_continued(&self, file: &Newcomer, missing: &[usize]) -> io::Result<Option<usize>> {
         find(missing, |known_index| {
             let known = &self.all.files[known_index];
-            // If `known` is left out (never read), then `file` won't be read either once it matches. Any
-            // additional data in `file` would be lost, so require the same length. That check is impossible
-            // if the recorded length may cover only a part of `known`.
+            // A left-out file is never read. If `file` matched one, any additional data in `file` would be
+            // lost. So require the same length, unless the recorded length of `known` may be incomplete.
             let needs_same_length = known.is_left_out && !may_have_partial_length(known, &file.entry)?;
             if needs_same_length && known.length() != file.fingerprint.length {
                 return Ok(false);
@@ -210,8 +218,8 @@ impl Matcher<'_> {
         })
     }
 
-    /// Postpones `file` to a later scan, and tells the user why: another server has read the known file, and
-    /// `file` may be an incomplete copy of it. `awaited` keeps the known file from being marked as gone.
+    /// Postpones `file` to a later scan, and tells the user why: `file` may be an incomplete copy of the file
+    /// at `known_index`, which another server has read.
     fn await_rest(&mut self, file: &Newcomer, known_index: usize) {
         let known = &self.all.files[known_index];
         self.result.short_file_reasons.push(format!(
@@ -222,15 +230,17 @@ impl Matcher<'_> {
             known.length()
         ));
         self.postponed.insert(file.entry_index);
+        // This keeps `known` from being marked as gone meanwhile.
         self.awaited.insert(known.number);
     }
 
-    /// Decides whether `file` is a shorter form of one of the `missing` known files: either its unfinished
-    /// rewrite, or its rotated copy. Returns `None` if `file` is neither.
+    /// Decides whether `file` is a shorter form of one of the `missing` known files: an unfinished rewrite,
+    /// or a rotated copy. Returns `None` if `file` is neither.
     fn classify_shorter(&self, file: &Newcomer, missing: &[usize]) -> Option<Shorter> {
         let is_longer = |known: &&Known| !known.is_gone && known.length() > file.fingerprint.length;
         for known in missing.iter().map(|known_index| &self.all.files[*known_index]).filter(is_longer) {
-            // Only a later scan can decide on an unfinished file, and `disruptor run` doesn't wait for one.
+            // `Unfinished` leaves the decision to a later scan. Under `disruptor run`, `waits_for_files` is
+            // false, because that command doesn't wait for a later scan.
             if self.rules.waits_for_files && file.may_be_rewrite_of(known) {
                 return Some(Shorter::Unfinished);
             }
@@ -241,17 +251,18 @@ impl Matcher<'_> {
         None
     }
 
-    /// Adds a file with unknown content. It is read unless it predates the input.
+    /// Records `file` as a new known file. The input will read it, unless it is a rotated file that is older
+    /// than the input.
     fn add_new(&mut self, file: &Newcomer) -> io::Result<()> {
         let entry = &file.entry;
-        // A rotated file predates the input if it was last written before `since`.
+        // A rotated file is older than the input if it was last written before `since`.
         if let Role::Rotated { since } = entry.role
             && entry.version.modified < since
         {
             let copy_of = None;
             return self.leave_out(file.entry_index, copy_of);
         }
-        // The new file has taken this name, so mark the known files with the same name as replaced.
+        // The new file has taken this name from any known file that currently has it.
         for known_index in self.named_now_or_earlier(&entry.name).to_vec() {
             let known = &mut self.all.files[known_index];
             if known.name == entry.name {
@@ -262,9 +273,10 @@ impl Matcher<'_> {
         self.assign(known_index, file.entry_index)
     }
 
-    /// After a failover, `entry` may be this server's incomplete copy of a known file that another server has
-    /// read. Returns the index of that known file. Looks first for the same name among the `missing` known
-    /// files, and then for a file with another name.
+    /// Returns the index of a known file that another server has read, and of which `entry` may be this
+    /// server's incomplete copy. That can happen after a failover.
+    ///
+    /// `missing` has the indices of known files that this scan hasn't found.
     fn find_longer_on_other_server(&self, entry: &Entry, missing: &[usize]) -> io::Result<Option<usize>> {
         // `inherited` has the files that another server may have read, and that this one hasn't found yet.
         if self.rules.inherited.is_empty() {
@@ -277,15 +289,18 @@ impl Matcher<'_> {
         self.find_longer_under_other_name(entry)
     }
 
-    /// After a failover, `entry` may be an incomplete copy of a known file with another name, because only
-    /// one of the two servers has rotated the file so far. Returns the index of that known file.
+    /// Returns the index of a known file with another name, of which `entry` may be an incomplete copy.
+    ///
+    /// After a failover, the names can differ because only one of the two servers has rotated the file so
+    /// far.
     fn find_longer_under_other_name(&self, entry: &Entry) -> io::Result<Option<usize>> {
         let length = entry.fingerprint()?.length;
         let first_bytes = entry.start()?;
         if self.is_behind_with_rotations(&entry.name) {
-            // The other server has rotated the file, and this server hasn't. So be lenient in two ways.
-            // Accept a gone file, since the other server may no longer have content as old as `entry`. And
-            // use `may_begin_with`, which can accept `first_bytes` that are too few for a certain match.
+            // The other server has rotated the file, and this server hasn't. So `entry` has old content, and
+            // the match is lenient:
+            // - `known` may be gone, because the other server may no longer have content that old.
+            // - `may_begin_with` can accept `first_bytes` that are too few for a certain match.
             return Ok(self.find_without_entry(|known| {
                 (self.is_from_other_server(known) || known.is_gone)
                     && may_be_renamed_copy(entry, length, known)
@@ -300,9 +315,10 @@ impl Matcher<'_> {
         }))
     }
 
-    /// Whether this server has yet to rotate the file `name`, which another server has rotated. The sign is
-    /// that the other server's file of this name matches no entry here.
+    /// Whether another server has rotated the file `name`, and this server hasn't yet.
     fn is_behind_with_rotations(&self, name: &str) -> bool {
+        // After its rotation, the other server has begun a new file under `name`. Look for such a file that
+        // this scan hasn't matched to any file here.
         self.named_now_or_earlier(name).iter().any(|known_index| {
             let known = &self.all.files[*known_index];
             known.name == name && self.entry_of[*known_index].is_none() && self.is_from_other_server(known)
@@ -350,7 +366,7 @@ impl Matcher<'_> {
         self.assign(known_index, entry_index)
     }
 
-    /// Returns the known file whose content the entry has, if there is one.
+    /// Returns the known file whose content the scanned file at `entry_index` has, if there is one.
     fn content_of(&self, entry_index: usize) -> Option<&Known> {
         let entry = &self.entries[entry_index];
         if let Some(known_index) = self.known_of[entry_index] {
@@ -359,9 +375,9 @@ impl Matcher<'_> {
         if !entry.is_held() {
             return None;
         }
-        // The entry is held: it has lost its name, but the input still has it open. Although it is unmatched,
-        // another entry may be a copy of it. So search the known files with the same inode, newest first, for
-        // one whose content the entry still has.
+        // A held entry has lost its name, but the input still has it open. This one has no match in
+        // `known_of`, yet its content may be known, and another entry may be a copy of it. So look for the
+        // newest known file that has the same inode, and whose content the entry still has.
         let mut same_inode = self.all.files.iter().filter(|known| known.id == entry.id);
         same_inode.rfind(|known| known.is_continued_by(entry).unwrap_or(false))
     }
@@ -373,11 +389,12 @@ impl Matcher<'_> {
         find(&originals, |other| self.is_copy_of(entry, &self.entries[other]))
     }
 
-    /// Returns the indices of the entries that begin like `entry`, and are already known or postponed.
+    /// Returns the indices of the scanned files of which `entry` might be a copy, best candidate first.
     fn possible_originals(&self, entry: &Entry) -> io::Result<Vec<usize>> {
         let mut alike = self.starts().alike(entry.start()?);
+        // An original must have known content, or be postponed to a later scan.
         alike.retain(|other| self.content_of(*other).is_some() || self.postponed.contains(other));
-        // A file that is read makes a better original than one that is left out, so sort left-out files last.
+        // The input never reads a left-out file, which makes it a worse original. Sort those files last.
         let is_left_out = |known_index: usize| self.all.files[known_index].is_left_out;
         alike.sort_by_key(|other| self.known_of[*other].is_some_and(is_left_out));
         Ok(alike)
@@ -403,11 +420,12 @@ impl Matcher<'_> {
         created < other_created && self.is_live(other)
     }
 
-    /// Records that the entry is a copy of the entry at `original_index`, so that the copy isn't read.
+    /// Records that the file at `entry_index` is a copy of the one at `original_index`, so that the input
+    /// doesn't read the copy.
     fn add_copy(&mut self, entry_index: usize, original_index: usize) -> io::Result<()> {
         let entry = &self.entries[entry_index];
         let Some(original) = self.content_of(original_index) else {
-            // The original is postponed, so its copy is too.
+            // The decision on the original is postponed to a later scan, so postpone the copy too.
             self.postponed.insert(entry_index);
             return Ok(());
         };
@@ -423,13 +441,13 @@ impl Matcher<'_> {
         self.leave_out(entry_index, Some(original_number))
     }
 
-    /// Whether the user is told that `copy` is skipped. That is so if its name doesn't suggest a rotation,
-    /// and it has at least one event.
+    /// Whether to tell the user that `copy` is skipped. A copy is worth reporting if it has at least one
+    /// event, and its name doesn't suggest a rotation of `original`.
     fn is_copy_worth_reporting(&self, copy: &Entry, original: &Known) -> io::Result<bool> {
         if is_related(copy, original) {
             return Ok(false);
         }
-        // `checksum_of` returns `None` if the file has fewer than `min_events`. The checksum isn't needed.
+        // Use `checksum_of` only to count: it returns `None` if the file has fewer than `min_events` events.
         let min_events = 1;
         Ok(checksum_of(copy, options(self.rules.input, original), min_events)?.is_some())
     }
@@ -437,12 +455,13 @@ impl Matcher<'_> {
 
 /// Whether the name of `entry` makes it plausible that `entry` has the content of `known`.
 fn is_related(entry: &Entry, known: &Known) -> bool {
-    // An entry that doesn't match the input's path is a rotated file, or an open file that has lost its name.
-    // Any known content can be expected there.
+    // If the entry doesn't match the input's path, it is a rotated file, or an open file that has lost its
+    // name. Either may have the content of any known file.
     if !entry.matches_path() {
         return true;
     }
-    // Apart from rotation, `entry` must have the current name of `known`, or its original name (`origin`).
+    // Otherwise `entry` must have the current or the first name (`origin`) of `known`. Ignore what rotation
+    // adds to a name, so that `app.log.1` counts as `app.log`.
     let is_known_name = |name: &str| {
         name == without_rotation_suffix(&known.name) || name == without_rotation_suffix(&known.origin)
     };
@@ -459,13 +478,13 @@ fn has_name_or_inode_of(entry: &Entry, known: &Known) -> bool {
     known.id.is_same(&entry.id)
 }
 
-/// Whether the length that is recorded for a left-out file may cover only the file's beginning. `entry` is
-/// the file that is being compared with it.
+/// Whether `left_out.length()` may be less than that file's real length. `left_out` is a file that the input
+/// skips, and `entry` is the file that is being compared with it.
 fn may_have_partial_length(left_out: &Known, entry: &Entry) -> io::Result<bool> {
-    // Unless it is a copy, a compressed left-out file is measured only up to `MAX_LEFT_OUT_BYTES`.
+    // A skipped archive that isn't a copy is decompressed only up to `MAX_LEFT_OUT_BYTES`.
     let may_be_cut_at_limit = left_out.copy_of.is_none() && left_out.length() >= MAX_LEFT_OUT_BYTES;
-    // Without a fingerprint, `length()` may count only the first bytes, by which the file is recognized.
-    // Assume so if it equals the number of first bytes that `entry.start()` samples.
+    // Without a fingerprint, `length()` may be just the size of a sample of the file's first bytes. Assume so
+    // if it equals the size of the same sample of `entry`.
     let may_be_head_only = left_out.fingerprint.is_none() && left_out.length() == entry.start()?.len() as u64;
     Ok(may_be_cut_at_limit || may_be_head_only)
 }

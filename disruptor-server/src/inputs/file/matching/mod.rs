@@ -107,9 +107,10 @@ pub(super) struct Matches {
     pub(super) has_changed: bool,
 }
 
-/// Decides which known file each of the `entries` is, and updates `all` accordingly, which includes adding
-/// new files. Fails only if a file was renamed or removed after it was listed. Other errors are in the
-/// result.
+/// Matches each of the `entries` (the files that a scan has found) to its record in `all`. Updates those
+/// records, and adds records for new files.
+///
+/// Fails only if a file was renamed or removed after it was listed. Other errors go into `Matches::errors`.
 pub(super) fn match_files(
     all: &mut AllKnown,
     entries: &mut [Entry],
@@ -195,9 +196,7 @@ struct Rank {
 }
 
 impl Matcher<'_> {
-    /// Runs a step for the entry, unless that entry is matched or has failed already. The step's error is
-    /// recorded for that entry alone. Only `NotFound` is returned, because it means that a file was renamed
-    /// or removed, so that the whole scan is out of date.
+    /// Runs `step` for the entry, unless the entry is matched or has failed already.
     fn attempt(
         &mut self,
         entry_index: usize,
@@ -207,7 +206,9 @@ impl Matcher<'_> {
             return Ok(());
         }
         match step(self) {
+            // A file was renamed or removed, so the whole scan is out of date.
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(error),
+            // Any other error concerns only this entry, so the scan goes on.
             Err(error) => {
                 self.failed.insert(entry_index);
                 self.result.errors.push((entry_index, error));
@@ -233,7 +234,7 @@ impl Matcher<'_> {
         let known_index = self.all.add(&self.entries[entry_index]);
         self.entry_of.push(None);
         assert_eq!(self.entry_of.len(), self.all.files.len(), "each known file has a place for its entry");
-        // Keep the index of names up to date, if it is built already.
+        // Keep the lookup table `names` up to date, if it is built already.
         if let Some(names) = self.names.get_mut() {
             names.add(&self.entries[entry_index].name, known_index);
         }
@@ -269,8 +270,8 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Keeps the fingerprint by which the entry was matched to the known file. The scanner later checks that
-    /// the entry still begins with those bytes, because it may be overwritten during the scan.
+    /// Adds the known file's fingerprint to `old_fingerprints`. The entry may be overwritten during the scan,
+    /// so the scanner later checks that the entry still matches this fingerprint.
     fn keep_old_fingerprint(&mut self, known_index: usize, entry_index: usize, entry_length: u64) {
         // An entry that is shorter than the old content could never pass that check.
         if let Some(old) = self.all.files[known_index].fingerprint
@@ -300,12 +301,13 @@ impl Matcher<'_> {
             return Ok(false);
         }
         let Some((count, expected)) = known.published_checksum else { return Ok(false) };
-        // `known` has no fingerprint if this program's first release stored it, or right after `rewind`.
+        // Skip a file that is too large to reread. Also skip a record without a fingerprint: it was just
+        // reset by `rewind`, or it is from this program's first release.
         if known.fingerprint.is_none() || length > MAX_VERIFIED_BYTES {
             return Ok(false);
         }
-        // The fingerprint doesn't cover the middle of a file, so it can't show an edit there. Decode the
-        // first `count` events again, and compare their checksum with that of the published ones.
+        // An edit may be in the middle of the file, which the fingerprint doesn't cover. So decode the first
+        // `count` events again, and compare their checksum with that of the published events.
         let found = checksum_of(entry, options(self.rules.input, known), count)?;
         Ok(found != Some(expected))
     }
@@ -332,8 +334,8 @@ impl Matcher<'_> {
         if self.rules.selector.single_file().is_some() {
             return true;
         }
-        // The input's path is a pattern, which can match rotated files and copies too. So the name must not
-        // look rotated, and a known file that isn't a copy must originally have had this name.
+        // The input's path is a pattern, which can also match rotated files and copies. Rule out both by the
+        // entry's name.
         !self.has_rotated_name(entry) && self.is_original_name_of_non_copy(&entry.name)
     }
 
@@ -421,9 +423,11 @@ impl Matcher<'_> {
     }
 
     /// Returns the indices of the entries that are still to be matched, with originals before their possible
-    /// copies. Omits empty entries, and *held* ones, which have lost their name but are still open.
+    /// copies. It omits:
     ///
-    /// The input's very first scan also omits rotated files, and records them as left out: never to be read.
+    /// - empty entries
+    /// - held entries: files that were deleted or renamed, but are still open
+    /// - in the input's very first scan, rotated files, which `queue_or_leave_out` marks as never to be read
     fn queue_unmatched_originals_first(&mut self) -> io::Result<Vec<usize>> {
         let mut queue = Vec::new();
         for entry_index in 0..self.entries.len() {
@@ -438,15 +442,15 @@ impl Matcher<'_> {
         Ok(queue.into_iter().map(|(_, entry_index)| entry_index).collect())
     }
 
-    /// Adds the entry to the `queue` of entries to be matched. A file that predates the input is left out
-    /// instead, and one without content is ignored.
+    /// Adds the entry to the `queue` of entries to be matched, unless it is empty or older than the input.
     fn queue_or_leave_out(&mut self, entry_index: usize, queue: &mut Vec<(Rank, usize)>) -> io::Result<()> {
-        // This file may be a copy that is still being written. Read its size again, so that it is measured
-        // later than its original. The copy then has the original's last lines, or will still receive them.
+        // This file may be a copy that is still being written. Its size may have been read before its
+        // original's size, and the copy could then seem to lack the original's last lines. So read the size
+        // again.
         self.entries[entry_index].refresh();
         let entry = &self.entries[entry_index];
-        // An entry that doesn't match the input's path is a rotated file. If the input's very first scan
-        // finds it, it is older than the input.
+        // An entry that doesn't match the input's path is a rotated file. If it exists at the very first
+        // scan, it is older than the input, and is never read.
         let predates_input = self.rules.is_first_scan && !entry.matches_path();
         if predates_input {
             let copy_of = None;
@@ -475,9 +479,8 @@ impl Matcher<'_> {
             return Ok(false);
         }
         let Some((count, expected)) = known.published_checksum else {
-            // Without a checksum, the events can't be compared, so the answer is normally no. The exception
-            // is a record from this program's first release, which stored no checksum and no fingerprint. If
-            // that file has invalid content, assume that `entry` corrects it.
+            // The events can't be compared without a checksum. But this program's first release never stored
+            // one. So if that release has found the file invalid, assume that `entry` corrects the file.
             let is_from_first_release = known.fingerprint.is_none();
             return Ok(is_from_first_release && known.has_invalid_content);
         };
@@ -495,14 +498,16 @@ impl Matcher<'_> {
         self.entry_of[known_index].is_none() && !self.all.files[known_index].is_gone
     }
 
-    /// Whether the known file may have had an error that wasn't stored, because the server crashed first. If
-    /// the user then corrects the file, it no longer matches its record. So it looks like a partly read file
-    /// that has disappeared.
+    /// Whether reading of the known file may have stopped at invalid content, although its record doesn't say
+    /// so.
+    ///
+    /// The server can crash before it stores the error. If the user then corrects the file, the file no
+    /// longer matches its record. The record then looks like that of a partly read file that has disappeared.
     fn may_have_unstored_error(&self, known_index: usize) -> bool {
         let known = &self.all.files[known_index];
         let is_partly_read = known.published > 0 && !known.is_read();
-        // If the file has a copy, there is another explanation: the file was copied and then truncated. Only
-        // the copy has the unread lines then, so don't suspect an error.
+        // A file that was copied and then truncated looks the same, but its unread lines are in the copy. So
+        // suspect an error only if there is no copy.
         let has_copy = || self.all.files.iter().any(|it| it.copy_of == Some(known.number));
         self.has_disappeared(known_index) && is_partly_read && !has_copy()
     }
@@ -530,10 +535,11 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Whether `entry` is a corrected version of the known file, whose content is or may be invalid.
+    /// Whether `entry` is a corrected version of the known file. The known file either has invalid content,
+    /// or is suspected of it (`may_have_unstored_error`).
     fn is_corrected_by(&self, known_index: usize, entry: &Entry) -> io::Result<bool> {
         let known = &self.all.files[known_index];
-        // A correction is recognized by the events that were published, so there must be some.
+        // `is_rewritten` recognizes a correction by the events that were published, so there must be some.
         if known.published == 0 {
             return Ok(false);
         }
@@ -546,20 +552,20 @@ impl Matcher<'_> {
         if known.has_invalid_content {
             return self.is_rewritten(known, entry);
         }
-        // The error is only suspected, so be stricter: `entry` must be the same inode under a new name. If
-        // the name is unchanged, the file may have been copied and truncated rather than corrected.
-        // `match_by_content` decides that case later.
+        // The invalid content is only suspected, so also require the same inode under a new name. A file that
+        // has kept its name may just have been copied and truncated. `match_by_content` decides that case
+        // later.
         let is_renamed = known.name != entry.name && known.id.is_same(&entry.id);
         if is_renamed { self.is_rewritten(known, entry) } else { Ok(false) }
     }
 
     /// Matches the invalid known file to the entry, which is its corrected version.
     fn switch_to_correction(&mut self, known_index: usize, entry_index: usize) -> io::Result<()> {
-        // If the known file has an entry already, that entry is the invalid version, which an editor has kept
-        // as a backup. The corrected entry takes over the record, so the backup needs a new record, which
-        // says that it is never read.
+        // If the known file has an entry already, that entry is an editor's backup of the invalid version.
         let backup = self.entry_of[known_index];
         self.assign_rewritten(known_index, entry_index)?;
+        // The corrected entry has taken over the record. Give the backup a new record, which says that it is
+        // never read.
         if let Some(backup) = backup {
             let copy_of = None;
             self.leave_out(backup, copy_of)?;
@@ -647,8 +653,8 @@ impl Matcher<'_> {
         if !is_copy_complete {
             return true;
         }
-        // Both have all of the known content. `entry` wins only if no program writes to it (`is_live`), and
-        // the whole copy is a prefix of `entry`.
+        // `entry` and `copy` both have all of the known content. Prefer `entry` only if no program writes to
+        // it, and it begins with the whole copy.
         !self.is_live(entry) && self.entries[copy.entry_index].is_prefix_of(entry).unwrap_or(false)
     }
 
@@ -692,7 +698,7 @@ impl Matcher<'_> {
             }
             known.missing_since.get_or_insert_with(Instant::now);
             let inheritance = self.rules.inheritance(known);
-            // An entry whose decision is postponed may still turn out to be this file.
+            // An entry whose matching is postponed to a later scan may still turn out to be this file.
             let is_undecided = postponed_names.contains(&known.name) || self.awaited.contains(&known.number);
             let is_worth_waiting =
                 self.rules.waits_for_files && (is_undecided || may_reappear(known, inheritance));
@@ -702,10 +708,10 @@ impl Matcher<'_> {
             }
             known.is_gone = true;
             match inheritance {
-                // This server had the file. It is replaced if another file now has its name.
+                // This server had the file itself. Record whether another file has taken its name.
                 Inheritance::NotInherited => known.is_replaced |= listed_names.contains(&known.name),
-                // This server hasn't found the file, but the server that has read it might still have it.
-                // `is_elsewhere` tells later leaders to expect the file although it is marked as gone.
+                // A former leader may have read the file, and may still have it. `is_elsewhere` tells later
+                // leaders to expect the file, although it is marked as gone.
                 Inheritance::FileOfPattern => known.is_elsewhere = true,
                 Inheritance::LiveFile | Inheritance::RenamedFile => {}
             }
@@ -748,8 +754,8 @@ fn has_sign_of_edit(known: &Known, entry: &Entry, length: u64) -> bool {
 
 /// Whether `entry` may be a new version of `known`, to judge by its name or its inode.
 fn may_be_version_of(known: &Known, entry: &Entry) -> bool {
-    // A left-out file is never read, so it has published nothing. A replaced file has lost its name to
-    // another file.
+    // Rule out a file that is never read (`is_left_out`), and one whose name another file has already taken
+    // (`is_replaced`).
     if known.is_left_out || known.is_replaced {
         return false;
     }
@@ -764,7 +770,8 @@ fn may_be_version_of(known: &Known, entry: &Entry) -> bool {
 /// Whether a missing file may still turn up on this server.
 fn may_reappear(known: &Known, inheritance: Inheritance) -> bool {
     let has_just_disappeared = known.missing_since.is_some_and(|since| since.elapsed() < SETTLE_TIME);
-    // After a failover, this server's copy of the live file may be missing or empty only for now.
+    // `LiveFile` means that the input's path names this file, and that only another server has found it so
+    // far. After a failover, this server's copy may be missing or empty for a while.
     let may_arrive_later = inheritance == Inheritance::LiveFile && !known.is_replaced;
     has_just_disappeared || may_arrive_later
 }
