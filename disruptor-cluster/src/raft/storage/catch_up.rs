@@ -68,8 +68,14 @@ impl Shared {
         Ok(Consumers { names, progress, states })
     }
 
+    /// Returns the fingerprints of the saved states that the leader may omit from its reply, such as notes.
     pub(crate) fn fingerprints(&self) -> io::Result<Vec<Fingerprint>> {
-        self.read(|source| source.all_states().map(|all| all.iter().map(fingerprint).collect()))
+        let mut states = self.read(|source| source.all_states())?;
+        // `replace_consumers` removes the state of a consumer in `positions` if the reply has no state for
+        // that consumer. So the leader must send those states even if they are unchanged.
+        let positions = self.state().applied.positions.clone();
+        states.retain(|state| !positions.contains_key(&state.consumer));
+        Ok(states.iter().map(fingerprint).collect())
     }
 
     /// Commits `batch`, a page of the leader's events, to this stream. `leader_oldest` is the first event
@@ -122,8 +128,8 @@ impl Shared {
             let leader_has_position = progress.iter().any(|it| it.consumer == *name);
             let leader_has_state = states.iter().any(|(consumer, _, _)| consumer == name);
             let has_extra_state = !leader_has_state && self.consumers.saved_up_to(name).is_some();
-            // A missing position or state is taken to mean that the leader has removed the consumer. The
-            // leader may have a new consumer with the same name.
+            // `fingerprints` doesn't let the leader omit these consumers' states. So a missing position or
+            // state means that the leader has removed the consumer. It may have a new one with the same name.
             if !leader_has_position || has_extra_state {
                 self.consumers.remove_consumer(name).map_err(io::Error::other)?;
             }

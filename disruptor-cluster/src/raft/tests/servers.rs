@@ -21,7 +21,7 @@ use crate::replication::checkpoint::term::{Divergence, Leader};
 use crate::replication::{Host, REPLICATE, Replication, Role};
 
 const TICK: Duration = Duration::from_millis(40);
-const CONSUMER: &str = "billing";
+pub(super) const CONSUMER: &str = "billing";
 
 pub(super) fn options() -> Options {
     Options::new().ring(64).segment_size(1 << 20).max_event(4 << 10).keep(Retention::All).leave_free(0)
@@ -433,7 +433,7 @@ fn consume(stream: &Stream) -> Result<(), Box<dyn std::error::Error>> {
     Ok(consumer.done()?)
 }
 
-fn consumer_of(server: &Server) -> Option<Vec<(String, Sequence, Vec<u8>)>> {
+pub(super) fn consumer_of(server: &Server) -> Option<Vec<(String, Sequence, Vec<u8>)>> {
     let states = server.node.replica(&key()).ok()?.machine.read(|source| source.all_states()).ok()?;
     Some(states.into_iter().map(|it| (it.consumer, it.next, it.bytes)).collect())
 }

@@ -11,7 +11,7 @@ use tracing_subscriber::layer::SubscriberExt;
 
 use super::machines::Disk;
 use super::seeded::{own_seed, run_again};
-use super::servers::{Servers, key};
+use super::servers::{CONSUMER, Servers, consumer_of, key};
 use crate::raft::formats::message::{Call, Protocol, Reply};
 use crate::raft::formats::types::{Ballot, Id, Key, Member};
 use crate::replication::Role;
@@ -594,6 +594,26 @@ fn requests_to_resolve_that_a_hung_disk_has_held_up_replace_no_history() {
         servers.rest(Duration::from_secs(60)).await;
         servers.heal().await;
         assert_eq!(history(servers), before);
+    });
+}
+
+#[test]
+fn a_replica_that_catches_up_keeps_a_saved_state_that_has_not_changed() {
+    simulate(0..1, async |servers| {
+        servers.work(Duration::from_secs(3)).await;
+        servers.rest(Duration::from_secs(3)).await;
+        let leader = servers.leader().expect("a server leads");
+        let behind = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
+        let saved = consumer_of(&servers.running[behind]).expect("the replica is open");
+        assert!(saved.iter().any(|(name, ..)| name == CONSUMER), "the consumer has saved a state");
+        let image = servers.crash(behind);
+        // The consumer stays idle, and the leader purges the entries that the absent replica lacks.
+        servers.publish_in_series(3).await;
+        servers.rest(Duration::from_secs(10)).await;
+        servers.start(behind, &PEERS, image);
+        servers.rest(Duration::from_secs(5)).await;
+        assert_eq!(servers.events(behind), servers.events(&leader));
+        assert_eq!(consumer_of(&servers.running[behind]), consumer_of(&servers.running[&leader]));
     });
 }
 

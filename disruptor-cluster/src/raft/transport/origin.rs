@@ -215,7 +215,7 @@ impl Origin {
 
     /// Returns the names, positions and saved states of the leader's consumers, without storing them.
     async fn fetch_consumers(&self, machine: &Machine) -> io::Result<Consumers> {
-        // Send a fingerprint of each saved state that this replica has, so that the leader omits it.
+        // The leader omits each state whose fingerprint it gets.
         let own_fingerprints = machine.unblock(Shared::fingerprints).await?;
         let expect_consumers = |_: &Shared, reply| {
             let Reply::Consumers(consumers) = reply else { return Err(unexpected()) };

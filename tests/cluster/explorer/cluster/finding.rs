@@ -25,7 +25,7 @@ pub(crate) enum Check {
     Condition,
     /// A session's messages have a gap or a repeat
     Session,
-    /// A group has skipped an event, or delivered an acknowledged one
+    /// A group has skipped an event, delivered an acknowledged one, or lost its settings
     Group,
     /// A replica has removed events that a group or the retention keeps
     RemovedEarly,

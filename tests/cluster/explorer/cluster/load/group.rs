@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, Skipped};
 use crate::tracer::tasks::{sleep, up_to};
 
 /// With so many attempts, no event becomes a dead letter.
-const SETTINGS: &str = r#"{"ack_wait": "2 s", "attempts": 1000}"#;
+const ATTEMPTS: u64 = 1000;
 
 fn group_path(name: &str) -> String {
     format!("{API}/{ORDERS}/groups/{name}")
@@ -32,7 +32,8 @@ impl Cluster {
         }
         let name = format!("group-{}", self.next_number());
         let era = self.model.borrow().era;
-        let response = self.ask(server, format!("PUT {}", group_path(&name)), SETTINGS).await;
+        let settings = json!({"ack_wait": "2 s", "attempts": ATTEMPTS}).to_string();
+        let response = self.ask(server, format!("PUT {}", group_path(&name)), &settings).await;
         self.tell(&format!("  {server} responds with {response}"));
         let text = response.to_string();
         if response.status == 502 || text.ends_with("timed out") || text.contains("Input/output error") {
@@ -97,13 +98,15 @@ impl Cluster {
         model.observe(ORDERS, sequence, &name_of(&event["data"]), &format!("a pull from {server}"))
     }
 
-    /// Checks that the worker has got every event.
+    /// Checks that the worker has got every event, and that the group still has its settings.
     pub(in crate::cluster) async fn check_group_is_done(&self) -> Checked {
         let Some(name) = self.working_group() else { return Ok(()) };
         let missing = self.model.borrow().first_undelivered();
         let response = self.get(self.any_member(), &group_path(&name)).await;
         let status = response.json();
         ensure!(status["lag"] == 0, Stuck, "the group doesn't finish: {response}");
+        // A group whose saved state is lost continues from its position, with the default settings.
+        self.note(check!(status["attempts"] == ATTEMPTS, Group, "it has lost its settings: {response}"));
         let is_skipped = missing.is_some() && missing == self.model.borrow().first_undelivered();
         self.note(check!(
             !is_skipped && status["expired"] == 0,
