@@ -353,7 +353,7 @@ impl Tracker {
     }
 
     /// Returns the consumer's speed and the growth of its backlog, but only if the consumer is behind: it
-    /// makes progress, yet its backlog has been too large throughout the last `BACKLOG_WINDOW`.
+    /// makes progress, yet its backlog has been too large throughout the last 30 seconds.
     #[must_use]
     pub fn trend(&self) -> Option<Trend> {
         // The window begins with the newest sample that is old enough.

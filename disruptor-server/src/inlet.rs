@@ -134,7 +134,7 @@ impl Inlet {
         let _turn = self.turns.take().ok_or(InletError::Busy)?;
         // If the caller crashes before it has stored its position, it publishes these events again. The
         // stream detects the duplicates only while it still has the originals. So make retention keep the
-        // originals for `RESEND_TIME`, by which time the caller has stored its position.
+        // originals for `RESEND_TIME`, which gives the caller time to store its position.
         self.publisher.hold_retention(RESEND_TIME);
         let published = self.publisher.publish_batch(messages);
         // Free the publisher's buffers and its reference to the queue. The inlet may be unused for a long

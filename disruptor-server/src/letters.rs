@@ -196,7 +196,7 @@ fn covers(scope: &str, letter_scope: &str) -> bool {
 
 impl Note {
     /// Appends `new_lines` to this note's text, `self.stored`, and saves the text in the stream. `index` is
-    /// this note's number. The caller must already have added the new settlements to `self.settlements`.
+    /// this note's number. Each new settlement must be both in `new_lines` and in `self.settlements`.
     fn save(&mut self, stream: &Stream, index: usize, new_lines: &str) -> io::Result<()> {
         if self.has_unsaved_from_file {
             // Some settlements were imported from a file that an earlier release wrote, and may be missing in

@@ -55,8 +55,8 @@ impl<D: Declaration> Owner<D> {
         let mut supervisor = lock(&self.supervisor);
         let shared = &self.shared;
         let Some(thread) = supervisor.take() else {
-            // The service isn't running. But a caller may have set `leads`, and then failed to `attach`.
-            // Clear the flag, so that the next `attach` starts a standby.
+            // The service isn't running. But `lead` may have been called for an `attach` that has failed.
+            // Clear `leads`, so that the next `attach` starts a standby.
             shared.signals.leads.set(false);
             return None;
         };

@@ -265,9 +265,9 @@ impl Candidate {
         if voter_is_ahead {
             return false;
         }
-        // `history.ballot` names the last term that a replica has caught up with. A replica becomes a voter
-        // only by catching up. So a voter with the default ballot has lost data, and no longer knows what it
-        // has acknowledged.
+        // `history.ballot` names the last term that a replica has caught up with, and every voter once had
+        // such a term. So a voter with the default ballot has lost data, and no longer knows what it has
+        // acknowledged.
         let voter_has_lost_data = voter.history.ballot == Ballot::default();
         if self.commits_by_majority() && voter_has_lost_data {
             return false;

@@ -168,8 +168,8 @@ impl<M: MessageType> TypedPublisher<M> {
 
     /// Publishes a message that an agent has produced while it handles the message `origin.cause`.
     ///
-    /// Agents never wait for a slot, so this fails if the ring is full. After an error, `message` is still
-    /// `Some`.
+    /// Agents don't use the lanes, and never wait for a slot, so this fails if the ring is full. After an
+    /// error, `message` is still `Some`.
     pub(super) fn try_publish_output(
         &mut self,
         message: &mut Option<M>,

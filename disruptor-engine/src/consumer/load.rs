@@ -27,6 +27,7 @@ impl Consumer {
             // Start any sync that was being delayed, because this consumer now waits for those events.
             self.core.hurry();
         }
+        // Close the files, because the next events will come from memory.
         self.file_reader = None;
     }
 

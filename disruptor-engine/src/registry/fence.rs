@@ -75,8 +75,8 @@ pub fn fence_off(stream_directory: &Path) {
     while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) && Instant::now() < deadline {
         thread::sleep(LOCK_INTERVAL);
     }
-    // Before each write, `Fence::guard` looks for its token in this file, so erase the token. Truncating
-    // works even on a full disk.
+    // Once the stream is closed, `Fence::guard` looks for its token in this file before each write. So erase
+    // the token. Truncating works even on a full disk.
     let _ = Locked(file).0.set_len(0);
 }
 

@@ -234,7 +234,8 @@ impl Source {
     /// Returns a handle that signals when [notes](Stream::save_note) are saved.
     ///
     /// After a signal, get the saved notes from [`new_states`](Self::new_states), replicate them, and call
-    /// `confirm` on the handle. From this call on, [`Stream::wait_for_notes`] waits for that confirmation.
+    /// `confirm` on the handle. Once `watch_notes` has been called, [`Stream::wait_for_notes`] waits for that
+    /// confirmation.
     #[must_use]
     pub fn watch_notes(&self) -> NoteWatch {
         NoteWatch::new(Arc::clone(&self.consumer.core))

@@ -48,8 +48,7 @@ impl Replica {
     /// Returns a [`PublishError`] if the stream is closed, or its journal can't be written now.
     pub fn new(stream: &Stream) -> Result<Self, PublishError> {
         let core = Arc::clone(stream.core());
-        // With a write-ahead log, events bypass the queue, so there is no need to wake an idle stream for
-        // one.
+        // With a write-ahead log, events bypass the queue, so an idle stream needn't wake to get a queue.
         let queue = if core.has_write_ahead_log() { None } else { Some(core.get_queue_or_wake()?) };
         Ok(Self { next: stream.next_sequence(), core, queue })
     }

@@ -67,7 +67,7 @@ impl UpdateTrigger {
     }
 
     /// Starts the indexing thread after every `UPDATE_INTERVAL_BYTES` of new events, or after a segment's
-    /// worth if that is less.
+    /// worth if that is less. Does so only if the stream has keys or an index.
     pub(super) fn start_indexing_if_due(&mut self, core: &Arc<StreamCore>) {
         if self.bytes >= UPDATE_INTERVAL_BYTES.min(core.options.segment_size) {
             self.bytes = 0;

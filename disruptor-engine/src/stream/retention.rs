@@ -130,7 +130,8 @@ impl StreamCore {
     }
 
     /// Keeps retention from removing the events that are committed from now on, for at least `duration`. The
-    /// stream can then rebuild their message ids after a restart.
+    /// stream can then rebuild their message ids after a restart. Only the last `Options::id_window` events
+    /// are held.
     pub(super) fn hold_retention(&self, duration: Duration) {
         let events_can_expire = self.retention_period().is_some();
         if !events_can_expire {

@@ -98,9 +98,9 @@ impl<T: Task> Supervisor<T> {
             return Ok(None);
         }
         if replay_from > position {
-            // A crash can come after the first snapshot is saved, but before the position is stored. So move
-            // the position up to the snapshot. The `counts` of handled events must add up to the position,
-            // and `fit` adjusts them.
+            // The snapshot is ahead, for example after a crash between saving the first snapshot and storing
+            // the position. So move the position up to the snapshot. The `counts` of handled events must add
+            // up to the position, and `fit` adjusts them.
             self.set_position(Mark { position: replay_from, counts: counts.fit(replay_from) });
         }
         Ok(Some(replay_from))

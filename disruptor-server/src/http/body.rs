@@ -599,7 +599,7 @@ pub(super) struct Unsent {
 
 impl Unsent {
     /// Completes if the client is too slow to receive the response. The caller must then close the
-    /// connection.
+    /// connection. Once the response is sent, this never completes.
     pub(super) async fn stalled(self, timeout: Duration) {
         let started = Instant::now();
         loop {

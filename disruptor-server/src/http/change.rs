@@ -97,8 +97,8 @@ fn change_definition(
     check_same_name(&definition, pipeline)?;
 
     let previous = app.pipelines.get(pipeline).map(|hosted| hosted.pipeline.spec().clone());
-    // `change` checks again that the pipeline hasn't been recreated or edited since `original`. The stages
-    // have `STOP_TIMEOUT` to finish their events.
+    // If there is an `original`, `change` fails if the pipeline has since been recreated, or changed to a
+    // definition other than the requested one. The stages have `STOP_TIMEOUT` to finish their events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
     let is_changed = previous.as_ref() != Some(hosted.pipeline.spec());
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))

@@ -372,7 +372,7 @@ fn needs_earlier_results(request: &Request<Bytes>) -> bool {
     // `If-Match` makes a publish depend on which event is the pipeline's last.
     let is_conditional = || request.headers().contains_key(IF_MATCH);
     // The response to a publish without events names the last committed event. The body isn't parsed yet, so
-    // assume that it has no events if it is compressed, or has only white space and brackets.
+    // assume that it may have no events if it is compressed, or has only white space and brackets.
     let is_compressed = || request.headers().contains_key(CONTENT_ENCODING);
     let is_blank_or_bracket = |byte: &u8| !byte.is_ascii_graphic() || b"[]".contains(byte);
     let looks_empty = request.body().iter().all(is_blank_or_bracket);

@@ -30,7 +30,8 @@ impl Socket {
         let _ = SockRef::from(&*lock(&self.0)).shutdown(std::net::Shutdown::Both);
     }
 
-    /// Waits until the socket is writable, and estimates how many bytes the kernel will accept.
+    /// Waits until the socket is writable, and estimates how many bytes the kernel will accept. The estimate
+    /// is capped at `max_bytes`, but is never below `MIN_ROOM_BYTES`.
     ///
     /// The caller should write no more than that. Any excess would stay in hyper's buffers while the client
     /// stalls.

@@ -437,9 +437,9 @@ impl Context {
     fn due_of_scheduled(&self, wanted: u64) -> u64 {
         let is_in_scheduled_call = self.header.has(Header::SCHEDULED);
         if is_in_scheduled_call && wanted <= self.timers.latest_arrived_due {
-            // A scheduled call is scheduling another call that is already overdue. Overdue calls are logged
-            // before the clients' calls, so a chain of them could keep the clients waiting forever. Postpone
-            // the new call to just after the current time.
+            // A scheduled call is scheduling another call, due no later than one that has already arrived.
+            // Overdue calls are logged before the clients' calls, so a chain of them could keep the clients
+            // waiting forever. Postpone the new call to just after the current time.
             return self.just_after_now();
         }
         wanted

@@ -77,6 +77,9 @@ impl<'a, D: Declaration> Request<'a, D> {
         Self { id: Some(id), ..self }
     }
 
+    /// Says who makes the call, which your program must have verified. Stages get it from
+    /// [`Context::caller`](crate::Context::caller).
+    ///
     /// The caller also affects the [ids](Self::id) that make calls safe to retry:
     /// - Each end user has its own set of ids.
     /// - The holders of a server's tokens all share one set. If one token repeats another token's id, the

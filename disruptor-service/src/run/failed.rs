@@ -124,8 +124,8 @@ pub(super) fn wait<D: Declaration>(
     }
 }
 
-/// Records a decision for the failure, such as a skip, if one is allowed. Otherwise reports the failure. In
-/// every case, the calls in flight fail.
+/// Records a decision for the failure, such as a skip, if one is allowed. Reports the failure, unless the
+/// result is `Next::Run`. In every case, the calls in flight fail.
 ///
 /// `call_to_refuse` is the failed call, if the service may skip it without the operator. The result is:
 ///
@@ -188,7 +188,7 @@ fn interrupt_after_decision<D: Declaration>(
 }
 
 /// Decides whether the service may refuse the failed call, that is, skip it without the operator. This is
-/// only for a client's call whose output can't be stored, and which no earlier run has answered.
+/// only for a client's call whose output can't be stored, with no sign that an earlier run has answered it.
 fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Refusal {
     let is_client_call_with_unstorable_output = failure.is_refusal;
     let sequence = match failure.sequence {

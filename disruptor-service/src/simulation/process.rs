@@ -58,7 +58,7 @@ impl SecondProcess {
     /// `setting` is the user's choice, if any.
     ///
     /// `check` starts the second process later, by running this program again. So that process calls this
-    /// function too.
+    /// function too. There, the call for the simulation to check never returns: it exits the process.
     pub(super) fn for_next_simulation<D: Declaration>(
         checks: &Checks<D>,
         setting: Option<bool>,

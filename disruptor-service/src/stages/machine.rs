@@ -327,8 +327,9 @@ impl<D: Declaration> Machine<D> {
 
     /// Runs an entry through all stages. After an error, the machine is unusable.
     pub(crate) fn apply(&mut self, stamp: Stamp, entry: Entry<'_>) -> Result<Results, Failure> {
-        // Earlier entries may have cancelled a scheduled call, or have set a timer that is due sooner.
-        // `replace_void_call` then turns the call into an `Entry::Tick`, which has no input.
+        // The leader may log several scheduled calls at once. One of them may cancel a later one, or set a
+        // timer that is due before it. `replace_void_call` then turns the later call into an `Entry::Tick`,
+        // which has no input.
         self.sequencer.fill(&mut self.slot, stamp, self.ports.replace_void_call(entry))?;
         // Each entry is a batch of its own, so an effect that works in batches completes its work at once.
         self.slot.header.flags |= Header::ENDS_BATCH;

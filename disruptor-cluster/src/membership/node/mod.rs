@@ -95,8 +95,8 @@ impl Node {
         let swim =
             Foca::with_custom_broadcast(identity, settings.swim(), swim_rng, Codec, change_numbers.clone());
         let own_list = OwnList::new(About { http: settings.http.clone(), version: settings.version.clone() });
-        // Each periodic task is first due after a random fraction of its period, so that nodes that start
-        // together don't send in lockstep.
+        // The three periodic tasks below are first due after a random fraction of their periods, so that
+        // nodes that start together don't send in lockstep.
         let part_of_interval = settings.probe_interval.mul_f64(rng.random());
         let next_heal = part_of_interval * join::HEAL_INTERVALS;
         let next_sync = part_of_interval * join::SYNC_INTERVALS;

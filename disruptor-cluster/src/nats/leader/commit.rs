@@ -63,7 +63,7 @@ impl Leading<'_> {
     }
 
     /// Commits the events and the notes that are ready. Starts serving once all events from earlier leaders
-    /// are committed.
+    /// are committed. Nothing is committed while the replicas have diverged.
     pub(super) async fn commit(&mut self) -> Result<(), Error> {
         if self.must_store_checkpoint {
             self.store_checkpoint().await?;

@@ -156,8 +156,8 @@ impl Facts<'_> {
             // The number of voters stays the same.
             return true;
         }
-        // An absent voter can be removed only while the number of voters is even. If such a removal is
-        // pending, another voter would make the number odd, and block the removal.
+        // The group that replicates the list of pipelines drops an absent server only while its number of
+        // voters is even. If such a removal is pending, another voter would make the number odd and block it.
         !self.has_absent_voter_to_remove(voters)
     }
 

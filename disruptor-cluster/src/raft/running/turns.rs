@@ -75,7 +75,7 @@ impl Turns {
         // Relaxed: the count guards no other data.
         let active_groups = self.active_groups.load(Ordering::Relaxed);
         // Two groups may read different counts, and so get different intervals. Round up to a power of two:
-        // the longer interval is then a multiple of the shorter one, so both groups wake up together.
+        // the longer interval is then a multiple of the shorter one, so the groups still share wake-ups.
         let factor = active_groups.div_ceil(ACTIVE_GROUPS_PER_INTERVAL).next_power_of_two();
         (TURN_INTERVAL * factor).min(MAX_ACTIVE_INTERVAL)
     }

@@ -81,7 +81,7 @@ impl Shared {
     /// Commits `batch`, a page of the leader's events, to this stream. `leader_oldest` is the first event
     /// that the leader still has.
     pub(crate) fn add_page(&self, batch: &Arc<Batch>, leader_oldest: Sequence) -> io::Result<()> {
-        // The page would leave a gap. Fail, and ask for this stream to be replaced with an empty one that
+        // If the page would leave a gap, fail, and ask for this stream to be replaced with an empty one that
         // begins at the page.
         if batch.first() > self.stream.committed() {
             tracing::debug!(first = batch.first(), "the leader's events begin after this stream's end");

@@ -122,7 +122,8 @@ impl Site {
         self.open_from(checkpoint, report)
     }
 
-    /// Updates the file that backs up `checkpoint.past`, in case the checkpoint gets damaged.
+    /// Updates the file that backs up `checkpoint.past`, in case the checkpoint gets damaged. The file exists
+    /// only if an operator's recovery has begun the Raft log that the events come from.
     ///
     /// That file, the history mark, can be outdated after a crash, after the stream was replaced with an
     /// empty one, or if an earlier release has written the checkpoint.

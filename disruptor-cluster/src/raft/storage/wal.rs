@@ -108,8 +108,8 @@ fn to_io_error(error: Error) -> io::Error {
     io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
 }
 
-/// Opens a log's journal as suspended, with only its lock file open. Damage is repaired if it lies before
-/// `first_needed`, and is an error otherwise.
+/// Opens a log's journal as suspended, with only its lock file open. A gap of unreadable chunks before
+/// `first_needed` is repaired if an intact chunk follows it. Other damage is an error.
 ///
 /// A damaged last record is an error too if the journal's progress file shows that it was durable. Such a
 /// record might have been acknowledged.

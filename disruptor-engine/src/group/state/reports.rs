@@ -30,8 +30,8 @@ enum LeaseOrigin {
 }
 
 impl GroupState {
-    /// Finds the *run* in which `lease` was handed out. A run is a period of the group's work, which a
-    /// restart or a failover ends.
+    /// Finds the *run* in which `lease` was handed out. A run is a period of the group's work. It ends,
+    /// for example, with a restart or a failover.
     fn origin_of(&self, lease: u64) -> LeaseOrigin {
         let run = lease::run_of(lease);
         // Check the sealed (ended) runs before `self.run`. If `self.run` was loaded from the group's files,
@@ -62,7 +62,7 @@ impl GroupState {
         for &sequence in sequences {
             let is_applied = match origin {
                 LeaseOrigin::CurrentRun => self.dispatcher.report(sequence, lease, report),
-                // The lease was handed out before a restart or a failover. The stream may have lost the
+                // The lease's run has ended, for example with a restart. The stream may have lost the
                 // events from `end` on, and reused their sequences. So the lease counts only below `end`.
                 LeaseOrigin::SealedRun { lease, end } if sequence < end => {
                     self.restore_delivery(sequence, lease)?;

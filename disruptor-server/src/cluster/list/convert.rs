@@ -54,8 +54,8 @@ impl Cluster {
     /// Converts a local pipeline to a replicated pipeline, keeping its events. `text` is the new definition
     /// for the cluster's list of pipelines, and `limit` is how long the stages may take to stop.
     ///
-    /// A conversion that fails is undone, so the pipeline stays local. If undoing fails too, `reconcile`
-    /// finishes the conversion later.
+    /// A conversion that fails is undone, so the pipeline stays local. If undoing fails too, or the list
+    /// doesn't respond, `reconcile` finishes the conversion later instead.
     pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
         let slot = self.unused_slot(name)?;
         let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;

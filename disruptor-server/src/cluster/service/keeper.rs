@@ -569,7 +569,7 @@ impl Keeper {
     /// Removes the outputs' marker file `DIVERGED` if their divergence has been accepted, which makes these
     /// outputs the right ones.
     fn forget_divergence_if_accepted(&mut self, turn: &Turn<'_>, phase: Phase) -> Result<(), BoxError> {
-        // A diverged service runs as the leader only after an operator has accepted the divergence.
+        // A diverged service runs as the leader only after the divergence has been accepted.
         let runs_as_leader = turn.leads && matches!(phase, Phase::Recovering | Phase::Live);
         if self.tracked.has_diverged_file && runs_as_leader {
             fs::remove_file(turn.outputs.stream().directory().join(DIVERGED))?;

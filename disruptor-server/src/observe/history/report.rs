@@ -34,8 +34,8 @@ impl Frame {
         // The oldest points are left out if they don't fill a step.
         let steps = stored_in_span / stored_per_step;
 
-        // Find the numbers of the last and first stored points. `history.last_step` is the number of the last
-        // sample. For `Span::Day`, one stored point stands for `MERGED_POINTS` samples.
+        // Find the numbers of the last and first stored points. `history.last_step` is the number of the
+        // hourly series' last point. For `Span::Day`, one point stands for `MERGED_POINTS` of those.
         let last_stored =
             if span == Span::Day { history.last_step / MERGED_POINTS } else { history.last_step };
         let first_stored = (last_stored + 1).saturating_sub(steps * stored_per_step);
