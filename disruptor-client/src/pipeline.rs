@@ -40,8 +40,8 @@ impl Pipeline {
     /// this client doesn't know are preserved. Secrets are masked as `***`, and the server rejects that
     /// value. You must therefore redefine any stage that has secrets.
     pub fn definition(&self) -> Result<Definition, Error> {
-        let definition = serde_json::from_value(self.get()?.definition);
-        definition.map_err(|error| self.client.http.wrong(error.to_string()))
+        let (definition, _) = self.definition_and_revision()?;
+        Ok(definition)
     }
 
     /// Starts the pipeline's stages.
@@ -70,14 +70,36 @@ impl Pipeline {
     /// # Errors
     /// Like [`change`](Self::change). The status is 412 if someone else has changed the definition meanwhile.
     pub fn edit(&self, edit: impl FnOnce(Definition) -> Definition) -> Result<PipelineDetails, Error> {
+        let (current, mut revision) = self.definition_and_revision()?;
+        let edited = edit(current);
+        let body = serde_json::to_vec(&edited).map_err(Error::data)?;
+        let http = &self.client.http;
+        let mut is_retry = false;
+        let attempt = || {
+            // A failed attempt may have stored the edit, which has changed the revision. The server would
+            // then refuse the old revision, as if someone else had made that change.
+            if is_retry {
+                let (stored, stored_revision) = self.definition_and_revision()?;
+                if stored == edited {
+                    revision = stored_revision;
+                }
+            }
+            is_retry = true;
+            let query = [("revision", revision.clone())];
+            let call = self.call("PUT /api/v1/disruptor/{pipeline}").query(&query).body("text/plain", &body);
+            http.text(&mut http.attempt(&call)?)
+        };
+        let is_idempotent = true;
+        http.parse(http.repeat(attempt, is_idempotent)?.as_bytes())
+    }
+
+    /// Reads the definition and its revision. An older server reports no revision.
+    fn definition_and_revision(&self) -> Result<(Definition, Option<String>), Error> {
         let PipelineDetails { definition, revision, .. } = self.get()?;
-        let current = serde_json::from_value(definition);
-        let current = current.map_err(|error| self.client.http.wrong(error.to_string()))?;
-        let body = serde_json::to_vec(&edit(current)).map_err(Error::data)?;
-        // An older server reports no revision.
+        let definition = serde_json::from_value(definition);
+        let definition = definition.map_err(|error| self.client.http.wrong(error.to_string()))?;
         let revision = if revision.is_empty() { None } else { Some(revision) };
-        let call = self.call("PUT /api/v1/disruptor/{pipeline}").query(&[("revision", revision)]);
-        self.client.http.json(&call.body("text/plain", &body))
+        Ok((definition, revision))
     }
 
     /// Like [`change`](Self::change), but takes a definition in TOML, YAML or JSON.

@@ -314,7 +314,7 @@ impl Cluster {
     }
 
     /// Whether the stream has a working Raft leader that a majority follows, and no node has a different Raft
-    /// log for the stream. All nodes must respond. This waits up to 2 s for an election.
+    /// log for the stream. All voters must respond. This waits up to 2 s for an election.
     #[doc(hidden)]
     #[must_use]
     pub fn has_undisputed_leader(&self, name: &str, id: u64) -> bool {

@@ -53,6 +53,23 @@ fn an_edit_that_a_majority_cannot_run_is_refused() {
 }
 
 #[test]
+fn an_edit_of_a_closed_replica_is_compared_with_its_definition() {
+    within("an edit of a closed replica", || {
+        let [a, _b, mut c] = start_cluster();
+        create_replicated(&a, "trades");
+        // Only `c` has this pipeline, so only `c` can't open the replica after the edit.
+        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
+        request(&c, "POST", "", &local).expect(201);
+        stop(&mut c);
+        edit(&a, &json!({"back": {"route": {"to": "feed"}}}));
+        start_again(&mut c);
+        until("the replica to close", || request(&c, "GET", "/trades", "").text().contains("cycle"));
+        let refused = request(&c, "PUT", "/trades", r#"{"name": "trades"}"#).expect(422);
+        assert!(refused.text().contains("can't become a local one"), "{}", refused.text());
+    });
+}
+
+#[test]
 fn a_stage_that_was_added_again_starts_over_on_a_server_that_was_away() {
     within("a stage is added again", || {
         let [a, _b, mut c] = start_cluster();

@@ -148,6 +148,25 @@ fn a_conflict_is_retried_only_if_it_has_retry_after() {
 }
 
 #[test]
+fn a_retried_edit_takes_the_new_revision_only_if_its_own_definition_is_stored() {
+    let details = |consistency: &str, revision: &str| {
+        let definition = json!({"name": "a", "consistency": consistency});
+        let status = json!({"name": "a", "state": "running", "events": 0, "stages": []});
+        let details =
+            json!({"definition": definition, "revision": revision, "status": status, "first": 0, "next": 0});
+        ("200 OK".to_owned(), details)
+    };
+    let unconfirmed = ("503 Service Unavailable".to_owned(), json!({"status": 503, "detail": "retry"}));
+    for (stored, expected_revision) in [("quorum", "new"), ("async", "old")] {
+        let (client, requests) =
+            mock(vec![details("local", "old"), unconfirmed.clone(), details(stored, "new")]);
+        client.pipeline("a").edit(|it| it.consistency("quorum")).expect("the mock accepts it");
+        let retry = requests.lock().expect("no panic").pop().expect("a request");
+        assert_eq!(retry, format!("PUT /api/v1/disruptor/a?revision={expected_revision} HTTP/1.1"));
+    }
+}
+
+#[test]
 fn cluster_commands_go_to_the_given_server_and_not_to_a_remembered_leader() {
     let (leader, at_leader) = mock(vec![("200 OK".into(), json!({"sequence": 0, "events": 1}))]);
     let redirect = format!("307 Temporary Redirect\r\nLocation: {}/api/v1/disruptor/a/events", leader.url());

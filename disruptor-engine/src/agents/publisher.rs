@@ -138,9 +138,11 @@ impl<M: MessageType> TypedPublisher<M> {
         result.map_err(|error| Refused { message: message.expect("it wasn't published"), error })
     }
 
-    /// Publishes several messages, which is faster than publishing them one by one. Up to 1,024 messages get
-    /// consecutive sequences, if the ring is that large. Returns the receipt of the last message, or `None`
-    /// if there are no messages.
+    /// Publishes several messages, which is faster than publishing them one by one. Returns the receipt of
+    /// the last message, or `None` if there are no messages.
+    ///
+    /// Up to 1,024 messages get consecutive sequences, if the ring is that large. But once the engine has an
+    /// urgent publisher, the messages are published one by one, so that other messages can come between them.
     ///
     /// The iterator must not publish to the same engine, because that would deadlock if the ring is full.
     ///

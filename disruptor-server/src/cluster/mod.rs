@@ -249,6 +249,11 @@ impl Replicated for Cluster {
         self.has_replica(name)
     }
 
+    fn replica_definition(&self, name: &str) -> Option<Definition> {
+        let record = self.replica_record(name)?;
+        listing::definition_of(&record.listing).ok()
+    }
+
     fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
         self.create(definition)
     }

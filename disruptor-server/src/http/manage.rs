@@ -111,10 +111,9 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
     if defaults == Defaults::default() {
         return definition;
     }
-    if let Some(hosted) = app.pipelines.get(&definition.name) {
+    if let Some(existing) = app.pipelines.current_definition(&definition.name) {
         // The pipeline may have been created before a default was set. Sending its definition again must not
         // change it. So keep only the defaults whose values the pipeline already has.
-        let existing = hosted.pipeline.spec();
         defaults.size = defaults.size.filter(|size| existing.size == Some(*size));
         defaults.producers = defaults.producers.filter(|producers| existing.producers == Some(*producers));
         defaults.wait_strategy = defaults.wait_strategy.filter(|wait| existing.wait_strategy == Some(*wait));

@@ -48,12 +48,19 @@ fn sync_definition(directory: &Path) -> Result<(), Vec<Problem>> {
 }
 
 impl Pipelines {
+    /// Returns the definition of an open pipeline, or of a replica even if that is closed.
+    pub(crate) fn current_definition(&self, name: &str) -> Option<Definition> {
+        match self.get(name) {
+            Some(hosted) => Some(hosted.pipeline.spec().clone()),
+            None => self.cluster()?.replica_definition(name),
+        }
+    }
+
     /// Sets `definition.service` to the service that owns the pipeline, if any. Fails if the user has set
     /// that field to anything else. If the pipeline holds a service's outputs, this also clears
     /// `definition.consistency`, because outputs are never replicated.
     fn assign_owner(&self, definition: Definition) -> Result<Definition, Vec<Problem>> {
-        let stored_owner =
-            self.get(&definition.name).and_then(|hosted| hosted.pipeline.spec().service.clone());
+        let stored_owner = self.current_definition(&definition.name).and_then(|stored| stored.service);
         self.kinds().services.assign_owner(definition, stored_owner).map_err(|problem| vec![problem])
     }
 
@@ -181,13 +188,13 @@ impl Pipelines {
             return cluster.change(&definition, original, limit);
         }
         let _one_at_a_time = self.lock_changes();
-        let hosted = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
-        let old = hosted.pipeline.spec().clone();
+        let old = self.current_definition(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
         if old.is_replicated() {
             let text = "a replicated pipeline can't become a local one";
             let help = "keep its `consistency`, or publish the events to a pipeline with another name";
             return Err(vec![Problem::new(text).at("/consistency").help(help)].into());
         }
+        let hosted = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
         // Another `instance` id means that the pipeline was deleted and recreated after the client read it.
         if original.is_some_and(|original| original.is_replaced_by(hosted.instance)) {
             return Err(Refusal::Outdated);

@@ -31,6 +31,8 @@ pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
 pub(crate) trait Replicated: Send + Sync {
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
     fn has_replica(&self, name: &str) -> bool;
+    /// Returns the definition of this server's replica, even of one that doesn't run now.
+    fn replica_definition(&self, name: &str) -> Option<Definition>;
     /// Creates a replicated pipeline, unless there is one with this name.
     fn create(&self, definition: &Definition) -> Result<Created, Refusal>;
     /// Like `Pipelines::change`, for a definition that is replicated.

@@ -129,7 +129,11 @@ fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> 
         if let Some(defined) = config.pipelines.iter_mut().find(|defined| defined.name == *name) {
             // Replicate the defined pipeline too, unless it sets its own consistency. If it stayed local,
             // each server would have an unrelated pipeline with this name.
-            defined.consistency = defined.consistency.or(consistency);
+            if defined.consistency.is_none() && consistency.is_some() {
+                defined.consistency = consistency;
+                // A replicated pipeline has further rules, such as that no stage is named `replicate`.
+                Pipeline::validate(defined, kinds)?;
+            }
             continue;
         }
         let bare = build!(Definition { consistency, ..Definition::new(name) });

@@ -554,6 +554,8 @@ fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
     let refused = answers.find(|answer| answer.status != 200).expect("there were too many");
     assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
     assert!((0..100).all(|_| get(server.address(), "/health/live").status == 204), "a probe has no limit");
+    let mut posts = (0..1_000).map(|_| testkit::http::call(server.address(), "POST /health/live", &[], b""));
+    assert!(posts.any(|answer| answer.status == 429), "other methods check a token, so they have the limit");
 }
 
 #[test]

@@ -163,9 +163,10 @@ impl Node {
                 standings.push(own.standing());
             }
             let histories: BTreeSet<_> = standings.iter().filter_map(|it| it.history).collect();
-            // A silent node might have another history, so all nodes must respond.
+            // A silent member might have another history, so all members must respond. The other peers in the
+            // settings needn't, because a node that was removed from the cluster may stay there.
             let has_responded = |name: &String| standings.iter().any(|it| it.member.name == *name);
-            let have_all_responded = self.other_node_names().iter().all(has_responded);
+            let have_all_responded = self.other_member_names().iter().all(has_responded);
             if have_all_responded && histories.len() == 1 && self.is_served(key, &standings) {
                 return true;
             }
@@ -257,6 +258,20 @@ impl Node {
 
     /// Returns the names of the other nodes that may have data.
     fn other_node_names(&self) -> BTreeSet<String> {
+        let mut names = self.other_member_names();
+        // Add the disconnected peers in the settings, because this node's replicas may have missed that one
+        // has joined.
+        for (name, address) in &self.endpoint.settings.peers {
+            if !self.endpoint.peers.connected.borrow().contains_key(address) {
+                names.insert(name.clone());
+            }
+        }
+        names.remove(&self.endpoint.settings.node);
+        names
+    }
+
+    /// Returns the names of the other nodes that vote or are connected.
+    fn other_member_names(&self) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         // Add the disconnected voters that this node's open replicas know of. Skip the connected voters,
         // because a replica may know them by a former name.
@@ -269,13 +284,6 @@ impl Node {
                 if is_disconnected {
                     names.insert(voter.name.clone());
                 }
-            }
-        }
-        // Also add the disconnected peers in the settings, because this node's replicas may have missed that
-        // one has joined.
-        for (name, address) in &self.endpoint.settings.peers {
-            if !self.endpoint.peers.connected.borrow().contains_key(address) {
-                names.insert(name.clone());
             }
         }
         // Add the connected peers, under their current names.

@@ -202,9 +202,6 @@ impl Cluster {
         if !self.is_replicated.get() || self.is_on_nats() || self.has_release {
             return Err("only this build on Raft checks whether there is something to resolve");
         }
-        if self.servers.borrow().len() > self.members().len() {
-            return Err("a former member may still be in `--peers`, and the command can't ask it");
-        }
         // During a fault, the command may rightly drop events.
         self.end_faults();
         if self.routine_command(server, &format!("cluster resolve {}", self.main_pipeline())).await.is_ok() {
