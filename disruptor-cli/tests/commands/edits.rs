@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use testkit::{until, within};
 
 use crate::common::Server;
-use crate::names::{create_replicated, request, while_busy};
+use crate::names::{create_replicated, data, request, while_busy};
 use crate::peers::{retry, start_again, start_cluster, stop};
 
 fn trades(stages: &Value) -> String {
@@ -66,6 +66,24 @@ fn an_edit_of_a_closed_replica_is_compared_with_its_definition() {
         until("the replica to close", || request(&c, "GET", "/trades", "").text().contains("cycle"));
         let refused = request(&c, "PUT", "/trades", r#"{"name": "trades"}"#).expect(422);
         assert!(refused.text().contains("can't become a local one"), "{}", refused.text());
+    });
+}
+
+#[test]
+fn a_new_leader_removes_a_stage_that_the_previous_one_has_run_after_its_removal() {
+    within("a stage is removed", || {
+        let [a, b, c] = start_cluster();
+        let has_consumer = |server: &Server| data(server).join("trades/stream/consumers/audit").exists();
+        create_replicated(&a, "trades");
+        retry(&a, &["cluster", "promote", "trades"]);
+        edit(&a, &json!({"audit": {"filter": "true"}}));
+        while_busy(&[&a], || {
+            request(&b, "PUT", "/trades", &trades(&json!({}))).expect(503);
+            retry(&a, &["event", "publish", "trades", "2", "--id", "second"]);
+            until("the leader's stage to return", || has_consumer(&b) && has_consumer(&c));
+            retry(&b, &["cluster", "promote", "trades"]);
+            until("the stage to be gone", || !has_consumer(&b) && !has_consumer(&c));
+        });
     });
 }
 

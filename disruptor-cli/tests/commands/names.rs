@@ -12,7 +12,7 @@ use testkit::{until, within};
 use crate::common::Server;
 use crate::peers::{JSON, retry, start_again, start_cluster, stop};
 
-fn data(server: &Server) -> PathBuf {
+pub(crate) fn data(server: &Server) -> PathBuf {
     server.directory.path().join("data")
 }
 

@@ -250,8 +250,12 @@ impl Replicated for Cluster {
     }
 
     fn replica_definition(&self, name: &str) -> Option<Definition> {
-        let record = self.replica_record(name)?;
-        listing::definition_of(&record.listing).ok()
+        let listing = self.replica_record(name)?.listing;
+        // A deleted replica keeps its record until its files are removed. A new pipeline must not inherit it.
+        if lock(&self.tombstones).has(name, listing.id) {
+            return None;
+        }
+        listing::definition_of(&listing).ok()
     }
 
     fn create(&self, definition: &Definition) -> Result<Created, Refusal> {

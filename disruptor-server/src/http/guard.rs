@@ -72,7 +72,8 @@ pub(super) fn check<B>(
     let settings = app.settings();
     // Exempt the liveness probe from the rate limit. Busy clients may share the prober's address, and a
     // rejected probe would get the server restarted.
-    let is_liveness_probe = request.method() == Method::GET && request.uri().path() == "/health/live";
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    let is_liveness_probe = is_read && request.uri().path() == "/health/live";
     if let Some(client) = client
         && !is_liveness_probe
     {

@@ -38,15 +38,19 @@ pub(crate) fn replace_definition(
 /// Completes a change of definition, by removing the consumers of the stages that `new` no longer has.
 ///
 /// `before` is the definition that `new` has just replaced, if any. `flow` is the order of `new`'s stages.
+/// Returns the names of the removed stages.
 pub(super) fn clean_up_removed_stages(
     directory: &Path,
     stream: &Stream,
     before: Option<Definition>,
     new: &Definition,
     flow: &Flow,
-) {
-    for old in old_definitions(directory, before, new) {
-        if let Err(error) = update_consumers(stream, &old, new, flow) {
+) -> BTreeSet<String> {
+    let old_definitions = old_definitions(directory, before, new);
+    let old_stages = old_definitions.iter().flat_map(stage_names);
+    let removed_stages = old_stages.filter(|name| flow.graph.stage_named(name).is_none()).collect();
+    for old in &old_definitions {
+        if let Err(error) = update_consumers(stream, old, new, flow) {
             log(format_args!(
                 "warning: a removed stage of `{}` holds retention back until the next start: {}",
                 new.name,
@@ -54,11 +58,31 @@ pub(super) fn clean_up_removed_stages(
             ));
             // Only log the error. Failing would restore the old definition, although some of its stages may
             // have lost their positions already. The next opening of the pipeline tries again.
-            return;
+            return removed_stages;
         }
     }
     // `replace_definition` may have stored a copy of the old definition, which only a retry would need.
     remove_previous(directory);
+    removed_stages
+}
+
+/// Removes the consumers of `removed_stages` again, when a replica begins to lead.
+///
+/// The previous leader may have run these stages for a while after this replica had removed them. Their
+/// replicated positions have then recreated the consumers, which would hold retention back forever.
+pub(super) fn remove_returned_stages(stream: &Stream, pipeline: &str, removed_stages: &BTreeSet<String>) {
+    for consumer in stream.consumers() {
+        if removed_stages.contains(&consumer.name)
+            && let Err(error) = remove_stage(stream, pipeline, &consumer)
+        {
+            log(format_args!(
+                "warning: the removed stage {pipeline}/{} holds retention back until it is added and removed \
+                 again: {}",
+                consumer.name,
+                system::explain(&error)
+            ));
+        }
+    }
 }
 
 /// Returns the definitions that `new` replaces, without duplicates. Besides `before`, there may be a stored

@@ -37,7 +37,7 @@ mod stored;
 mod topology;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -102,6 +102,8 @@ pub struct Pipeline {
     pub(crate) first_at_opening: Sequence,
     plan: Plan,
     stages: Stages,
+    /// The stages that the previous definition had, if opening this pipeline has replaced that definition.
+    removed_stages: BTreeSet<String>,
     crashes: PipelineCrashes,
     inputs: Inputs,
     turns: Turns,
@@ -205,7 +207,8 @@ impl Pipeline {
             kinds.stages.neighbours.add(&definition, inlet.clone()).map_err(|problem| vec![problem])?;
         // This deletes the positions of the removed stages. It must come after every step that can fail,
         // because a failure restores the old definition, which needs those positions.
-        change::clean_up_removed_stages(directory, &stream, before, &definition, &plan.flow);
+        let removed_stages =
+            change::clean_up_removed_stages(directory, &stream, before, &definition, &plan.flow);
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
         // If a service owns this pipeline, `service.link` below gives that service the stream, and the hooks
@@ -222,11 +225,18 @@ impl Pipeline {
             first_at_opening,
             plan,
             stages,
+            removed_stages,
             crashes,
             turns,
             switch: Mutex::default(),
             _membership: membership,
         })
+    }
+
+    /// Starts the stages and inputs of a replica that has become the leader.
+    pub(crate) fn lead(&self) {
+        change::remove_returned_stages(&self.stream, &self.definition.name, &self.removed_stages);
+        self.resume();
     }
 
     /// Returns the stream options for a replica of a pipeline that the cluster has declared.

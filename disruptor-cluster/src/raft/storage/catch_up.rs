@@ -4,12 +4,13 @@
 //! A *page* is the events or dead letters in one reply. A *fingerprint* identifies a consumer's saved state,
 //! so that the leader needn't send a state that the replica has.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, SavedState};
+use disruptor_engine::{Event, Sequence};
 use sha2::{Digest, Sha256};
 
 use super::machine::Shared;
@@ -20,6 +21,14 @@ pub(crate) const PAGE_BYTES: usize = 4 << 20;
 
 /// How long retention gets to make room on a full disk.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The numbers of a replica's dead letters, by their ids. A letter has the same id on all replicas.
+pub(crate) type LetterNumbers = BTreeMap<String, Sequence>;
+
+fn id_of(stored_letter: &[u8]) -> Option<&str> {
+    let unused_sequence = 0;
+    Event::decode(unused_sequence, stored_letter)?.id()
+}
 
 fn fingerprint(state: &SavedState) -> Fingerprint {
     (state.consumer.clone(), state.next, Sha256::digest(&state.bytes).into())
@@ -76,6 +85,35 @@ impl Shared {
         let positions = self.state().applied.positions.clone();
         states.retain(|state| !positions.contains_key(&state.consumer));
         Ok(states.iter().map(fingerprint).collect())
+    }
+
+    /// Returns the numbers of this replica's dead letters, by their ids. It stops at a letter that can't be
+    /// read: the scrub reports that damage, which needn't hold up a catch-up.
+    pub(crate) fn dead_letter_numbers(&self) -> LetterNumbers {
+        let mut numbers = LetterNumbers::new();
+        let mut next_number = 0;
+        while let Ok(letters) = self.read(|source| source.dead_letters(next_number, PAGE_BYTES))
+            && !letters.is_empty()
+        {
+            for letter in &letters {
+                if let Some(id) = id_of(letter) {
+                    numbers.insert(id.to_owned(), next_number);
+                }
+                next_number += 1;
+            }
+        }
+        numbers
+    }
+
+    /// Adds one of the leader's dead letters, unless it is among this replica's `own` letters.
+    ///
+    /// `add_dead_letter` recognizes only recent letters as duplicates, and a catch-up fetches all letters.
+    pub(crate) fn add_missing_dead_letter(&self, letter: &[u8], own: &LetterNumbers) -> io::Result<()> {
+        let Some(&number) = id_of(letter).and_then(|id| own.get(id)) else {
+            return self.add_dead_letter(letter);
+        };
+        self.count_dead_letter(number);
+        Ok(())
     }
 
     /// Commits `batch`, a page of the leader's events, to this stream. `leader_oldest` is the first event

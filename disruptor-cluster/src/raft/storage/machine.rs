@@ -277,6 +277,12 @@ impl Shared {
     /// Stores a dead letter that the leader has sent.
     pub(crate) fn add_dead_letter(&self, letter: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(letter).map_err(io::Error::other)?;
+        self.count_dead_letter(number);
+        Ok(())
+    }
+
+    /// Records that the leader has the dead letter with this number, which is the number on this replica.
+    pub(super) fn count_dead_letter(&self, number: Sequence) {
         let mut state = self.state();
         // The letters with numbers below `dead_letters` are known to be replicated. If this replica becomes
         // the leader, it sends only the later ones. So count this letter only if all earlier ones are
@@ -285,7 +291,6 @@ impl Shared {
         if are_earlier_ones_replicated {
             state.applied.dead_letters += 1;
         }
-        Ok(())
     }
 
     /// Writes a leader's change to the files of the consumers. For a saved state or a dead letter, `parts`

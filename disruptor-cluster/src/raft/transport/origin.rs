@@ -226,15 +226,17 @@ impl Origin {
 
     /// Fetches all the leader's dead letters, and adds those that this replica lacks.
     async fn copy_dead_letters(&self, machine: &Machine) -> io::Result<()> {
-        let add_and_count = |machine: &Shared, reply| {
-            let Reply::DeadLetters(letters) = reply else { return Err(unexpected()) };
-            for letter in &letters {
-                machine.add_dead_letter(letter)?;
-            }
-            Ok(letters.len())
-        };
+        let own_letters = Arc::new(machine.unblock(Shared::dead_letter_numbers).await);
         let mut from = 0;
         loop {
+            let own_letters = Arc::clone(&own_letters);
+            let add_and_count = move |machine: &Shared, reply| {
+                let Reply::DeadLetters(letters) = reply else { return Err(unexpected()) };
+                for letter in &letters {
+                    machine.add_missing_dead_letter(letter, &own_letters)?;
+                }
+                Ok(letters.len())
+            };
             let count = self.fetch(machine, Fetch::DeadLetters(from), add_and_count).await?;
             if count == 0 {
                 return Ok(());
