@@ -269,7 +269,7 @@ impl Embedded {
     }
 
     pub(crate) fn has_joined(&self) -> bool {
-        self.node().cluster_id().is_some()
+        self.block_on(self.node().has_joined_cluster())
     }
 
     pub(crate) fn is_connected(&self, node: &str) -> bool {

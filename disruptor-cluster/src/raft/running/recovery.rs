@@ -48,6 +48,9 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the chosen replica has to begin its history.
 const LEADING_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long an intact replica may take to close and open again.
+const REOPENING_TIME: Duration = Duration::from_secs(5);
+
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A stream that [`Cluster::recover`](crate::Cluster::recover) has continued.
@@ -169,6 +172,21 @@ impl Node {
             let have_all_responded = self.other_member_names().iter().all(has_responded);
             if have_all_responded && histories.len() == 1 && self.is_served(key, &standings) {
                 return true;
+            }
+            if Instant::now() >= deadline {
+                return false;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether this node has founded or joined a cluster. Only its open replica of the list can tell, so this
+    /// waits up to [`REOPENING_TIME`] for that replica, which reopens when it steps down as leader.
+    pub(crate) async fn has_joined_cluster(&self) -> bool {
+        let deadline = Instant::now() + REOPENING_TIME;
+        loop {
+            if let Ok(list) = self.replica(&Key::REGISTRY) {
+                return list.history().is_some();
             }
             if Instant::now() >= deadline {
                 return false;

@@ -97,7 +97,8 @@ impl Shared {
         {
             for letter in &letters {
                 if let Some(id) = id_of(letter) {
-                    numbers.insert(id.to_owned(), next_number);
+                    // An earlier release may have stored a letter twice.
+                    numbers.entry(id.to_owned()).or_insert(next_number);
                 }
                 next_number += 1;
             }
