@@ -435,6 +435,39 @@ fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
 }
 
 #[test]
+fn a_standby_raises_an_alert_while_it_cannot_call_its_leader() {
+    within("a standby raises an alert while it cannot call its leader", || {
+        let leader = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let url = format!("http://{}", leader.local_addr().expect("an address"));
+        let pair = Pair::started(|node, config| {
+            if node == A {
+                config["server"]["cluster"]["url"] = json!(url);
+            }
+        });
+        pair.create(A, json!({"name": "orders"}));
+        let alerts = |node| pair.call(node, "GET /api/v1/alerts", &[], "").expect(200).text().to_string();
+        assert!(alerts(B).contains(&format!("at {url}: no response")), "{}", alerts(B));
+        drop(leader);
+        assert!(alerts(B).contains(&format!("at {url}: Connection refused")), "{}", alerts(B));
+        pair.promote(B, "orders");
+        for node in [A, B] {
+            assert!(!alerts(node).contains("can't forward"), "{}", alerts(node));
+        }
+    });
+}
+
+#[test]
+fn a_standby_raises_an_alert_if_its_leader_has_the_same_url() {
+    within("a standby raises an alert if its leader has the same URL", || {
+        let url = format!("http://127.0.0.1:{}", testkit::free_port());
+        let pair = Pair::started(|_, config| config["server"]["cluster"]["url"] = json!(url));
+        pair.create(A, json!({"name": "orders"}));
+        let alerts = pair.call(B, "GET /api/v1/alerts", &[], "").expect(200);
+        assert!(alerts.text().contains("this server has the same URL"), "{}", alerts.text());
+    });
+}
+
+#[test]
 fn a_standby_redirects_if_its_setting_says_so() {
     within("a standby redirects if its setting says so", || {
         let pair = Pair::started(|_, config| config["server"]["cluster"]["redirect"] = true.into());

@@ -1,6 +1,6 @@
 //! Fetches the alerts of the pipelines that other servers lead. Only a leader runs stages and inputs, so a
 //! standby's own alerts say nothing about them. The alerts that this server raises about the cluster's state
-//! are in `warnings`, except the one for a leader that doesn't respond.
+//! are in `warnings`, except the one for a leader that doesn't respond, and that of `http/reachability.rs`.
 //!
 //! A request is the byte [`wire::ALERTS`], followed by the caller's alert thresholds (`AlertOverrides`) as
 //! JSON. A response is the same byte, followed by the alerts as JSON.
@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use disruptor_api::{Alert, AlertKind, AlertLevel, AlertOverrides, HealthStatus, Overview, build};
+use disruptor_api::{Alert, AlertKind, AlertLevel, AlertOverrides, build};
 
 use super::{Cluster, wire};
 use crate::services::outputs_name;
@@ -35,17 +35,9 @@ impl Cluster {
         [vec![wire::ALERTS], json].concat()
     }
 
-    /// Adds the alerts of the pipelines that other servers lead to an overview, and updates its status.
-    pub(crate) fn add_leaders_alerts(&self, overview: &mut Overview, overrides: &AlertOverrides) {
-        self.append_from_leaders(&mut overview.alerts, overrides);
-        // The most severe level sorts first.
-        overview.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
-        overview.status = HealthStatus::of(&overview.alerts);
-    }
-
     /// Appends to this server's `alerts` what each other leader reports about the pipelines that it leads. A
     /// leader that doesn't respond causes an alert of its own.
-    fn append_from_leaders(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
+    pub(crate) fn add_leaders_alerts(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
         let pipelines_by_leader = self.pipelines_by_other_leader();
         // An alert is left out if this server has one of the same kind, for the same pipeline and stage.
         let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());

@@ -156,6 +156,11 @@ impl Cluster {
         &self.node
     }
 
+    /// Returns the URL that this server advertises for its HTTP API.
+    pub(crate) fn url(&self) -> &str {
+        &self.url
+    }
+
     /// Whether a standby redirects requests to the leader instead of forwarding them.
     pub(crate) fn redirects(&self) -> bool {
         self.options.redirect == Some(true)

@@ -228,7 +228,7 @@ impl Leader {
         if headers.contains_key(FORWARDED_FOR) {
             return Err(misdirected(&cluster, &node, pipeline));
         }
-        let url = replace_wildcard_host(&url, || gossip_ip_of(&cluster, &node));
+        let url = reachable_url(&cluster, &node, &url);
         Ok(Some(Self { cluster, pipeline: pipeline.to_owned(), node, url }))
     }
 
@@ -530,6 +530,11 @@ impl Streamed {
     }
 }
 
+/// Returns the URL at which this server calls `node`, which advertises `url`.
+pub(super) fn reachable_url(cluster: &Cluster, node: &str, url: &str) -> String {
+    replace_wildcard_host(url, || gossip_ip_of(cluster, node))
+}
+
 fn gossip_ip_of(cluster: &Cluster, node: &str) -> Option<IpAddr> {
     let members = cluster.membership.members();
     members.iter().find(|member| member.name == node).map(|member| member.address.ip())
@@ -558,7 +563,7 @@ fn select_headers(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
 }
 
 /// Returns the innermost error. The outer errors only name the layers of the HTTP client.
-fn root_cause(error: &(dyn Error + 'static)) -> String {
+pub(super) fn root_cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }
 

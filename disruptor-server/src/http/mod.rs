@@ -48,6 +48,7 @@ mod page;
 mod problem;
 mod publish;
 pub(crate) mod quick;
+mod reachability;
 mod read;
 mod service;
 mod socket;

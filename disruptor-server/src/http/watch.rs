@@ -1,5 +1,7 @@
 //! Alerts, and the history of the last day.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -13,6 +15,7 @@ use super::blocking::blocking;
 use super::extract::{Count, Path, Query};
 use super::lookup::find;
 use super::problem::{ApiError, OtherResponses, json};
+use super::reachability::unreachable_leaders;
 use crate::util::lock;
 
 /// List the active alerts
@@ -29,7 +32,7 @@ use crate::util::lock;
 )]
 pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     app.pipelines.wait_while_opening().await;
-    let overview = blocking(move || evaluate(&app, &access, &AlertOverrides::default())).await?;
+    let overview = evaluate(&app, &access, AlertOverrides::default()).await?;
     Ok(json(StatusCode::OK, &overview.alerts))
 }
 
@@ -56,23 +59,43 @@ pub(super) async fn overview(
     app.pipelines.wait_while_opening().await;
     // A server without tokens checks no access, so the caller has no role to show.
     let role = if app.settings().tokens.is_empty() { None } else { Some(access.role().to_string()) };
-    let mut overview = blocking(move || evaluate(&app, &access, &overrides)).await?;
+    let mut overview = evaluate(&app, &access, overrides).await?;
     overview.role = role;
     Ok(json(StatusCode::OK, &overview))
 }
 
-/// Returns the overview that the caller may see. A scoped token, which is limited to certain pipelines, sees
-/// only those pipelines and their alerts, and nothing about the server itself.
-fn evaluate(app: &Shared, access: &Access, overrides: &AlertOverrides) -> Overview {
-    let mut all = app.observer.evaluate(overrides);
+/// Returns the overview that the caller may see.
+async fn evaluate(app: &Shared, access: &Access, overrides: AlertOverrides) -> Result<Overview, ApiError> {
+    let shared = Arc::clone(app);
+    let gathering = blocking(move || gather(&shared, &overrides));
+    // Both wait for a leader that doesn't respond, so they run at the same time.
+    let (gathered, forwarding_alerts) = tokio::join!(gathering, unreachable_leaders(app));
+    let mut all = gathered?;
+    if app.cluster.is_some() {
+        all.alerts.extend(forwarding_alerts);
+        // The most severe level sorts first.
+        all.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
+        all.status = HealthStatus::of(&all.alerts);
+    }
+    if access.is_scoped() {
+        return Ok(limit_to_scope(all, app, access));
+    }
+    all.memory = Some(crate::memory::status(&app.memory));
+    Ok(all)
+}
+
+/// Returns this server's overview, with the alerts of the pipelines that other servers lead appended.
+fn gather(app: &Shared, overrides: &AlertOverrides) -> Overview {
+    let mut overview = app.observer.evaluate(overrides);
     if let Some(cluster) = &app.cluster {
-        // Ask the other servers for the alerts of the pipelines that they lead.
-        cluster.add_leaders_alerts(&mut all, overrides);
+        cluster.add_leaders_alerts(&mut overview.alerts, overrides);
     }
-    if !access.is_scoped() {
-        all.memory = Some(crate::memory::status(&app.memory));
-        return all;
-    }
+    overview
+}
+
+/// A scoped token, which is limited to certain pipelines, sees only those pipelines and their alerts, and
+/// nothing about the server itself.
+fn limit_to_scope(mut all: Overview, app: &Shared, access: &Access) -> Overview {
     all.pipelines.retain(|pipeline| access.allows(app, &pipeline.name));
     all.alerts.retain(|alert| alert.pipeline.as_ref().is_some_and(|name| access.allows(app, name)));
     // Only the listed fields are copied, so a field that is added later stays hidden.
