@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use axum::Router;
 use disruptor_api::Code;
@@ -34,6 +34,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a refused connection stays open.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a refusal waits for the request, which may be a liveness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How many rejected connections may stay open when accepted connections have used up their share of file
 /// descriptors.
@@ -166,10 +169,27 @@ fn refusal_response(failure: &ApiError) -> String {
     )
 }
 
-/// Sends `response`, and keeps the connection open until the client closes it, but at most for
+/// Returns the response to a liveness probe, or `None` if the client sends anything else, or nothing.
+async fn liveness_response(stream: &mut TcpStream) -> Option<String> {
+    let mut buffer = [0; 512];
+    let read = tokio::time::timeout(PROBE_TIMEOUT, stream.read(&mut buffer)).await;
+    let Ok(Ok(length)) = read else { return None };
+    let request = &buffer[..length];
+    if request.starts_with(b"GET /health/live ") || request.starts_with(b"HEAD /health/live ") {
+        let date = httpdate::fmt_http_date(SystemTime::now());
+        return Some(format!("HTTP/1.1 204 No Content\r\nDate: {date}\r\nConnection: close\r\n\r\n"));
+    }
+    None
+}
+
+/// Sends `refusal`, and keeps the connection open until the client closes it, but at most for
 /// `REFUSAL_TIMEOUT`.
-async fn refuse_and_wait(mut stream: TcpStream, response: String) {
+///
+/// A liveness probe succeeds instead. Otherwise a supervisor would restart a server because it is busy, and
+/// its clients would then fill the next server.
+async fn refuse_and_wait(mut stream: TcpStream, refusal: String) {
     let respond = async {
+        let response = liveness_response(&mut stream).await.unwrap_or(refusal);
         stream.write_all(response.as_bytes()).await?;
         stream.shutdown().await?;
         // Discard the request. Closing a socket with an unread request resets the connection, and the client

@@ -234,6 +234,19 @@ fn one_client_cannot_take_all_connections() {
 }
 
 #[test]
+fn a_server_at_its_limit_of_connections_is_alive_but_not_ready() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let config = scratch.path().join("config.toml");
+    std::fs::write(&config, "server.limits.connections = 1\n").expect("written");
+    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(config);
+    let server = builder.start().expect("started");
+    let _only_connection = TcpStream::connect(server.address()).expect("connected");
+    // On a busy machine, a probe can arrive after the server has stopped waiting for it.
+    until("a probe to succeed", || get(server.address(), "/health/live").status == 204);
+    assert!(get(server.address(), "/health").expect(503).text().contains("too many connections"));
+}
+
+#[test]
 fn inputs_and_idempotency_keys_count_against_the_budget() {
     let (_scratch, _server, address) = start("inputs: {lines: {tcp: {bind: '127.0.0.1:0'}}}");
     let status = || status(address);
