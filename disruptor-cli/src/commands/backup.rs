@@ -176,6 +176,18 @@ impl Selection {
     }
 }
 
+/// Warns if the server's pipeline, which a restore has skipped, can't have all events of its backup. For
+/// example, a server creates its services and its configured pipelines empty when it starts.
+fn warn_if_behind_backup(client: &Client, skipped: &BackedUpPipeline) {
+    let backup_end = skipped.sequences().end;
+    let problem = match client.pipeline(skipped.name()).get() {
+        Ok(existing) if existing.next >= backup_end => return,
+        Ok(existing) => format!("ends at {}, but its backup ends at {backup_end}", existing.next),
+        Err(error) => format!("can't be compared with its backup: {}", plain(&error.text())),
+    };
+    anstream::eprintln!("warning: the skipped pipeline `{}` {problem}", plain(skipped.name()));
+}
+
 impl Restore {
     pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let backup = self.selection.open()?;
@@ -195,8 +207,11 @@ impl Restore {
         let restored = selected.iter().filter(|pipeline| names.contains(pipeline.name()));
         let shown = show(shared.output, &restored.map(|pipeline| row(pipeline)).collect(), COLUMNS);
         anstream::eprintln!("restored {} from backup {}", count(names.len()), backup.number());
-        for skipped in selected.iter().map(|it| it.name()).filter(|name| !names.contains(*name)) {
-            anstream::eprintln!("skipped `{}`, because it exists", plain(skipped));
+        for skipped in selected.iter().filter(|it| !names.contains(it.name())) {
+            anstream::eprintln!("skipped `{}`, because it exists", plain(skipped.name()));
+            if self.data.is_none() {
+                warn_if_behind_backup(&client::connect(shared)?, skipped);
+            }
         }
         let known: HashSet<_> = selected.iter().map(|it| it.name()).collect();
         for (source, target) in selected.iter().flat_map(|it| it.targets().iter().map(|to| (it.name(), to))) {

@@ -9,7 +9,7 @@ use serde_json::json;
 use testkit::http::{Response, call, get};
 use testkit::{until, within};
 
-use crate::common::Server;
+use crate::common::{Server, errors};
 use crate::peers::{JSON, retry, start_again, start_cluster, stop};
 
 pub(crate) fn data(server: &Server) -> PathBuf {
@@ -134,4 +134,19 @@ fn a_restore_into_a_directory_does_not_skip_a_stray_entry() {
     fs::create_dir_all(path("other/orders/stream/consumers")).expect("created");
     let error = server.fail(&["restore", &path("backups"), "--data", &path("other"), "--skip-existing"], 1);
     assert!(error.contains("already has an entry named `orders`"), "{error}");
+}
+
+#[test]
+fn a_restore_warns_if_it_skips_a_pipeline_that_ends_before_its_backup() {
+    let original = Server::start();
+    let backups = original.directory.path().join("backups").to_str().expect("UTF-8").to_owned();
+    original.run(&["event", "publish", "orders", "1"]);
+    original.run(&["backup", &backups]);
+    let restore = |server: &Server| {
+        errors(&server.command(&["restore", &backups, "--skip-existing"]).output().expect("it runs"))
+    };
+    let on_empty = restore(&Server::start());
+    assert!(on_empty.contains("`orders` ends at 0, but its backup ends at 1"), "{on_empty}");
+    let on_original = restore(&original);
+    assert!(on_original.contains("skipped `orders`") && !on_original.contains("warning"), "{on_original}");
 }
