@@ -13,7 +13,7 @@ use disruptor_engine::{Options, Sequence};
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
 use crate::nats::{self, Log, Nats, ReplicaSettings};
-use crate::raft::{Embedded, Key, RaftSettings, Recovered, RecoveryPlan};
+use crate::raft::{Embedded, Key, RaftSettings, Recovered, RecoveryPlan, Resolution};
 use crate::replication::{Consistency, Details, Host, Replication};
 use crate::{Access, Error, Settings};
 
@@ -313,12 +313,13 @@ impl Cluster {
         self.require_raft("recover the cluster")?.plan_recovery(lost)
     }
 
-    /// Whether the stream has a working Raft leader that a majority follows, and no node has a different Raft
-    /// log for the stream. All voters must respond. This waits up to 2 s for an election.
+    /// Returns how this node can make its replica of a stream authoritative. On Raft, this waits up to 2 s
+    /// for an election, and for silent nodes.
     #[doc(hidden)]
     #[must_use]
-    pub fn has_undisputed_leader(&self, name: &str, id: u64) -> bool {
-        matches!(&self.0, Backend::Raft(raft) if raft.has_undisputed_leader(&Key::new(name, id)))
+    pub fn plan_resolution(&self, name: &str, id: u64) -> Resolution {
+        let Backend::Raft(raft) = &self.0 else { return Resolution::BeginHistory };
+        raft.plan_resolution(&Key::new(name, id))
     }
 
     /// Removes a node that is lost for good from the voters, which makes the cluster smaller. Returns false

@@ -81,7 +81,7 @@ pub use listing::{Content, List, Listing, Slot};
 #[cfg(feature = "_fuzzing")]
 #[doc(hidden)]
 pub use nats::check_record;
-pub use raft::{RaftSettings, Recovered, RecoveryPlan, Survivor};
+pub use raft::{RaftSettings, Recovered, RecoveryPlan, Resolution, Survivor};
 pub use settings::Settings;
 
 /// Compiles the examples in this documentation page.

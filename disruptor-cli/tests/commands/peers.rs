@@ -307,6 +307,18 @@ fn a_resolve_outranks_the_recovery_of_a_server_that_is_down() {
 }
 
 #[test]
+fn a_resolve_is_refused_while_a_server_is_silent_and_the_others_can_commit() {
+    within("a resolve beside a server that has left", || {
+        let [a, _b, _c, d] = start_cluster();
+        retry(&d, &["cluster", "leave"]);
+        retry(&a, &["cluster", "promote", "orders"]);
+        until("the server to lose its vote", || voters(&a) == json!(["n0", "n1", "n2"]));
+        let error = a.fail(&["cluster", "resolve", "orders"], 3);
+        assert!(error.contains("`n3` is down or has no open replica"), "{error}");
+    });
+}
+
+#[test]
 fn validate_refuses_settings_that_cannot_work() {
     let server = Server::start();
     let path = server.directory.path().join("server.json");

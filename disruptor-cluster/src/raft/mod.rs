@@ -24,6 +24,7 @@ mod tests;
 mod transport;
 mod world;
 
+pub use decisions::resolution::Resolution;
 pub(crate) use formats::types::Key;
 pub(crate) use running::embedded::Embedded;
 pub use running::recovery::{Recovered, RecoveryPlan, Survivor};

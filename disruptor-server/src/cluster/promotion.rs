@@ -3,8 +3,8 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_cluster::Error;
 use disruptor_cluster::replication::{Replication, Role, Status};
+use disruptor_cluster::{Error, Resolution};
 
 use super::{Cluster, INTERVAL, POLL_INTERVAL};
 use crate::services::ServiceHost;
@@ -97,11 +97,20 @@ impl Cluster {
     /// events aside. Fails if that takes longer than `limit`. Returns `None` if the pipeline isn't
     /// replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
-        if self.backend().has_undisputed_leader(name, self.id_of(name)?) {
-            // The replicas don't conflict, so a promotion is enough. Resolving would begin a new Raft log,
-            // and drop the events that the other servers acknowledge meanwhile.
-            return self.promote(name, limit);
+        match self.backend().plan_resolution(name, self.id_of(name)?) {
+            Resolution::BeginHistory => self.begin_history(name, limit),
+            Resolution::PromoteAndBeginHistory => match self.promote(name, limit)? {
+                Ok(()) => self.begin_history(name, limit),
+                Err(error) => Some(Err(error)),
+            },
+            Resolution::WaitFor(silent) => Some(Err(cannot_resolve_without(&silent))),
+            // This is `Promote`. A promotion drops nothing, so it also suits a variant that is added later.
+            _ => self.promote(name, limit),
         }
+    }
+
+    /// Makes this server's replica begin a history that replaces all others, and waits until it leads.
+    fn begin_history(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let start = Instant::now();
         self.with_replication(name, Replication::ask_to_resolve)?;
         loop {
@@ -114,6 +123,15 @@ impl Cluster {
             thread::sleep(POLL_INTERVAL);
         }
     }
+}
+
+fn cannot_resolve_without(silent: &str) -> Error {
+    let reason = format!(
+        "it works, and no replica reports a conflict, but `{silent}` is down or has no open replica. To move \
+         the leadership, run `disruptor cluster promote`. If `{silent}` was recovered separately, move its \
+         data directory away before it returns"
+    );
+    Error::Unavailable { action: "resolve the pipeline", reason }
 }
 
 /// Returns the replica's status, but with the role `Standby` while the replica is still making its events

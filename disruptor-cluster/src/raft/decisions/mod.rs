@@ -9,10 +9,12 @@
 //! | `rivals` | Does a second history have a leader, and which side stops? |
 //! | `heal` | What does a damaged replica need, and may it give up its vote? |
 //! | `recovery` | Which replica continues a group that has lost its majority? |
+//! | `resolution` | Does `cluster resolve` promote a replica, begin a new history, or refuse? |
 
 pub(super) mod election;
 pub(super) mod founding;
 pub(super) mod heal;
 pub(super) mod recovery;
+pub(super) mod resolution;
 pub(super) mod rivals;
 pub(super) mod voters;

@@ -20,6 +20,7 @@ use super::node::{Node, Relay};
 use super::recovery::{Recovered, RecoveryPlan};
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
+use crate::raft::decisions::resolution::Resolution;
 use crate::raft::formats::message::{Call, Reply, Request};
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
@@ -316,8 +317,8 @@ impl Embedded {
         }
     }
 
-    pub(crate) fn has_undisputed_leader(&self, key: &Key) -> bool {
-        self.block_on(self.node().has_undisputed_leader(key))
+    pub(crate) fn plan_resolution(&self, key: &Key) -> Resolution {
+        self.block_on(self.node().plan_resolution(key))
     }
 
     pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {

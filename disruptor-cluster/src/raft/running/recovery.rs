@@ -31,6 +31,7 @@ use super::replica::{Following, Phase, Replica};
 use crate::raft::decisions::recovery::{
     best_survivor, is_led, is_led_with_majority, is_migrating, longer_of_unknown_generation,
 };
+use crate::raft::decisions::resolution::{Findings, Resolution};
 use crate::raft::formats::message::{Call, Reply, Request, Standing};
 use crate::raft::formats::types::Key;
 use crate::raft::storage::site::{HEALING_TIME, Site};
@@ -155,9 +156,9 @@ impl Node {
         is_led_with_majority(standings) && (is_leader_ready || knows_serving_leader)
     }
 
-    /// Whether a group has a leader that accepts events, and all its replicas have the same history (Raft
-    /// log). Waits up to [`ELECTION_TIME`] for that.
-    pub(crate) async fn has_undisputed_leader(&self, key: &Key) -> bool {
+    /// Decides what `cluster resolve` does on this node. Waits up to [`ELECTION_TIME`] for a promotion to be
+    /// enough.
+    pub(crate) async fn plan_resolution(&self, key: &Key) -> Resolution {
         let deadline = Instant::now() + ELECTION_TIME;
         loop {
             let is_first = false;
@@ -165,16 +166,17 @@ impl Node {
             if let Ok(own) = self.replica(key) {
                 standings.push(own.standing());
             }
-            let histories: BTreeSet<_> = standings.iter().filter_map(|it| it.history).collect();
-            // A silent member might have another history, so all members must respond. The other peers in the
-            // settings needn't, because a node that was removed from the cluster may stay there.
-            let has_responded = |name: &String| standings.iter().any(|it| it.member.name == *name);
-            let have_all_responded = self.other_member_names().iter().all(has_responded);
-            if have_all_responded && histories.len() == 1 && self.is_served(key, &standings) {
-                return true;
-            }
-            if Instant::now() >= deadline {
-                return false;
+            let findings = Findings {
+                own_name: &self.endpoint.settings.node,
+                standings: &standings,
+                // This omits other peers in the settings, where a node may stay after it was removed.
+                other_members: &self.other_member_names(),
+                is_served: self.is_served(key, &standings),
+            };
+            let resolution = findings.resolution();
+            if resolution == Resolution::Promote || Instant::now() >= deadline {
+                tracing::debug!(%key, ?resolution, "planned a resolution");
+                return resolution;
             }
             sleep(POLL_INTERVAL).await;
         }

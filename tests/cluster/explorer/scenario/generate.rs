@@ -67,7 +67,11 @@ const ACTIONS: &[Kind] = &[
     kind(12, Needs::Single, &["damage a {harm} {file} {||--last}"]),
     kind(5, Needs::Cluster, &["wipe {one}{start}", "wipe {one}{start}", "move-out {one} {|{pipeline}}"]),
     kind(3, Needs::Cluster, &["copy {one} {one}{start}", "revert {one} {time}", "copy-all"]),
-    kind(5, Needs::Cluster, &["promote {one} {|{pipeline}}", "promote {one} {|{pipeline}}", "resolve {one}"]),
+    kind(
+        5,
+        Needs::Cluster,
+        &["promote {one} {|{pipeline}}", "promote {one} {|{pipeline}}", "resolve {one} {|--without {one}}"],
+    ),
     kind(4, Needs::Api, &["change {one} {pipeline} {retention}"]),
     kind(2, Needs::Nothing, &["reconfigure {||--invalid}"]),
     kind(2, Needs::Api, &["edit {one} {one}"]),

@@ -180,6 +180,9 @@ pub(crate) enum Action {
     /// Run `cluster resolve` although nothing is wrong, which must lose nothing
     Resolve {
         server: Who,
+        /// First stop this server. The command may then be refused
+        #[arg(long)]
+        without: Option<Who>,
     },
     /// Change a pipeline's retention
     Change {

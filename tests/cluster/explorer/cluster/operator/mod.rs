@@ -105,7 +105,10 @@ impl Cluster {
                 self.promote(self.one(&server)?, pipeline.map_or(self.main_pipeline(), |it| it.name()))
                     .await?;
             }
-            Action::Resolve { server } => self.resolve_needlessly(self.one(&server)?).await?,
+            Action::Resolve { server, without: None } => self.resolve_needlessly(self.one(&server)?).await?,
+            Action::Resolve { server, without: Some(absent) } => {
+                self.resolve_without(self.one(&server)?, self.one(&absent)?).await?;
+            }
             Action::Change { server, pipeline, retention } => {
                 self.change(self.one(&server)?, pipeline.name(), &retention).await?;
             }
@@ -198,12 +201,31 @@ impl Cluster {
         self.load.has_exact_archive.set(false);
     }
 
-    async fn resolve_needlessly(&self, server: &'static Server) -> Result<(), Skipped> {
+    fn prepare_needless_resolve(&self) -> Result<(), Skipped> {
         if !self.is_replicated.get() || self.is_on_nats() || self.has_release {
             return Err("only this build on Raft checks whether there is something to resolve");
         }
         // During a fault, the command may rightly drop events.
         self.end_faults();
+        Ok(())
+    }
+
+    async fn resolve_without(&'static self, server: &Server, absent: &Server) -> Result<(), Skipped> {
+        if server == absent || self.members().len() < 3 {
+            return Err("the server and a majority must keep running");
+        }
+        self.prepare_needless_resolve()?;
+        self.is_whole.set(false);
+        absent.stop().await;
+        let pipeline = self.main_pipeline();
+        self.command(server, &format!("cluster resolve {pipeline}")).await;
+        // A new history has only one voter at first, whose loss the model doesn't expect.
+        self.settle().await;
+        Ok(())
+    }
+
+    async fn resolve_needlessly(&self, server: &'static Server) -> Result<(), Skipped> {
+        self.prepare_needless_resolve()?;
         if self.routine_command(server, &format!("cluster resolve {}", self.main_pipeline())).await.is_ok() {
             self.leader.set(Some(server));
         }
