@@ -53,6 +53,30 @@ fn an_edit_that_a_majority_cannot_run_is_refused() {
 }
 
 #[test]
+fn a_pipeline_that_a_majority_cannot_run_is_not_created_restored_or_converted() {
+    within("a pipeline that others refuse", || {
+        let [a, b, c] = start_cluster();
+        let backups = a.directory.path().join("backups").to_str().expect("UTF-8").to_owned();
+        let stages = json!({"back": {"route": {"to": "feed"}}});
+        until("the pipeline to exist", || request(&a, "POST", "", &trades(&stages)).status < 300);
+        retry(&a, &["backup", &backups]);
+        a.run(&["pipeline", "delete", "trades", "--yes"]);
+        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
+        for server in [&b, &c] {
+            until("the local pipeline to exist", || request(server, "POST", "", &local).status < 300);
+        }
+
+        let creation = request(&a, "POST", "", &trades(&stages)).expect(422).text().to_string();
+        let restore = a.fail(&["restore", &backups, "trades"], 2);
+        a.run(&["restore", &backups, "trades", "--local"]);
+        let conversion = a.fail(&["cluster", "replicate", "trades"], 2);
+        for error in [creation, restore, conversion] {
+            assert!(error.contains("can't run this definition") && error.contains("cycle"), "{error}");
+        }
+    });
+}
+
+#[test]
 fn an_edit_of_a_closed_replica_is_compared_with_its_definition() {
     within("an edit of a closed replica", || {
         let [a, _b, mut c] = start_cluster();
@@ -83,6 +107,27 @@ fn a_new_leader_removes_a_stage_that_the_previous_one_has_run_after_its_removal(
             until("the leader's stage to return", || has_consumer(&b) && has_consumer(&c));
             retry(&b, &["cluster", "promote", "trades"]);
             until("the stage to be gone", || !has_consumer(&b) && !has_consumer(&c));
+        });
+    });
+}
+
+#[test]
+fn a_new_leader_keeps_a_stage_that_was_added_again_while_it_was_busy() {
+    within("a stage is added again beside a busy server", || {
+        let [a, b, _c] = start_cluster();
+        let has_consumer = |server: &Server| data(server).join("trades/stream/consumers/audit").exists();
+        let audit = json!({"audit": {"filter": "true"}});
+        create_replicated(&a, "trades");
+        retry(&a, &["cluster", "promote", "trades"]);
+        edit(&a, &audit);
+        edit(&a, &json!({}));
+        until("the stage to be gone", || !has_consumer(&b));
+        while_busy(&[&b], || {
+            edit(&a, &audit);
+            until("the stage's position to be replicated", || has_consumer(&b));
+            retry(&b, &["cluster", "promote", "trades"]);
+            retry(&b, &["event", "publish", "trades", "2", "--id", "second"]);
+            assert!(has_consumer(&b), "the stage would get its events again");
         });
     });
 }

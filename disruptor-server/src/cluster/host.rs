@@ -55,7 +55,7 @@ impl Host for Program {
     fn lead(&mut self) {
         self.leads = true;
         if let Some(hosted) = self.pipelines.get(&self.definition.name) {
-            hosted.pipeline.lead();
+            hosted.pipeline.resume();
         }
     }
 

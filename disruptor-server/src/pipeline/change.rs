@@ -66,25 +66,6 @@ pub(super) fn clean_up_removed_stages(
     removed_stages
 }
 
-/// Removes the consumers of `removed_stages` again, when a replica begins to lead.
-///
-/// The previous leader may have run these stages for a while after this replica had removed them. Their
-/// replicated positions have then recreated the consumers, which would hold retention back forever.
-pub(super) fn remove_returned_stages(stream: &Stream, pipeline: &str, removed_stages: &BTreeSet<String>) {
-    for consumer in stream.consumers() {
-        if removed_stages.contains(&consumer.name)
-            && let Err(error) = remove_stage(stream, pipeline, &consumer)
-        {
-            log(format_args!(
-                "warning: the removed stage {pipeline}/{} holds retention back until it is added and removed \
-                 again: {}",
-                consumer.name,
-                system::explain(&error)
-            ));
-        }
-    }
-}
-
 /// Returns the definitions that `new` replaces, without duplicates. Besides `before`, there may be a stored
 /// copy of an even older definition, if an earlier change was interrupted.
 fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definition) -> Vec<Definition> {
@@ -132,7 +113,7 @@ fn update_consumers(stream: &Stream, old: &Definition, new: &Definition, flow: &
 }
 
 /// Removes what the stream keeps for a stage that is gone, and warns if that discards a backlog.
-fn remove_stage(stream: &Stream, pipeline: &str, consumer: &ConsumerInfo) -> Result<(), Error> {
+pub(super) fn remove_stage(stream: &Stream, pipeline: &str, consumer: &ConsumerInfo) -> Result<(), Error> {
     let name = consumer.name.as_str();
     // A stage that routes events records in the stream which of them its targets have received. Clear that
     // record, so that a later stage with the same name starts from scratch.

@@ -48,7 +48,7 @@ pub use disruptor_engine::config::Problem;
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
-use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
+use disruptor_engine::{CommitError, ConsumerInfo, Error, Options, Outcome, Receipt, Sequence, Stream};
 
 pub(crate) use change::replace_definition;
 pub(crate) use control::{STAGES_NOTE, STOPPED};
@@ -233,10 +233,25 @@ impl Pipeline {
         })
     }
 
-    /// Starts the stages and inputs of a replica that has become the leader.
-    pub(crate) fn lead(&self) {
-        change::remove_returned_stages(&self.stream, &self.definition.name, &self.removed_stages);
-        self.resume();
+    /// Returns the consumers of removed stages that exist again.
+    ///
+    /// A leader may run a stage for a while after this replica has removed it. The stage's replicated
+    /// position then recreates its consumer, which holds retention back.
+    pub(crate) fn returned_stages(&self) -> Vec<ConsumerInfo> {
+        if self.removed_stages.is_empty() {
+            return Vec::new();
+        }
+        let mut consumers = self.stream.consumers();
+        consumers.retain(|consumer| self.removed_stages.contains(&consumer.name));
+        consumers
+    }
+
+    /// Removes the consumers of the [`returned_stages`](Self::returned_stages).
+    pub(crate) fn remove_returned_stages(&self) -> Result<(), Error> {
+        for consumer in self.returned_stages() {
+            change::remove_stage(&self.stream, &self.definition.name, &consumer)?;
+        }
+        Ok(())
     }
 
     /// Returns the stream options for a replica of a pipeline that the cluster has declared.

@@ -1,7 +1,8 @@
-//! Asks the other servers whether they can run a new definition, before it replaces one that works.
+//! Asks the other servers whether they can run a definition, before the cluster's list gets it.
 //!
 //! Servers can differ in what they `allow`, in their custom stages, and in their local pipelines. A server
-//! that can't run a definition closes its replica, so the pipeline would stop if a majority couldn't.
+//! that can't run a definition closes its replica, so the pipeline would stop if a majority couldn't. A
+//! converted or restored pipeline would run with one voter, and so without a second copy of its events.
 //!
 //! A request is [`wire::CHECK_DEFINITION`] and the definition, as the cluster's list stores it. The response
 //! is the same byte, followed by the server's objection as text, if it has one.
@@ -19,15 +20,19 @@ use crate::pipelines::Refusal;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
-    /// Asks the pipeline's voters whether they can run the definition `text`.
+    /// Asks the pipeline's voters whether they can run the definition `text`. If this server has no running
+    /// replica, the servers that respond count as the voters.
     ///
     /// Succeeds if no voter objects, or if a majority accepts it. Silence is no objection, so that edits work
     /// while a server is down.
     pub(super) fn ensure_majority_can_run(&self, name: &str, text: &str) -> Result<(), Refusal> {
-        let Some(details) = self.details(name) else { return Ok(()) };
         let request = [&[wire::CHECK_DEFINITION], text.as_bytes()].concat();
         let mut responses = self.ask_connected(&request, TIMEOUT);
-        responses.retain(|peer, _| details.voters.contains(peer));
+        let voters = match self.details(name) {
+            Some(details) => details.voters,
+            None => responses.keys().cloned().chain([self.node().to_owned()]).collect(),
+        };
+        responses.retain(|peer, _| voters.contains(peer));
         let mut objections = Vec::new();
         for (peer, response) in &responses {
             // A response is the byte `CHECK_DEFINITION`, followed by the objection, if any. An earlier
@@ -39,9 +44,9 @@ impl Cluster {
             }
         }
         // This is 1 if this server is a voter, and 0 otherwise.
-        let own_votes = details.voters.iter().filter(|voter| *voter == self.node()).count();
+        let own_votes = voters.iter().filter(|voter| *voter == self.node()).count();
         let willing_voters = own_votes + responses.len() - objections.len();
-        if objections.is_empty() || willing_voters > details.voters.len() / 2 {
+        if objections.is_empty() || willing_voters > voters.len() / 2 {
             return Ok(());
         }
         Err(Refusal::Wrong(objections))

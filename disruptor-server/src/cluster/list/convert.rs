@@ -35,6 +35,7 @@ impl Cluster {
     pub(in crate::cluster) fn check_restore(&self, definition: &Definition) -> Result<(), Refusal> {
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         self.unused_slot(&definition.name)?;
+        self.ensure_majority_can_run(&definition.name, &text_for_list(definition)?)?;
         match self.ensure_no_peer_has_data(definition, Creator::Operator) {
             // A client may take a `Conflict` to mean that the cluster has the pipeline, and skip the restore.
             // But the cluster's list doesn't have the pipeline, so report another kind of refusal.

@@ -224,7 +224,11 @@ impl Cluster {
         match step {
             // The list and this server agree.
             Step::Nothing => {}
-            Step::Follow(listing) if self.already_follows(&name, &listing, &slot) => {}
+            Step::Follow(listing) if self.already_follows(&name, &listing, &slot) => {
+                if let Err(refusal) = self.remove_returned_stages(&name) {
+                    setbacks.first_error.get_or_insert(refusal);
+                }
+            }
             // This server can't replicate the listed pipeline.
             Step::Follow(_) if self.has_local(&name) => {
                 setbacks.missing_replica_warnings.push(Warning::LocalNamesake { pipeline: name });
@@ -239,6 +243,25 @@ impl Cluster {
                 }
             }
         }
+    }
+
+    /// If this server leads the pipeline, removes the consumers that a former leader has recreated for
+    /// removed stages.
+    fn remove_returned_stages(&self, name: &str) -> Result<(), Refusal> {
+        let has_any = self.pipelines.get(name).is_some_and(|it| !it.pipeline.returned_stages().is_empty());
+        if !has_any || !self.leads(name) {
+            return Ok(());
+        }
+        let _one_at_a_time = self.pipelines.lock_changes();
+        let Some(hosted) = self.pipelines.get(name) else { return Ok(()) };
+        // A definition that this server hasn't applied may have added the stages again. They would then get
+        // all their events a second time. So read the list now, after the former leader's last write.
+        if self.is_behind(name, &self.read_list(Some(name))?) {
+            return Ok(());
+        }
+        hosted.pipeline.remove_returned_stages().map_err(|error| {
+            Refusal::Later(Problem::new(format!("a removed stage of `{name}` holds retention back: {error}")))
+        })
     }
 
     fn read_whole_list(&self) -> Result<List, Refusal> {

@@ -51,6 +51,9 @@ impl Cluster {
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         // Wait before taking the lock, so that concurrent requests wait in parallel.
         self.backend().wait_for_connection("create the pipeline")?;
+        if !self.has_replica(name) && !self.has_local(name) {
+            self.ensure_majority_can_run(name, &text_for_list(definition)?)?;
+        }
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
             if let Some(local) = self.pipelines.get(name) {
