@@ -37,10 +37,15 @@ pub(crate) struct Findings<'a> {
 }
 
 impl Findings<'_> {
-    pub(crate) fn resolution(&self) -> Resolution {
+    /// `earlier` is the result of the same command's previous survey, if there was one.
+    pub(crate) fn resolution(&self, earlier: Option<Resolution>) -> Resolution {
         let histories: BTreeSet<_> = self.standings.iter().filter_map(|it| it.history).collect();
-        if !self.is_served || histories.len() != 1 {
+        if histories.len() > 1 {
             return Resolution::BeginHistory;
+        }
+        if !self.is_served {
+            // If the group worked a moment ago, it may only be changing its leader.
+            return earlier.unwrap_or(Resolution::BeginHistory);
         }
         let has_reported = |name: &str| self.standings.iter().any(|it| it.member.name == name);
         match self.other_members.iter().find(|name| !has_reported(name)) {
@@ -79,7 +84,16 @@ mod tests {
 
     fn decide(standings: &[Standing], nodes: usize, is_served: bool) -> Resolution {
         let other_members = &(1..nodes).map(|index| format!("n{index}")).collect();
-        Findings { own_name: "n0", standings, other_members, is_served }.resolution()
+        Findings { own_name: "n0", standings, other_members, is_served }.resolution(None)
+    }
+
+    #[test]
+    fn a_moment_without_a_leader_does_not_end_a_refusal() {
+        let other_members = &BTreeSet::from(["n4".to_owned()]);
+        let findings =
+            Findings { own_name: "n0", standings: &reports(4, 5), other_members, is_served: false };
+        let refusal = Resolution::WaitFor("n4".to_owned());
+        assert_eq!(findings.resolution(Some(refusal.clone())), refusal);
     }
 
     #[test]

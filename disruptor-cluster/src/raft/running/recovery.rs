@@ -159,6 +159,7 @@ impl Node {
     /// Decides what `cluster resolve` does on this node. Waits up to [`ELECTION_TIME`] for a promotion to be
     /// enough.
     pub(crate) async fn plan_resolution(&self, key: &Key) -> Resolution {
+        let mut earlier = None;
         let deadline = Instant::now() + ELECTION_TIME;
         loop {
             let is_first = false;
@@ -173,11 +174,12 @@ impl Node {
                 other_members: &self.other_member_names(),
                 is_served: self.is_served(key, &standings),
             };
-            let resolution = findings.resolution();
+            let resolution = findings.resolution(earlier);
             if resolution == Resolution::Promote || Instant::now() >= deadline {
                 tracing::debug!(%key, ?resolution, "planned a resolution");
                 return resolution;
             }
+            earlier = Some(resolution);
             sleep(POLL_INTERVAL).await;
         }
     }
