@@ -39,15 +39,13 @@ impl Cluster {
     /// leader that doesn't respond causes an alert of its own.
     pub(crate) fn add_leaders_alerts(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
         let pipelines_by_leader = self.pipelines_by_other_leader();
-        // An alert is left out if this server has one of the same kind, for the same pipeline and stage.
-        let subject = |alert: &Alert| (alert.kind, alert.pipeline.clone(), alert.stage.clone());
-        let own_subjects: BTreeSet<_> = alerts.iter().map(subject).collect();
+        let own_alerts = alerts.clone();
         let request = encode_request(overrides);
         for (leader, pipelines) in pipelines_by_leader {
             match self.fetch_alerts(&leader, request.clone()) {
                 Ok(reported) => {
                     for alert in reported {
-                        if is_about(&alert, &pipelines) && !own_subjects.contains(&subject(&alert)) {
+                        if is_about(&alert, &pipelines) && !own_alerts.iter().any(|own| covers(own, &alert)) {
                             alerts.push(attribute_to_leader(alert, &leader));
                         }
                     }
@@ -91,6 +89,20 @@ fn is_about(alert: &Alert, pipelines: &BTreeSet<String>) -> bool {
     alert.pipeline.as_ref().is_some_and(|name| pipelines.contains(name))
 }
 
+/// Whether this server's `own` alert makes the one that a leader has `reported` redundant.
+fn covers(own: &Alert, reported: &Alert) -> bool {
+    if own.kind != reported.kind || own.pipeline != reported.pipeline || own.stage != reported.stage {
+        return false;
+    }
+    // The most severe level sorts first.
+    let is_as_severe = own.level <= reported.level;
+    match reported.kind {
+        // These describe one replica, and only their texts tell their causes apart.
+        AlertKind::Replication | AlertKind::Damaged => is_as_severe && own.text == reported.text,
+        _ => is_as_severe,
+    }
+}
+
 /// Says in the alert's text which leader has reported it.
 fn attribute_to_leader(mut alert: Alert, leader: &str) -> Alert {
     alert.text = format!("On the leader `{leader}`: {}", alert.text);
@@ -106,4 +118,23 @@ fn no_response_alert(leader: &str, error: &disruptor_cluster::Error) -> Alert {
         help: format!("Ask `{leader}` itself, and check its network and its disk."),
         since: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_own_alert_hides_neither_another_cause_nor_a_more_severe_alert() {
+        let alert = |kind, level, text: &str| build!(Alert { kind, level, text: text.to_owned() });
+        let few_voters = alert(AlertKind::Replication, AlertLevel::Warning, "two replicas vote");
+        let rival = alert(AlertKind::Replication, AlertLevel::Warning, "`n3` leads another history");
+        assert!(covers(&few_voters, &few_voters));
+        assert!(!covers(&few_voters, &rival));
+
+        let brief = alert(AlertKind::Stuck, AlertLevel::Warning, "for 10 s");
+        let long = alert(AlertKind::Stuck, AlertLevel::Critical, "for 60 s");
+        assert!(covers(&long, &brief));
+        assert!(!covers(&brief, &long));
+    }
 }

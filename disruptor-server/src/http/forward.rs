@@ -306,8 +306,7 @@ impl Leader {
             headers.extend(select_headers(request.headers(), &upgrade::HEADERS));
         }
         // If this server uses TLS, don't send the client's token on to the leader unencrypted.
-        let is_downgrade = app.settings().tls.is_some() && address.scheme_str() != Some("https");
-        if is_downgrade && headers.contains_key(AUTHORIZATION) {
+        if is_downgrade(app, &address) && headers.contains_key(AUTHORIZATION) {
             let node = &self.node;
             let detail = format!("the leader `{node}` doesn't use HTTPS, so your token can't be forwarded");
             return Err(ApiError::later(detail).help("set `server.tls` on all servers of the cluster"));
@@ -528,6 +527,11 @@ impl Streamed {
             },
         }
     }
+}
+
+/// Whether this server uses TLS, but a request to `address` wouldn't.
+pub(super) fn is_downgrade(app: &App, address: &Uri) -> bool {
+    app.settings().tls.is_some() && address.scheme_str() != Some("https")
 }
 
 /// Returns the URL at which this server calls `node`, which advertises `url`.

@@ -174,8 +174,10 @@ async fn liveness_response(stream: &mut TcpStream) -> Option<String> {
     let mut buffer = [0; 512];
     let read = tokio::time::timeout(PROBE_TIMEOUT, stream.read(&mut buffer)).await;
     let Ok(Ok(length)) = read else { return None };
-    let request = &buffer[..length];
-    if request.starts_with(b"GET /health/live ") || request.starts_with(b"HEAD /health/live ") {
+    let mut words = buffer[..length].split(|byte| matches!(byte, b' ' | b'?'));
+    let method = words.next()?;
+    let path = words.next()?;
+    if matches!(method, b"GET" | b"HEAD") && path == b"/health/live" {
         let date = httpdate::fmt_http_date(SystemTime::now());
         return Some(format!("HTTP/1.1 204 No Content\r\nDate: {date}\r\nConnection: close\r\n\r\n"));
     }

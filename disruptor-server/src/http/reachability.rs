@@ -10,7 +10,7 @@ use axum::http::Uri;
 use disruptor_api::{Alert, AlertKind, AlertLevel, build};
 use futures_util::future::join_all;
 
-use super::forward::{reachable_url, root_cause};
+use super::forward::{is_downgrade, reachable_url, root_cause};
 use crate::app::App;
 use crate::cluster::Cluster;
 
@@ -53,6 +53,9 @@ async fn call(app: &App, cluster: &Cluster, url: &str) -> Result<(), String> {
         return Err("this server has the same URL".to_owned());
     }
     let address = format!("{url}/health/live").parse::<Uri>().map_err(|error| error.to_string())?;
+    if is_downgrade(app, &address) && !app.settings().tokens.is_empty() {
+        return Err("it doesn't use HTTPS, so it can't be sent a client's token".to_owned());
+    }
     let pool = app.connections.pool(cluster.ca_file())?;
     match tokio::time::timeout(RESPONSE_TIMEOUT, pool.get(address)).await {
         Ok(Ok(_)) => Ok(()),
