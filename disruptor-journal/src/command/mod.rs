@@ -233,7 +233,8 @@ fn truncate(directory: &Path, to: Option<Sequence>, yes: bool, out: &mut dyn Wri
     if plan.damage().is_some() {
         // The events after the damage may be intact.
         events = 0;
-        let count = |sequence, _: &[u8]| events += u64::from(sequence >= plan.end());
+        let kept = plan.first_sequence()..plan.end();
+        let count = |sequence, _: &[u8]| events += u64::from(!kept.contains(&sequence));
         Salvage::open(directory).and_then(|salvage| salvage.read_all(count)).map_err(io_error)?;
     }
     writeln!(
@@ -245,7 +246,16 @@ fn truncate(directory: &Path, to: Option<Sequence>, yes: bool, out: &mut dyn Wri
         events
     )?;
     if let Some(damage) = plan.damage() {
-        writeln!(out, "damage at that point: {damage}")?;
+        // The segments' names sort by age.
+        if *damage.path < *path {
+            writeln!(
+                out,
+                "it would begin with sequence {}, after this damage: {damage}",
+                plan.first_sequence()
+            )?;
+        } else {
+            writeln!(out, "damage at that point: {damage}")?;
+        }
     }
     if !yes {
         write!(out, "truncate? the removed data is kept in files next to the journal [y/N] ")?;

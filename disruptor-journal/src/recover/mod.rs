@@ -281,6 +281,11 @@ fn survey(
         Some(damage) => Err(Error::Damaged(damage)),
         None => behind(&mut readers, &walk),
     };
+    // Once segment 1 is gone, the chain may begin with any sequence, so the walk doesn't notice this loss.
+    if first_id > 1 && is_oldest_unreadable(&walk.segments) {
+        let (oldest, found) = &readers[0];
+        torn = Err(lost_first_frame(oldest, found));
+    }
     let durable = recorded.filter(|record| record.journal == journal).map_or(0, |record| record.durable);
     if torn.is_ok() && durable > walk.chain.next() {
         torn = Err(lost_end(&mut readers[walk.segments.len() - 1].0, &walk, durable));
@@ -313,6 +318,16 @@ fn survey(
     Ok(Survey { journal, segments, beyond, chain, torn, damage })
 }
 
+/// Whether the oldest segment has lost its first frame, so that the chain begins in the next segment.
+pub(crate) fn is_oldest_unreadable(segments: &[Surveyed]) -> bool {
+    segments.len() > 1 && segments[0].end_offset == segment::HEAD
+}
+
+fn lost_first_frame(reader: &SegmentReader, found: &Stand) -> Error {
+    let expected = "the first frame of a segment that is not the last";
+    Error::damaged(reader.path(), segment::HEAD, expected, describe(found))
+}
+
 /// Skips reading the older segments that were already durable when the last segment began. Returns the number
 /// of skipped segments.
 fn skip(
@@ -331,8 +346,7 @@ fn skip(
     let last = (0..=newest).rev().find(|place| !is_later(*place)).unwrap_or(0);
     for (place, (reader, stand)) in readers[..newest].iter().enumerate() {
         let Stand::Frame(frame) = stand else {
-            let expected = "the first frame of a segment that is not the last";
-            return Err(Error::damaged(reader.path(), segment::HEAD, expected, describe(stand)));
+            return Err(lost_first_frame(reader, stand));
         };
         if place >= last {
             continue;

@@ -18,16 +18,23 @@ use crate::storage::{self, Directory, Entry};
 ///
 /// The journal is cut at a frame boundary: the last boundary that is at or before the requested sequence, and
 /// before any damage. The removed data is kept in files whose names end with `.cut`.
+///
+/// If the oldest segment's first frame is damaged, that would leave nothing. So only that segment is removed,
+/// if the next one begins intact.
 #[derive(Debug)]
 pub struct Truncation {
     _lock: WriterLock,
     journal: u64,
+    /// The sequence of the first event that stays.
+    first: Sequence,
     /// The sequence after the last event that stays.
     end: Sequence,
     /// The end of the last frame that stays.
     path: Entry,
     id: u64,
     offset: u64,
+    /// The id of the oldest segment, if its first frame is damaged.
+    unreadable_oldest: Option<u64>,
     /// Later segments.
     behind: Vec<Entry>,
     snapshots: Vec<Entry>,
@@ -53,7 +60,11 @@ impl Truncation {
         let directory = Directory::open(directory)?;
         let lock = WriterLock::take(&directory)?;
         let listing = Listing::of(&directory)?;
-        let survey = recover::survey_up_to_damage(&directory, Check::All, &mut |_| {})?;
+        let mut survey = recover::survey_up_to_damage(&directory, Check::All, &mut |_| {})?;
+        let mut unreadable_oldest = None;
+        if recover::is_oldest_unreadable(&survey.segments) {
+            unreadable_oldest = Some(survey.segments.remove(0).head.id);
+        }
         let (first, readable) = (survey.segments[0].first, survey.chain.next());
         let to = to.unwrap_or(readable);
         if to < first {
@@ -79,15 +90,23 @@ impl Truncation {
         Ok(Self {
             _lock: lock,
             journal: survey.journal,
+            first,
             end,
             path: segment.path.clone(),
             id,
             offset,
+            unreadable_oldest,
             behind: behind.collect(),
             snapshots: snapshots.map(|(_, path)| path).collect(),
             readable,
             damage: survey.damage.map(|damage| *damage),
         })
+    }
+
+    /// The sequence with which the journal would begin.
+    #[must_use]
+    pub fn first_sequence(&self) -> Sequence {
+        self.first
     }
 
     /// The sequence that the next event would have.
@@ -131,6 +150,13 @@ impl Truncation {
             storage::rename(path, &cut, "truncate")?;
             kept.push(cut.to_path_buf());
         }
+        if let Some(id) = self.unreadable_oldest {
+            self.remove_index(id)?;
+            let oldest = Name::Segment(id).within(self.path.directory());
+            let cut = free_name(&oldest);
+            storage::rename(&oldest, &cut, "truncate")?;
+            kept.push(cut.to_path_buf());
+        }
         storage::unshare(&self.path)?;
         let file = storage::open(&self.path)?;
         let size = file.metadata().map_err(Error::io("look at", &self.path))?.len();
@@ -149,11 +175,13 @@ impl Truncation {
             storage::sync(&file, &self.path, "truncate")?;
         }
         // The segment may have an index that refers to removed frames.
-        let index = Name::Index(self.id).within(self.path.directory());
-        if index.exists() {
-            storage::remove(&index, "truncate")?;
-        }
+        self.remove_index(self.id)?;
         Ok(Cut { kept })
+    }
+
+    fn remove_index(&self, segment: u64) -> Result<(), Error> {
+        let index = Name::Index(segment).within(self.path.directory());
+        if index.exists() { storage::remove(&index, "truncate") } else { Ok(()) }
     }
 }
 

@@ -81,6 +81,28 @@ fn no_changed_frame_block_or_file_shortens_a_journal_silently() {
 }
 
 #[test]
+fn a_damaged_first_frame_is_noticed_when_earlier_segments_are_gone() {
+    let directory = scratch();
+    write_journal(directory.path(), false);
+    let segments = segments(directory.path());
+    fs::remove_file(&segments[0]).expect("removed");
+    fs::remove_file(directory.path().join("progress")).expect("removed");
+    assert!(Reader::open_checked(directory.path(), Check::All).expect("intact").first_sequence() > 0);
+
+    let mut bytes = fs::read(&segments[1]).expect("readable");
+    bytes[BLOCK_BYTES + 40] ^= 1;
+    fs::write(&segments[1], bytes).expect("written");
+    for check in [Check::Tail, Check::All] {
+        let result = Reader::open_checked(directory.path(), check);
+        assert!(matches!(result, Err(Error::Damaged(_))), "{check:?}");
+    }
+
+    let cut = Truncation::plan(directory.path(), None).and_then(Truncation::apply).expect("truncated");
+    assert!(cut.kept.contains(&segments[1].with_extension("segment.cut")), "{cut:?}");
+    assert_eq!(small().check(Check::All).open(directory.path()).expect("opened").next_sequence(), END);
+}
+
+#[test]
 fn a_damaged_opening_mark_is_noticed_without_the_progress_file() {
     let original = scratch();
     write_journal(original.path(), false);

@@ -144,12 +144,11 @@ fn plan_truncation(journal: &Path) -> io::Result<Option<Truncation>> {
     }
 }
 
-/// Whether the journal has lost its oldest events, because a segment file is missing.
+/// Whether the journal has lost its oldest events, because their segment is missing or unreadable.
 fn lacks_oldest_events(truncation: &Truncation) -> bool {
     // `last_segment` is the last segment that the truncation keeps.
     let (last_segment, _) = truncation.place();
     let Some(damage) = truncation.damage() else { return false };
     // The names of the segments sort from the oldest to the newest.
-    let is_in_older_segment = *damage.path < *last_segment;
-    is_in_older_segment && !damage.path.exists()
+    *damage.path < *last_segment
 }
