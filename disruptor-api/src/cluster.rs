@@ -182,7 +182,7 @@ pub struct RecoveryPlan {
     pub list: Option<String>,
     /// The surviving replicas of the pipelines that have no leader.
     pub replicas: Vec<SurvivingReplica>,
-    /// Whether a pipeline, or the list, is missing here because no survivor has its replica open.
+    /// Whether a survivor's replica of a pipeline, or of the list, is missing here because it isn't open.
     #[serde(default)]
     pub closed: bool,
 }

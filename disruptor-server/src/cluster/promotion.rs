@@ -104,6 +104,7 @@ impl Cluster {
                 Err(error) => Some(Err(error)),
             },
             Resolution::WaitFor(silent) => Some(Err(cannot_resolve_without(&silent))),
+            Resolution::StopPublishers => Some(Err(cannot_resolve_while_behind())),
             // This is `Promote`. A promotion drops nothing, so it also suits a variant that is added later.
             _ => self.promote(name, limit),
         }
@@ -127,11 +128,18 @@ impl Cluster {
 
 fn cannot_resolve_without(silent: &str) -> Error {
     let reason = format!(
-        "it works, and no replica reports a conflict, but `{silent}` is down or has no open replica. To move \
-         the leadership, run `disruptor cluster promote`. If `{silent}` was recovered separately, move its \
-         data directory away before it returns"
+        "it has a majority, and no replica reports a conflict, but `{silent}` is down or has no open replica. \
+         To move the leadership, run `disruptor cluster promote`. If `{silent}` was recovered separately, move \
+         its data directory away before it returns"
     );
     Error::Unavailable { action: "resolve the pipeline", reason }
+}
+
+fn cannot_resolve_while_behind() -> Error {
+    let reason = "the servers that share this one's history are ahead of it, or still accept events, and those \
+                  events would be dropped. Stop the publishers, let this server catch up, and repeat this. If \
+                  timers or inputs keep adding events, promote this server, and stop the others first";
+    Error::Unavailable { action: "resolve the pipeline", reason: reason.to_owned() }
 }
 
 /// Returns the replica's status, but with the role `Standby` while the replica is still making its events

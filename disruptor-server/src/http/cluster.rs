@@ -353,7 +353,6 @@ pub(super) async fn plan_recovery(
     let lost: Option<Vec<_>> =
         query.lost.map(|names| names.split(',').map(|it| it.trim().to_owned()).collect());
     let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
-    // `has_closed` means that a stream is missing from the plan, because no remaining server has it open.
     let mut shown = build!(RecoveryPlan { lost: plan.lost, closed: plan.has_closed });
     // A *survivor* is a replica on a server that isn't lost. `is_chosen` marks the survivor from which a
     // recovery would continue.

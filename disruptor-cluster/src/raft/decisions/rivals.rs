@@ -53,8 +53,8 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
         format!("`{name}` was recovered separately; run `disruptor cluster recover` again")
     } else {
         format!(
-            "`{name}` leads another history, because it was recovered separately; run `disruptor cluster resolve` \
-             on the server whose events you want to keep"
+            "`{name}` leads another history, because it was recovered separately; stop the publishers, and \
+             run `disruptor cluster resolve` on the server whose events you want to keep"
         )
     }
 }

@@ -74,8 +74,8 @@ pub struct RecoveryPlan {
     pub lost: Vec<String>,
     /// The open replicas of the streams that have no leader.
     pub survivors: Vec<Survivor>,
-    /// Whether a stream is missing from `survivors` because no survivor has its replica open. A recovery
-    /// tries to open such a replica.
+    /// Whether a replica is missing from `survivors` because it isn't open. A recovery tries to open such a
+    /// replica, and may then choose it.
     pub has_closed: bool,
 }
 
@@ -160,15 +160,19 @@ impl Node {
     /// enough.
     pub(crate) async fn plan_resolution(&self, key: &Key) -> Resolution {
         let mut earlier = None;
+        let mut initial_end = None;
         let deadline = Instant::now() + ELECTION_TIME;
         loop {
             let is_first = false;
             let mut standings = self.endpoint.survey(key, None, is_first).await;
             if let Ok(own) = self.replica(key) {
-                standings.push(own.standing());
+                let own = own.standing();
+                initial_end.get_or_insert(own.end);
+                standings.push(own);
             }
             let findings = Findings {
                 own_name: &self.endpoint.settings.node,
+                initial_end: initial_end.unwrap_or(0),
                 standings: &standings,
                 // This omits other peers in the settings, where a node may stay after it was removed.
                 other_members: &self.other_member_names(),
@@ -520,13 +524,31 @@ impl Node {
     pub(crate) async fn plan_recovery(&self, named_lost: Option<&[String]>) -> io::Result<RecoveryPlan> {
         let (lost, survivors) = self.lost_and_survivors(named_lost).await?;
         let mut plan = RecoveryPlan { lost, ..RecoveryPlan::default() };
+        // A leader that has lost its majority closes its replica for a moment. All groups share one deadline,
+        // so that many damaged replicas don't add up to a long wait.
+        let deadline = Instant::now() + ELECTION_TIME;
         for key in self.surviving_groups(&survivors).await? {
-            let standings = self.survey_group(&key, &survivors).await?;
+            let mut standings = self.survey_group(&key, &survivors).await?;
+            while !self.is_served(&key, &standings)
+                && self.lacks_report(&key, &survivors, &standings)
+                && Instant::now() < deadline
+            {
+                sleep(POLL_INTERVAL).await;
+                standings = self.survey_group(&key, &survivors).await?;
+            }
             if !self.is_served(&key, &standings) {
+                plan.has_closed |= self.lacks_report(&key, &survivors, &standings);
                 self.plan_group(&key, standings, &mut plan).await?;
             }
         }
         Ok(plan)
+    }
+
+    /// Whether this node or a survivor may have a replica of the group that `standings` doesn't include.
+    fn lacks_report(&self, key: &Key, survivors: &Survivors, standings: &[Standing]) -> bool {
+        let is_missing = |name: &str| standings.iter().all(|it| it.member.name != name);
+        is_missing(&self.endpoint.settings.node)
+            || survivors.iter().any(|name| is_missing(name) && self.may_have_replica(key, name))
     }
 
     /// Adds to the plan the open replicas of a group that has no serving leader, and marks the best one.
@@ -541,11 +563,7 @@ impl Node {
         // leader's log were gone already.
         disregard_leaders_log(&mut standings);
         self.fail_if_lost_node_responds(key, &plan.lost).await?;
-        let Some(best) = best_survivor(&standings) else {
-            // No replica is open. Without this flag, the plan would omit the group as if it had a leader.
-            plan.has_closed = true;
-            return Ok(());
-        };
+        let Some(best) = best_survivor(&standings) else { return Ok(()) };
         // In a migration from NATS, the cluster has no id until the list of pipelines is recovered. If the
         // check failed before then, it would prevent that recovery. Its error might also advise `cluster
         // resolve`, which needs the id. So skip the check until then.
