@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use disruptor_api::Problem;
-use disruptor_cluster::replication;
+use disruptor_cluster::{membership, replication};
 
 use super::{CHECK_INTERVAL, Cluster, Replica, one_line};
 use crate::pipelines::moved_aside_from;
@@ -24,6 +24,9 @@ use crate::util::lock;
 
 /// How long gossip may take to introduce a new voter.
 const INTRODUCTION_TIME: Duration = Duration::from_secs(10);
+
+/// How long a voter may be away without a warning, so that a restart raises none.
+const RESTART_TIME: Duration = Duration::from_secs(10);
 
 /// Something in the cluster that needs an operator's attention.
 #[derive(Clone)]
@@ -36,6 +39,8 @@ pub(super) enum Warning {
     Foreign { pipeline: String },
     /// Gossip doesn't know a server that votes.
     Stranger { voter: String },
+    /// A server that votes is away, although gossip doesn't report it as down.
+    AbsentVoter { voter: String },
 }
 
 /// The text names the cause and the remedy. It also identifies the alert, so it must not change while the
@@ -54,6 +59,11 @@ impl fmt::Display for Warning {
                 f,
                 "the voter `{voter}` isn't a member of this cluster; if it is running, check its `seeds`, or \
                  give its cluster another `server.cluster.name`"
+            ),
+            Self::AbsentVoter { voter } => write!(
+                f,
+                "the voter `{voter}` is stopped or can't be reached, so the cluster survives one failure less; \
+                 start it, or replace it"
             ),
         }
     }
@@ -76,7 +86,26 @@ pub(super) struct Findings {
     /// Why this server has no replica of some pipelines in the list.
     pub(super) missing_replica_warnings: Vec<Warning>,
     /// The voters that gossip doesn't know, and since when.
-    strangers: BTreeMap<String, Instant>,
+    strangers: Observations,
+    /// The voters that are away, and since when.
+    absent_voters: Observations,
+}
+
+/// The servers for which a condition holds, each with the time at which that was first seen.
+#[derive(Default)]
+struct Observations(BTreeMap<String, Instant>);
+
+impl Observations {
+    fn update(&mut self, current: BTreeSet<String>) {
+        self.0.retain(|server, _| current.contains(server));
+        for server in current {
+            self.0.entry(server).or_insert_with(Instant::now);
+        }
+    }
+
+    fn older_than(&self, age: Duration) -> impl Iterator<Item = String> {
+        self.0.iter().filter(move |(_, since)| since.elapsed() >= age).map(|(server, _)| server.clone())
+    }
 }
 
 impl Cluster {
@@ -94,10 +123,11 @@ impl Cluster {
         warnings.extend_from_slice(&findings.missing_replica_warnings);
         // `strangers` are the voters that gossip doesn't list as members. Such a voter may just be new, so
         // give gossip some time before warning.
-        for (voter, since) in &findings.strangers {
-            if since.elapsed() >= INTRODUCTION_TIME {
-                warnings.push(Warning::Stranger { voter: voter.clone() });
-            }
+        for voter in findings.strangers.older_than(INTRODUCTION_TIME) {
+            warnings.push(Warning::Stranger { voter });
+        }
+        for voter in findings.absent_voters.older_than(RESTART_TIME) {
+            warnings.push(Warning::AbsentVoter { voter });
         }
         warnings
     }
@@ -105,7 +135,11 @@ impl Cluster {
     /// Updates the [`Findings`]. Each round of reconciliation calls this, and says whether it has succeeded.
     pub(super) fn look_for_warnings(&self, is_reconciled: bool) {
         self.update_backend_warnings(is_reconciled);
-        self.update_strangers();
+        let strangers = self.find_strangers();
+        let absent_voters = self.find_absent_voters();
+        let findings = &mut lock(&self.state).findings;
+        findings.strangers.update(strangers);
+        findings.absent_voters.update(absent_voters);
     }
 
     /// Asks Raft or NATS what is wrong, and stores the answers as warnings. `is_reconciled` says whether this
@@ -144,35 +178,45 @@ impl Cluster {
         findings.nats_checked_at = Some(Instant::now());
     }
 
-    /// On NATS, updates `strangers`: the voters that gossip doesn't list as members, and since when.
+    /// On NATS, returns the voters that gossip doesn't list as members.
     ///
     /// Such a voter may belong to another cluster with the same name as this one. Unless the clusters are
     /// configured with `secrets`, nothing else reveals that mix-up.
-    fn update_strangers(&self) {
-        if self.is_raft() {
-            lock(&self.state).findings.strangers.clear();
-            return;
-        }
-        let unknown = self.voters_unknown_to_gossip();
-        let strangers = &mut lock(&self.state).findings.strangers;
-        strangers.retain(|voter, _| unknown.contains(voter));
-        for voter in unknown {
-            strangers.entry(voter).or_insert_with(Instant::now);
-        }
-    }
-
-    /// Returns the names of the servers that vote in one of this server's pipelines, but that gossip doesn't
-    /// list as members. Returns none if this server has no `seeds` (the addresses through which it joins the
-    /// gossip), because it may not use gossip at all.
-    fn voters_unknown_to_gossip(&self) -> BTreeSet<String> {
-        let voters_of = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
-        let mut voters: BTreeSet<String> =
-            lock(&self.replicas).values().filter_map(voters_of).flatten().collect();
-        let members = self.membership.members();
-        if self.settings.seeds.is_empty() {
+    fn find_strangers(&self) -> BTreeSet<String> {
+        // Without `seeds`, the addresses through which it joins, this server may not use gossip at all.
+        if self.is_raft() || self.settings.seeds.is_empty() {
             return BTreeSet::new();
         }
-        voters.retain(|voter| members.iter().all(|member| member.name != *voter));
+        let mut voters = self.other_voters();
+        for member in self.membership.members().iter() {
+            voters.remove(&member.name);
+        }
+        voters
+    }
+
+    /// Returns the voters that are away, and that the alert `server_down` doesn't name.
+    ///
+    /// That alert relies on gossip, which counts a stopped server as having left, and forgets absent servers.
+    /// But such a server keeps its vote.
+    fn find_absent_voters(&self) -> BTreeSet<String> {
+        let members = self.membership.members();
+        let state_of = |voter: &str| members.iter().find(|it| it.name == voter).map(|it| it.state);
+        let mut voters = self.other_voters();
+        if self.is_raft() {
+            let connected = self.backend().connected_nodes();
+            voters.retain(|voter| !connected.contains(voter));
+            voters.retain(|voter| state_of(voter) != Some(membership::State::Down));
+        } else {
+            voters.retain(|voter| state_of(voter) == Some(membership::State::Left));
+        }
+        voters
+    }
+
+    /// Returns the names of the other servers that vote in one of this server's pipelines.
+    fn other_voters(&self) -> BTreeSet<String> {
+        let voters_of = |it: &Replica| Some(it.replication.as_ref()?.details().voters);
+        let mut voters: BTreeSet<_> = lock(&self.replicas).values().filter_map(voters_of).flatten().collect();
+        voters.remove(self.node());
         voters
     }
 

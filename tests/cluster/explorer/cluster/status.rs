@@ -23,6 +23,9 @@ const GRACE_TIME: Duration = Duration::from_secs(5);
 /// A server whose disk has hung for this time is unavailable.
 const HUNG_DISK_TIME: Duration = Duration::from_secs(11);
 
+/// The manual allows 10 s until a stopped voter raises an alert.
+const ABSENCE_TIME: Duration = Duration::from_secs(10);
+
 /// A smaller lag may be rounded away.
 const MIN_LAG_EVENTS: u64 = 10;
 
@@ -71,6 +74,21 @@ impl Cluster {
             }
         }
         None
+    }
+
+    /// Waits until an alert about a stopped voter is due, and checks that `server` has one.
+    pub(super) async fn check_reports_absence(&self, server: &Server, absent: &Server) -> Checked {
+        sleep(ABSENCE_TIME + GRACE_TIME).await;
+        let name = absent.to_string();
+        let alerts = self.get(server, "/api/v1/alerts").await.text();
+        let replica = self.replica(server, self.main_pipeline()).await;
+        let is_voter = replica["voters"].as_array().is_some_and(|voters| voters.contains(&json!(name)));
+        let is_due = is_voter && !absent.is_up();
+        check!(
+            !is_due || alerts.contains(&name),
+            FalseHealth,
+            "{server} has no alert about the voter {absent}"
+        )
     }
 
     pub(super) async fn watch_status(&'static self) {

@@ -216,9 +216,14 @@ impl Cluster {
         }
         self.prepare_needless_resolve()?;
         self.is_whole.set(false);
+        let faults = self.disturbances();
         absent.stop().await;
         let pipeline = self.main_pipeline();
         self.command(server, &format!("cluster resolve {pipeline}")).await;
+        let report = self.check_reports_absence(server, absent).await;
+        if self.disturbances() == faults {
+            self.note(report);
+        }
         // A new history has only one voter at first, whose loss the model doesn't expect.
         self.settle().await;
         Ok(())
