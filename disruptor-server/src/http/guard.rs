@@ -11,6 +11,7 @@
 //! | hyper and the fast path, through `answer.rs` | for each request | first thing in `check` |
 //! | repeated calls, in `quick/repeat.rs` | for the first call, which earns a [`Pass`] | for each call |
 //! | a service's WebSocket, in `service/connect/inbox.rs` | for the handshake | for all calls and queries |
+//! | a probe at the connection limit, in `listen/liveness.rs` | for the probe | never |
 //!
 //! The leader runs `check` again for a forwarded request, which has only the `REQUEST_HEADERS` of
 //! `forward.rs`. A header that a check requires must be in that list.
@@ -72,10 +73,8 @@ pub(super) fn check<B>(
     let settings = app.settings();
     // Exempt the liveness probe from the rate limit. Busy clients may share the prober's address, and a
     // rejected probe would get the server restarted.
-    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    let is_liveness_probe = is_read && request.uri().path() == "/health/live";
     if let Some(client) = client
-        && !is_liveness_probe
+        && !is_liveness_probe(request)
     {
         let admitted_requests = admit(&settings, client, now, 1);
         if admitted_requests == 0 {
@@ -105,6 +104,11 @@ pub(super) fn check<B>(
         connection.close_on_revocation(revocation);
     }
     unused::check(request)
+}
+
+pub(super) fn is_liveness_probe<B>(request: &Request<B>) -> bool {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    is_read && request.uri().path() == "/health/live"
 }
 
 fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {

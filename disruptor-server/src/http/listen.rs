@@ -2,6 +2,7 @@
 
 mod cors;
 mod linger;
+mod liveness;
 mod with_hyper;
 
 use std::future::poll_fn;
@@ -10,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use disruptor_api::Code;
@@ -34,9 +35,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a refused connection stays open.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// How long a refusal waits for the request, which may be a liveness probe.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How many rejected connections may stay open when accepted connections have used up their share of file
 /// descriptors.
@@ -114,7 +112,7 @@ fn serve_or_refuse(
             connections.spawn(served.map(move |()| drop(memory)));
         }
         Err(failure) if has_spare_socket => {
-            refusals.spawn(refuse_and_wait(stream, refusal_response(&failure)));
+            refusals.spawn(refuse_and_wait(Arc::clone(app), stream, refusal_response(&failure)));
         }
         Err(failure) => refuse_and_close(stream, &refusal_response(&failure)),
     }
@@ -169,29 +167,14 @@ fn refusal_response(failure: &ApiError) -> String {
     )
 }
 
-/// Returns the response to a liveness probe, or `None` if the client sends anything else, or nothing.
-async fn liveness_response(stream: &mut TcpStream) -> Option<String> {
-    let mut buffer = [0; 512];
-    let read = tokio::time::timeout(PROBE_TIMEOUT, stream.read(&mut buffer)).await;
-    let Ok(Ok(length)) = read else { return None };
-    let mut words = buffer[..length].split(|byte| matches!(byte, b' ' | b'?'));
-    let method = words.next()?;
-    let path = words.next()?;
-    if matches!(method, b"GET" | b"HEAD") && path == b"/health/live" {
-        let date = httpdate::fmt_http_date(SystemTime::now());
-        return Some(format!("HTTP/1.1 204 No Content\r\nDate: {date}\r\nConnection: close\r\n\r\n"));
-    }
-    None
-}
-
 /// Sends `refusal`, and keeps the connection open until the client closes it, but at most for
 /// `REFUSAL_TIMEOUT`.
 ///
 /// A liveness probe succeeds instead. Otherwise a supervisor would restart a server because it is busy, and
 /// its clients would then fill the next server.
-async fn refuse_and_wait(mut stream: TcpStream, refusal: String) {
+async fn refuse_and_wait(app: Shared, mut stream: TcpStream, refusal: String) {
     let respond = async {
-        let response = liveness_response(&mut stream).await.unwrap_or(refusal);
+        let response = liveness::response(&app, &mut stream).await.unwrap_or(refusal);
         stream.write_all(response.as_bytes()).await?;
         stream.shutdown().await?;
         // Discard the request. Closing a socket with an unread request resets the connection, and the client

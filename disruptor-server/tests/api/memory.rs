@@ -242,7 +242,11 @@ fn a_server_at_its_limit_of_connections_is_alive_but_not_ready() {
     let server = builder.start().expect("started");
     let _only_connection = TcpStream::connect(server.address()).expect("connected");
     // On a busy machine, a probe can arrive after the server has stopped waiting for it.
-    until("a probe to succeed", || get(server.address(), "/health/live").status == 204);
+    for target in ["/health/live", "/health/live?from=kubelet", "http://localhost/health/live"] {
+        until("a probe to succeed", || get(server.address(), target).status == 204);
+    }
+    let two_hosts = ["Host: a", "Host: b"];
+    assert_eq!(testkit::http::call(server.address(), "GET /health/live", &two_hosts, b"").status, 503);
     assert!(get(server.address(), "/health").expect(503).text().contains("too many connections"));
 }
 

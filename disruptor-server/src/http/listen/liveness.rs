@@ -1,0 +1,57 @@
+//! Recognises a liveness probe on a connection that the server has no room for.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use axum::http::Request;
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+
+use crate::http::access::Access;
+use crate::http::{Shared, guard};
+
+/// How long a refusal waits for the request, which may be a liveness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// This is small, because no memory is reserved for a refused connection.
+const MAX_PROBE_BYTES: usize = 2_048;
+const MAX_PROBE_HEADERS: usize = 32;
+
+/// Returns the response to a liveness probe that passes the guard. Returns `None` for any other request.
+pub(super) async fn response(app: &Shared, stream: &mut TcpStream) -> Option<String> {
+    let request = tokio::time::timeout(PROBE_TIMEOUT, read_head(stream)).await.ok()??;
+    if !guard::is_liveness_probe(&request) {
+        return None;
+    }
+    // The guard needs the client only for the rate limit, from which a probe is exempt.
+    let client = None;
+    guard::check(app, client, &request, Instant::now(), &mut Access { grant: None }).ok()?;
+    let date = httpdate::fmt_http_date(SystemTime::now());
+    Some(format!("HTTP/1.1 204 No Content\r\nDate: {date}\r\nConnection: close\r\n\r\n"))
+}
+
+/// Returns `None` if the head is malformed, cut off, or too large for a probe.
+async fn read_head(stream: &mut TcpStream) -> Option<Request<()>> {
+    let mut buffer = [0; MAX_PROBE_BYTES];
+    let mut length = 0;
+    while length < MAX_PROBE_BYTES {
+        let read = stream.read(&mut buffer[length..]).await.ok()?;
+        if read == 0 {
+            return None;
+        }
+        length += read;
+        let mut headers = [httparse::EMPTY_HEADER; MAX_PROBE_HEADERS];
+        let mut head = httparse::Request::new(&mut headers);
+        if head.parse(&buffer[..length]).ok()?.is_complete() {
+            return to_request(&head);
+        }
+    }
+    None
+}
+
+fn to_request(head: &httparse::Request<'_, '_>) -> Option<Request<()>> {
+    let mut request = Request::builder().method(head.method?).uri(head.path?);
+    for header in head.headers.iter() {
+        request = request.header(header.name, header.value);
+    }
+    request.body(()).ok()
+}
