@@ -58,6 +58,7 @@ impl Build {
 pub(super) struct Server {
     pub(super) host: &'static Host,
     pub(super) name: RefCell<String>,
+    pub(super) former_names: RefCell<Vec<String>>,
     pub(super) build: Cell<Build>,
     /// Whether it starts the service with the variable that gives other results.
     pub(super) has_other_build: Cell<bool>,
@@ -124,6 +125,7 @@ impl Server {
         Box::leak(Box::new(Self {
             host,
             name: RefCell::new(host.name.clone()),
+            former_names: RefCell::default(),
             build: Cell::new(build),
             has_other_build: Cell::new(false),
             processes: RefCell::default(),

@@ -190,6 +190,7 @@ impl Cluster {
         self.check_replicated()?;
         self.update_unsettled(|it| it.members = true);
         let name = format!("{}-{}", server.host.name, self.next_number());
+        server.former_names.borrow_mut().push(server.to_string());
         self.restart(server, || drop(server.name.replace(name))).await;
         Ok(())
     }
@@ -371,16 +372,23 @@ impl Cluster {
         self.command(server, &format!("cluster resolve {pipeline}")).await
     }
 
+    /// Includes former names, which stay in a survivor's `peers` until it restarts.
+    fn lost_names(&self, survivors: &[&Server]) -> Vec<String> {
+        let mut names = Vec::new();
+        for server in self.servers.borrow().iter().filter(|server| !survivors.contains(server)) {
+            names.push(server.to_string());
+            names.extend_from_slice(&server.former_names.borrow());
+        }
+        names
+    }
+
     /// A recovery that has changed nothing counts as failed, whatever its exit code.
     pub(super) async fn run_recover(&self, server: &Server, survivors: &[&Server]) -> Ran {
         let disturbed_at = server.disturbed_at.get();
         let mut line = "cluster recover --yes".to_owned();
         // By default, a survivor that a fault silences for long would count as lost.
         if !self.has_release {
-            let servers = self.servers.borrow();
-            let lost = servers.iter().filter(|server| !survivors.contains(server));
-            line +=
-                &format!(" --lost {}", lost.map(|server| server.to_string()).collect::<Vec<_>>().join(","));
+            line += &format!(" --lost {}", self.lost_names(survivors).join(","));
         }
         let ran = self.command(server, &line).await;
         if !ran.is_ok() {
