@@ -83,7 +83,13 @@ fn no_changed_frame_block_or_file_shortens_a_journal_silently() {
 #[test]
 fn a_damaged_first_frame_is_noticed_when_earlier_segments_are_gone() {
     let directory = scratch();
-    write_journal(directory.path(), false);
+    // This fills several segments after the damaged one.
+    let end = 4 * END;
+    let mut journal = small().open(directory.path()).expect("opened");
+    for first in (0..end).step_by(BATCH_EVENTS as usize) {
+        append(&mut journal, first..first + BATCH_EVENTS).expect("written");
+    }
+    drop(journal);
     let segments = segments(directory.path());
     fs::remove_file(&segments[0]).expect("removed");
     fs::remove_file(directory.path().join("progress")).expect("removed");
@@ -99,7 +105,7 @@ fn a_damaged_first_frame_is_noticed_when_earlier_segments_are_gone() {
 
     let cut = Truncation::plan(directory.path(), None).and_then(Truncation::apply).expect("truncated");
     assert!(cut.kept.contains(&segments[1].with_extension("segment.cut")), "{cut:?}");
-    assert_eq!(small().check(Check::All).open(directory.path()).expect("opened").next_sequence(), END);
+    assert_eq!(small().check(Check::All).open(directory.path()).expect("opened").next_sequence(), end);
 }
 
 #[test]
