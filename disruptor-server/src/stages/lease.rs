@@ -27,6 +27,7 @@ pub(crate) struct Lease {
     pipeline: Option<String>,
     /// Until this time, `check` passes without asking the cluster.
     valid_until: Option<Instant>,
+    is_from_majority: bool,
 }
 
 impl Lease {
@@ -36,7 +37,12 @@ impl Lease {
         // log.
         let may_move = definition.is_replicated() || definition.service.is_some();
         let pipeline = if may_move { Some(pipeline_to_lead(definition).to_owned()) } else { None };
-        Self { neighbours: Arc::clone(neighbours), pipeline, valid_until: None }
+        Self { neighbours: Arc::clone(neighbours), pipeline, valid_until: None, is_from_majority: false }
+    }
+
+    /// Whether a majority confirmed the last renewal. That happens only on Raft.
+    pub(crate) fn is_from_majority(&self) -> bool {
+        self.is_from_majority
     }
 
     /// Fails if another server may lead the pipeline by now. This may wait for the other servers.
@@ -47,10 +53,50 @@ impl Lease {
         let must_renew = self.valid_until.is_none_or(|until| Instant::now() >= until);
         if must_renew {
             let leads_until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
+            self.is_from_majority = leads_until.is_some();
             // `None` means that Raft doesn't replicate the pipeline, so `confirm_lead` has checked only that
             // this server isn't stopping. Ask again later, because the pipeline may be migrated to Raft.
             self.valid_until = Some(leads_until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod fake {
+    use std::sync::Mutex;
+
+    use disruptor_api::Consistency;
+    use disruptor_engine::Sequence;
+
+    use super::*;
+    use crate::inlet::InletError;
+    use crate::stages::delivery::Delivery;
+    use crate::stages::neighbours::Relay;
+    use crate::util::lock;
+
+    /// A cluster whose confirmations expire at once.
+    #[derive(Debug)]
+    struct Cluster {
+        leads: Arc<Mutex<bool>>,
+    }
+
+    impl Relay for Cluster {
+        fn confirm_lead(&self, _: &str) -> Result<Option<Instant>, String> {
+            if *lock(&self.leads) { Ok(Some(Instant::now())) } else { Err("no majority".to_owned()) }
+        }
+
+        fn publish(&self, _: &str, _: &[Delivery]) -> Result<Sequence, InletError> {
+            unreachable!("a lease publishes nothing")
+        }
+    }
+
+    /// Returns a lease that is valid while `leads` is true.
+    pub(crate) fn lease(leads: &Arc<Mutex<bool>>) -> Lease {
+        let neighbours = Arc::new(Neighbours::default());
+        neighbours.relay.set(Box::new(Cluster { leads: Arc::clone(leads) })).expect("it is new");
+        let mut definition = Definition::new("orders");
+        definition.consistency = Some(Consistency::Quorum);
+        Lease::new(&neighbours, &definition)
     }
 }

@@ -111,6 +111,18 @@ pub(super) struct Location {
     pub(super) has_handled_events: bool,
 }
 
+impl Location {
+    /// Creates the directories of the ledger and of the files.
+    pub(super) fn create_directories(&self) -> io::Result<()> {
+        // Fail if the pipeline's directory is gone. The stage of a deleted pipeline may still be stopping,
+        // and must not recreate that directory.
+        fs::metadata(&self.pipeline_directory)?;
+        let ledger_directory = self.ledger.parent().expect("a file is in a directory");
+        files::create_directories_except(ledger_directory, &self.pipeline_directory)?;
+        files::create_directories_except(&self.directory, &self.pipeline_directory)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Ledger {
     location: Location,
@@ -141,7 +153,7 @@ impl Ledger {
         look_up: impl FnMut(&Stamp) -> io::Result<InStream>,
     ) -> io::Result<Self> {
         let mut ledger = Self { location, entries: Vec::new() };
-        ledger.create_directory()?;
+        ledger.location.create_directories()?;
         // List only the files that hold this pipeline's events, and that still exist.
         ledger.entries = ledger.own_entries(look_up)?;
         ledger.forget_missing()?;
@@ -340,20 +352,10 @@ impl Ledger {
         self.entries[first..].iter().map(|entry| self.path(entry)).collect()
     }
 
-    fn create_directory(&self) -> io::Result<()> {
-        // Fail if the pipeline's directory is gone. The stage of a deleted pipeline may still be stopping,
-        // and must not recreate that directory.
-        let pipeline_directory = &self.location.pipeline_directory;
-        fs::metadata(pipeline_directory)?;
-        let ledger_directory = self.location.ledger.parent().expect("a file is in a directory");
-        files::create_directories_except(ledger_directory, pipeline_directory)?;
-        files::create_directories_except(self.directory(), pipeline_directory)
-    }
-
     /// Creates the file that will begin with the event `first`, and adds it to the ledger. It never replaces
     /// a file that contains data.
     pub(super) fn create(&mut self, first: Stamp) -> io::Result<(File, PathBuf)> {
-        self.create_directory()?;
+        self.location.create_directories()?;
         let directory = File::open(self.directory())?;
         // Lock the directory, so that stages that share it choose their file names one at a time. An error is
         // ignored: some network file systems have no locks, and `create_new` still fails if a name is taken.

@@ -6,6 +6,7 @@
 //! The *ledger* is the list of the files that the stage has created. A `Stamp` identifies an event by its
 //! sequence and its time.
 
+mod fence;
 mod ledger;
 mod recovery;
 
@@ -19,10 +20,12 @@ use bytes::BytesMut;
 use disruptor_engine::{ConsumeError, Consumer, Event, Sequence, Start};
 
 use super::handler::{Failure, Handler, NO_EVENT, Recipe, Taken};
+use super::lease::Lease;
 use super::{Check, Context, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 use crate::util::lock;
 use disruptor_api::{FileStage, Secret};
+use fence::Fence;
 use ledger::{InStream, Ledger, Location, Stamp};
 use recovery::{End, Search, evict, find_end};
 
@@ -54,11 +57,12 @@ impl<'a> Kind<'a> for &'a FileStage {
 
     fn build(&self, context: &Context<'_>) -> Recipe {
         let location = locate(self, context);
+        let lease = Lease::new(&context.environment.neighbours, context.definition);
         let stage = FileStage::clone(self);
         // `Files::open` uses this consumer to check that the existing files hold this pipeline's events.
         let consumer = Mutex::new(context.stream.consumer(Start::Live));
         Recipe::new(move || {
-            Files::open(location.clone(), &stage, &mut lock(&consumer)).map_err(|error| {
+            Files::open(location.clone(), lease.clone(), &stage, &mut lock(&consumer)).map_err(|error| {
                 // `Files::open` syncs the lines that the stage wrote earlier. If it fails, those lines may be
                 // lost. So return `Rewind`, which delivers their events to the stage again.
                 Failure::Rewind(format!("cannot open the files in {}: {error}", location.directory.display()))
@@ -137,6 +141,7 @@ fn remove_incomplete_line(file: &File) -> io::Result<End> {
 
 struct Files {
     ledger: Ledger,
+    fence: Fence,
     rotate_bytes: u64,
     keep: Option<u32>,
     /// Whether the limit `keep` must be applied, because the stage has just opened or has created a file.
@@ -219,7 +224,15 @@ impl Current {
 
 impl Files {
     /// Opens the ledger, which lists the stage's files. If possible, reopens the newest file for appending.
-    fn open(location: Location, stage: &FileStage, consumer: &mut Consumer) -> io::Result<Self> {
+    fn open(
+        location: Location,
+        lease: Lease,
+        stage: &FileStage,
+        consumer: &mut Consumer,
+    ) -> io::Result<Self> {
+        // Opening rewrites the ledger, and may cut off a line.
+        let mut fence = Fence::new(location.clone(), lease);
+        let _lock = fence.lock()?;
         // The ledger forgets a file if `find_in_stream` shows that its events aren't this stream's. Such a
         // file comes from an earlier pipeline with the same name, or has events that were lost in a failover.
         let ledger = Ledger::open(location, |stamp| find_in_stream(consumer, stamp))?;
@@ -239,6 +252,7 @@ impl Files {
             // If the last event is unknown, any event may be in the older files.
             maybe_written_up_to: last.unwrap_or(Sequence::MAX),
             ledger,
+            fence,
             rotate_bytes: stage.rotate.0,
             keep: stage.keep,
             // This makes the first write apply the limit `keep` to the existing files.
@@ -379,6 +393,7 @@ impl Handler for Files {
         if self.buffer.is_empty() {
             return Ok(());
         }
+        let _lock = self.fence.lock().map_err(|error| self.write_failure(&error))?;
         let first = Stamp::of_line(&self.buffer).expect("each line begins with sequence and time");
         if !self.can_append(first.sequence) {
             // Close the current file, so that `append_buffer` creates a new one. Sync it first, because later
@@ -399,11 +414,17 @@ impl Handler for Files {
         if let Err(error) = current.file.sync_data() {
             // Truncate the file to its last synced length. A second sync would falsely succeed, because the
             // kernel reports a failed write only once, and the lost lines may still be readable from the page
-            // cache.
-            current.shrink_to(current.synced_length);
+            // cache. But don't cut off lines that a new leader has appended meanwhile.
+            let has_grown = current.file.metadata().is_ok_and(|it| it.len() > current.length);
+            if !has_grown {
+                current.shrink_to(current.synced_length);
+            }
             return Err(Failure::Rewind(format!("cannot sync {}: {error}", current.path.display())));
         }
         current.synced_length = current.length;
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests;

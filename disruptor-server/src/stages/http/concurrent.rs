@@ -275,39 +275,13 @@ mod tests {
     use std::net::TcpListener;
     use std::sync::Mutex;
 
-    use disruptor_api::{Consistency, Definition, HttpStage};
+    use disruptor_api::HttpStage;
     use disruptor_engine::supervise::{Backoff, Progress, Retry};
     use disruptor_engine::{Start, Stream};
 
     use super::*;
-    use crate::inlet::InletError;
-    use crate::stages::delivery::Delivery;
-    use crate::stages::neighbours::{Neighbours, Relay};
+    use crate::stages::lease::fake::lease;
     use crate::util::lock;
-
-    /// A cluster whose confirmations expire at once.
-    #[derive(Debug)]
-    struct Cluster {
-        leads: Arc<Mutex<bool>>,
-    }
-
-    impl Relay for Cluster {
-        fn confirm_lead(&self, _: &str) -> Result<Option<Instant>, String> {
-            if *lock(&self.leads) { Ok(Some(Instant::now())) } else { Err("no majority".to_owned()) }
-        }
-
-        fn publish(&self, _: &str, _: &[Delivery]) -> Result<Sequence, InletError> {
-            unreachable!("a webhook publishes nothing")
-        }
-    }
-
-    fn lease(leads: &Arc<Mutex<bool>>) -> Lease {
-        let neighbours = Arc::new(Neighbours::default());
-        neighbours.relay.set(Box::new(Cluster { leads: Arc::clone(leads) })).expect("it is new");
-        let mut definition = Definition::new("orders");
-        definition.consistency = Some(Consistency::Quorum);
-        Lease::new(&neighbours, &definition)
-    }
 
     #[test]
     fn no_request_starts_without_the_lease() {
