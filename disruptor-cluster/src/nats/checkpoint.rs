@@ -148,7 +148,9 @@ impl NatsCheckpoint {
                     self.dead_letters_in_log = self.dead_letters_in_log.max(letter_number + 1);
                 }
             }
-            Record::Handover { .. } | Record::State(_) | Record::Extension(Extension::Events(_)) => {}
+            Record::Handover { .. }
+            | Record::State(_)
+            | Record::Extension(Extension::Events(_) | Extension::Names(_)) => {}
         }
         self.last_record += 1;
         self.checksum = stamp.checksum();

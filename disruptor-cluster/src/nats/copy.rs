@@ -12,16 +12,18 @@
 
 use std::cmp::Ordering;
 
-use disruptor_engine::replica::{Batch, Replica, SavedState, Source};
+use disruptor_engine::replica::{Batch, Progress, Replica, SavedState, Source};
 use disruptor_engine::{Sequence, Stream};
 
-use super::record::{Extension, Record, unpack_events, unpack_events_from};
+use super::record::{Extension, Record, damaged, unpack_events, unpack_events_from};
 use super::snapshot::Snapshot;
 use super::stamp::Stamp;
 use crate::Error;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::term::{History, Leader, MIN_QUORUM_VOTERS, Term};
-use crate::replication::consumers::{ConsumerProgress, StatePart, is_group_or_awaited_note};
+use crate::replication::consumers::{
+    ConsumerProgress, GROUP_PREFIX, StatePart, is_group_or_awaited_note, uncommitted_groups_and_notes,
+};
 
 /// A standby's stream, with its position in the log.
 pub(super) struct StreamCopy<'a> {
@@ -32,8 +34,8 @@ pub(super) struct StreamCopy<'a> {
     pub(super) is_quorum: bool,
     /// The snapshot whose events are being copied.
     pub(super) snapshot: Option<Snapshot>,
-    /// The chunks of a saved state or dead letter that have arrived so far.
-    state_or_letter_chunks: SavedState,
+    /// The chunks that have arrived so far of a saved state, a dead letter or a leader's list of consumers.
+    update_chunks: SavedState,
     /// The same for a [large record of events](Extension::Events), and that record once it is complete.
     record_chunks: SavedState,
     assembled_record: Option<Record>,
@@ -79,7 +81,7 @@ impl<'a> StreamCopy<'a> {
             checkpoint,
             is_quorum,
             snapshot: None,
-            state_or_letter_chunks: SavedState::default(),
+            update_chunks: SavedState::default(),
             record_chunks: SavedState::default(),
             assembled_record: None,
             batch: Batch::default(),
@@ -157,22 +159,24 @@ impl<'a> StreamCopy<'a> {
             // The log can have gaps. The leader skips events that retention removed before they were sent,
             // and this replica may have missed a chunk of a large record.
             let end_read_from_log = self.checkpoint.next;
-            needed_end > end_read_from_log || self.lacks_start_of_awaited_state(record)
+            needed_end > end_read_from_log || self.lacks_start_of_needed_value(record)
         };
         // `stamp`, the record's headers, has the checksum of the previous record. That must match the last
         // record that this replica has read.
         !has_gap && self.checkpoint.is_continued_by(stamp)
     }
 
-    /// Whether `record` is a chunk of a consumer's state that this replica must not skip, but whose earlier
-    /// chunks it lacks, as after a restart.
-    fn lacks_start_of_awaited_state(&self, record: &Record) -> bool {
-        let Record::State(chunk) = record else { return false };
+    /// Whether `record` is a chunk of a value that this replica must not skip, but whose earlier chunks it
+    /// lacks, as after a restart.
+    fn lacks_start_of_needed_value(&self, record: &Record) -> bool {
+        let chunk = match record {
+            // A state must not be skipped if clients wait for its replication, as they do for a group's.
+            Record::State(chunk) if is_group_or_awaited_note(&chunk.consumer) => chunk,
+            Record::Extension(Extension::Names(chunk)) => chunk,
+            _ => return false,
+        };
         let is_later_chunk = chunk.offset > 0;
-        // A state must not be skipped if clients wait for its replication, as they do for a consumer group's.
-        is_group_or_awaited_note(&chunk.consumer)
-            && is_later_chunk
-            && !continues(&self.state_or_letter_chunks, chunk)
+        is_later_chunk && !continues(&self.update_chunks, chunk)
     }
 
     /// Decides whether this replica can follow the leader of a new epoch by reading the log. It may first
@@ -315,6 +319,7 @@ impl<'a> StreamCopy<'a> {
             Record::Extension(Extension::DeadLetter(chunk)) => self.collect_letter_chunk(chunk),
             Record::Extension(Extension::Events(chunk)) => self.collect_record_chunk(chunk),
             Record::Extension(Extension::Removed(consumer)) => self.apply_removal(consumer),
+            Record::Extension(Extension::Names(chunk)) => self.collect_names_chunk(chunk),
             // A handover changes nothing in the stream.
             Record::Events { .. } | Record::Leader(_) | Record::Handover { .. } => Ok(()),
         }
@@ -345,15 +350,28 @@ impl<'a> StreamCopy<'a> {
         if self.keeps_own_state(&chunk.consumer, chunk.next) {
             return Ok(());
         }
-        if let Some(state) = assemble(&mut self.state_or_letter_chunks, chunk) {
-            self.replica.save_state(&state)?;
+        let Some(state) = assemble(&mut self.update_chunks, chunk) else { return Ok(()) };
+        self.replica.save_state(&state)?;
+        if state.consumer.starts_with(GROUP_PREFIX) && !self.is_former_leader() {
+            self.reset_position(state.consumer)?;
         }
         Ok(())
     }
 
+    /// Moves a group to the position that the log has for it, from which on retention keeps its events.
+    ///
+    /// While it led, this replica may have moved or deleted the group without a commit. The new leader
+    /// resends the group's state, but sends its position only when that changes.
+    fn reset_position(&self, group: String) -> Result<(), Error> {
+        let Some(&position) = self.checkpoint.positions.get(&group) else { return Ok(()) };
+        // Progress over an empty range sets the position, even if that moves the group back.
+        let reset = Progress { consumer: group, from: position, position, outcomes: Vec::new() };
+        Ok(self.replica.apply(&reset)?)
+    }
+
     /// Collects a chunk of a dead letter, and stores the dead letter after its last chunk.
     fn collect_letter_chunk(&mut self, chunk: &StatePart) -> Result<(), Error> {
-        if let Some(letter) = assemble(&mut self.state_or_letter_chunks, chunk) {
+        if let Some(letter) = assemble(&mut self.update_chunks, chunk) {
             self.add_dead_letter(&letter.bytes)?;
         }
         Ok(())
@@ -365,6 +383,28 @@ impl<'a> StreamCopy<'a> {
             Some(message) => Some(Record::decode(&message.bytes)?),
             None => None,
         };
+        Ok(())
+    }
+
+    /// Collects a chunk of the names of a new leader's consumers. After the last chunk, removes the groups
+    /// and notes that this replica created as a leader, and that never reached the log. The new leader's
+    /// next records replace the states of the remaining groups and notes.
+    fn collect_names_chunk(&mut self, chunk: &StatePart) -> Result<(), Error> {
+        // A former leader is rereading its own list, which lacks the groups and notes that it created later.
+        if self.is_former_leader() {
+            return Ok(());
+        }
+        let Some(list) = assemble(&mut self.update_chunks, chunk) else { return Ok(()) };
+        let names: Vec<String> = postcard::from_bytes(&list.bytes).map_err(|_| damaged())?;
+        self.remove_groups_and_notes_except(&names)
+    }
+
+    /// Removes the consumer groups and notes that aren't among the leader's consumers, `names`.
+    pub(super) fn remove_groups_and_notes_except(&self, names: &[String]) -> Result<(), Error> {
+        for name in uncommitted_groups_and_notes(self.source, names) {
+            tracing::info!(consumer = name, "removing a group or note that the leader lacks");
+            self.replica.remove_consumer(&name)?;
+        }
         Ok(())
     }
 

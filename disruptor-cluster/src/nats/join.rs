@@ -340,6 +340,9 @@ impl StreamCopy<'_> {
     fn finish_join(&mut self, snapshot: Snapshot) -> Result<(), Error> {
         let progress: Vec<Progress> = snapshot.progress.into_iter().map(Into::into).collect();
         self.replace_consumers(&progress)?;
+        if let Some(names) = &snapshot.consumers {
+            self.remove_groups_and_notes_except(names)?;
+        }
         for (consumer, next, bytes) in snapshot.states {
             self.replica.save_state(&SavedState { consumer, next, bytes })?;
         }

@@ -44,6 +44,10 @@ pub(super) struct Snapshot {
     /// value, and only for a standby that has asked for pages.
     #[serde(skip)]
     pub(super) next_letter: Option<Sequence>,
+    /// The names of all the leader's consumers, even those that `states` omits. Encoded as a fifth value,
+    /// which leaders of earlier versions don't send.
+    #[serde(skip)]
+    pub(super) consumers: Option<Vec<String>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -96,7 +100,7 @@ impl Snapshot {
         // whole `term` as well, as JSON.
         let whole_term = serde_json::to_string(&term_snapshot.term).expect("it is plain data");
         // Earlier releases decode `snapshot`, and ignore the trailing values that they don't know.
-        Ok(rpc::encode(&(snapshot, term_snapshot, next_letter, whole_term)))
+        Ok(rpc::encode(&(snapshot, term_snapshot, next_letter, whole_term, source.consumers())))
     }
 
     /// Returns a snapshot of the leader's stream, without the fields that only newer releases can decode.
@@ -114,9 +118,10 @@ impl Snapshot {
             // Send only the timers whose events retention has removed. The replica finds the other timers in
             // the events that it copies.
             timers: source.old_timers()?,
-            // Serde skips these two fields. `take` encodes their values after the snapshot.
+            // Serde skips these three fields. `take` encodes their values after the snapshot.
             term: None,
             next_letter: None,
+            consumers: None,
         })
     }
 
@@ -126,21 +131,22 @@ impl Snapshot {
         Self::decode(&bytes)
     }
 
-    /// Decodes the four values that `take` encodes: `snapshot`, `term_snapshot`, `next_letter`, and the whole
-    /// `Term` as JSON. Leaders of earlier versions send only the first value, or the first few.
+    /// Decodes the five values that `take` encodes: `snapshot`, `term_snapshot`, `next_letter`, the whole
+    /// `Term` as JSON, and `consumers`. Leaders of earlier versions send only the first few values.
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (snapshot, rest) = postcard::take_from_bytes::<Self>(bytes).ok()?;
         let Ok((mut term_snapshot, rest)) = postcard::take_from_bytes::<TermSnapshot>(rest) else {
             return Some(snapshot);
         };
-        let Some((next_letter, whole_term)) = rpc::decode_both::<Option<Sequence>, String>(rest) else {
-            return Some(Self { term: Some(term_snapshot), next_letter: None, ..snapshot });
+        let Ok((next_letter, rest)) = postcard::take_from_bytes::<Option<Sequence>>(rest) else {
+            return Some(Self { term: Some(term_snapshot), ..snapshot });
         };
-        if let Some(json) = whole_term {
-            // `term_snapshot` was sent without the newer fields of `Term`. The JSON has all fields.
-            term_snapshot.term = serde_json::from_str(&json).ok()?;
-        }
-        Some(Self { term: Some(term_snapshot), next_letter, ..snapshot })
+        let Some((whole_term, consumers)) = rpc::decode_both::<String, Vec<String>>(rest) else {
+            return Some(Self { term: Some(term_snapshot), next_letter, ..snapshot });
+        };
+        // `term_snapshot` was sent without the newer fields of `Term`. The JSON has all fields.
+        term_snapshot.term = serde_json::from_str(&whole_term).ok()?;
+        Some(Self { term: Some(term_snapshot), next_letter, consumers, ..snapshot })
     }
 }
 

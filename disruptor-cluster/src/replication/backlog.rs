@@ -35,6 +35,14 @@ impl Backlog {
         Self { next_dead_letter: dead_letters, ..Self::default() }
     }
 
+    /// Queues the names of a new leader's consumers, in chunks of at most `max_bytes`.
+    pub(crate) fn add_names(&mut self, source: &Source, max_bytes: usize) {
+        assert!(self.is_empty(), "replicas must undo uncommitted changes before they get new ones");
+        let bytes = postcard::to_allocvec(&source.consumers()).expect("memory is the only limit");
+        let names = SavedState { consumer: String::new(), next: 0, bytes };
+        self.updates.extend(StatePart::whole(names).split(max_bytes).map(Update::Names));
+    }
+
     /// Queues what has changed in `source`, as updates of about `max_bytes` at most. The order is: removed
     /// consumers, dead letters, the consumers' progress, and their saved states.
     pub(crate) fn gather(
@@ -226,6 +234,7 @@ impl Backlog {
         let smaller: Vec<_> = match update {
             Update::State(part) => part.split(max_bytes).map(Update::State).collect(),
             Update::DeadLetter(part) => part.split(max_bytes).map(Update::DeadLetter).collect(),
+            Update::Names(part) => part.split(max_bytes).map(Update::Names).collect(),
             Update::Progress(consumers) => repack(consumers, max_bytes),
             removed @ Update::Removed(_) => vec![removed],
         };

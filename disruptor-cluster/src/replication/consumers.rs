@@ -10,7 +10,14 @@ use crate::error::SNAPSHOT_NOTE_PREFIX;
 /// How many bytes of dead letters are read into memory at once. Clients can cause any number of dead letters.
 const LETTERS_PAGE_BYTES: usize = 1 << 20;
 
-/// A change to the consumers. Each backend has a record or an entry for each variant.
+/// Groups and notes are stored as consumers, with a prefix in their names.
+pub(crate) const GROUP_PREFIX: &str = "_group-";
+const NOTE_PREFIX: &str = "_note-";
+
+/// The prefix of the notes that keep the message ids of removed events.
+pub(crate) const ID_NOTE_PREFIX: &str = "_note-_ids-";
+
+/// A change to the consumers. Each backend turns it into a record or an entry.
 #[derive(Debug)]
 pub(crate) enum Update {
     Progress(Vec<ConsumerProgress>),
@@ -19,6 +26,9 @@ pub(crate) enum Update {
     DeadLetter(StatePart),
     /// The consumer with this name was removed.
     Removed(String),
+    /// A chunk of the names of a new leader's consumers, encoded with `postcard`. `consumer` is empty. Only
+    /// NATS uses this variant, because on Raft a leader's first entry has the names.
+    Names(StatePart),
 }
 
 impl Update {
@@ -29,7 +39,7 @@ impl Update {
             Self::Progress(consumers) => highest_position(consumers),
             Self::State(part) => part.next,
             // These depend on no event. In a dead letter's part, `next` only numbers the dead letter.
-            Self::DeadLetter(_) | Self::Removed(_) => 0,
+            Self::DeadLetter(_) | Self::Removed(_) | Self::Names(_) => 0,
         }
     }
 }
@@ -130,10 +140,19 @@ impl Letters {
 /// Whether this name belongs to a consumer group, or to a note other than a snapshot. A change to either is
 /// acknowledged only once it is replicated.
 pub(crate) fn is_group_or_awaited_note(consumer: &str) -> bool {
-    // Groups and notes are stored as consumers, with a prefix in their names.
-    let is_group = consumer.starts_with("_group-");
-    let is_note = consumer.starts_with("_note-");
+    let is_group = consumer.starts_with(GROUP_PREFIX);
+    let is_note = consumer.starts_with(NOTE_PREFIX);
     // A service's snapshot is a note too. Nothing waits for it, since a standby can compute it from events.
     let is_snapshot = consumer.starts_with(SNAPSHOT_NOTE_PREFIX);
     is_group || (is_note && !is_snapshot)
+}
+
+/// Returns the groups and notes that a replica has, and that its leader lacks. `source` reads the replica.
+///
+/// The replica may have created such a group or note while it led, without ever getting it committed. It must
+/// remove them, or they would take effect when it leads again.
+pub(crate) fn uncommitted_groups_and_notes(source: &Source, names_on_leader: &[String]) -> Vec<String> {
+    let mut names = source.consumers();
+    names.retain(|name| is_group_or_awaited_note(name) && !names_on_leader.contains(name));
+    names
 }

@@ -66,8 +66,8 @@ fn a_barred_node_only_votes_and_a_node_that_is_not_ready_leads_as_a_last_resort(
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
-fn a_new_leader_does_not_send_a_large_note_again() {
-    within("a new leader does not send a large note again", || {
+fn a_new_leader_does_not_send_a_large_snapshot_again() {
+    within("a new leader does not send a large snapshot again", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
         server.keep = 64 << 20;
@@ -76,8 +76,8 @@ fn a_new_leader_does_not_send_a_large_note_again() {
         let second = Node::start(&server, &scratch, "b", Consistency::Quorum);
         until("both vote", || second.replication().details().voters.len() == 2);
         let large = random(1 << 20);
-        first.stream().save_note("large", large.as_bytes()).expect("saved");
-        until("the standby has the note", || second.stream().note("large").expect("readable").is_some());
+        first.stream().save_note("snapshot-a", large.as_bytes()).expect("saved");
+        until("the standby has the note", || second.stream().note("snapshot-a").expect("readable").is_some());
 
         first.kill();
         second.wait_to_lead();

@@ -4,10 +4,10 @@ use std::fs;
 use std::process::Command;
 
 use disruptor_cluster::replication::{Consistency, Role};
-use disruptor_engine::Start;
+use disruptor_engine::{GroupOptions, Start, Stream};
 use testkit::{LONG, until, within};
 
-use crate::nodes::{Node, random};
+use crate::nodes::{Node, options, random};
 use crate::recovery::{copy, three, wait_for_problem};
 use crate::servers::Server;
 
@@ -217,4 +217,61 @@ fn a_standby_that_restarts_between_the_chunks_of_a_note_gets_the_note() {
             b.stream().note("large").is_ok_and(|it| it.as_deref() == Some(note.as_bytes()))
         });
     });
+}
+
+/// Checks that the changes to groups and notes that only a former leader's disk has never take effect.
+fn undo_uncommitted_changes(is_log_lost: bool) {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut server = Server::start(scratch.path());
+    let [mut a, b, _c] = three(&server, &scratch);
+    let defaults = GroupOptions::default();
+    let large = random(300 << 10);
+    a.publish(&["1"]);
+    a.stream().create_group("acked", &defaults, Start::First).expect("created");
+    a.stream().create_group("deleted", &defaults, Start::First).expect("created");
+    a.stream().save_note("changed", large.as_bytes()).expect("saved");
+    assert!(a.stream().wait_for_notes(LONG));
+    a.kill();
+
+    let unreplicated = options().open(scratch.path().join("a")).expect("opened");
+    change_groups_and_notes(&unreplicated);
+    unreplicated.close();
+    if is_log_lost {
+        server.kill();
+        fs::remove_dir_all(scratch.path().join("nats")).expect("it is removed");
+        server.resume();
+    }
+    b.lead();
+    b.stream().save_note("later", b"1").expect("saved");
+    assert!(b.stream().wait_for_notes(LONG));
+    a.resume(&server);
+    a.lead();
+
+    let stream = a.stream();
+    let groups: Vec<_> = stream.groups().into_iter().map(|group| (group.name, group.position)).collect();
+    assert_eq!(groups, [("acked".to_owned(), 0), ("deleted".to_owned(), 0)]);
+    assert_eq!(stream.note("created").expect("readable"), None);
+    assert!(stream.note("changed").expect("readable").is_some_and(|note| note == large.as_bytes()));
+    assert!(stream.note("later").expect("readable").is_some());
+}
+
+fn change_groups_and_notes(stream: &Stream) {
+    let group = stream.group("acked").expect("it exists");
+    group.ack(&group.pull(1).expect("pulled").sequences(), None).expect("acknowledged");
+    stream.remove_group("deleted").expect("removed");
+    stream.create_group("created", &GroupOptions::default(), Start::First).expect("created");
+    stream.save_note("created", b"1").expect("saved");
+    stream.save_note("changed", b"1").expect("saved");
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_former_leader_that_reads_the_log_undoes_its_uncommitted_changes() {
+    within("a former leader reads the log", || undo_uncommitted_changes(false));
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_former_leader_that_gets_a_snapshot_undoes_its_uncommitted_changes() {
+    within("a former leader gets a snapshot", || undo_uncommitted_changes(true));
 }

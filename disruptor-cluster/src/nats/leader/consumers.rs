@@ -9,6 +9,12 @@ use crate::Error;
 use crate::nats::record::Record;
 
 impl Leading<'_> {
+    /// Adds the names of this new leader's consumers to the backlog. When a former leader reads them, it
+    /// undoes its own changes that never reached the log.
+    pub(super) fn announce_consumers(&mut self) {
+        self.backlog.add_names(self.source, self.max_record_bytes());
+    }
+
     /// Adds the consumers' progress, their saved states and the stream's notes to the backlog, the queue of
     /// updates that are yet to be sent to the log.
     pub(super) fn gather_updates(&mut self) -> Result<(), Error> {

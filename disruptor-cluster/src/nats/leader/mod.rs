@@ -53,7 +53,7 @@ use crate::replication::backlog::Backlog;
 use crate::replication::checkpoint::NatsCheckpoint;
 use crate::replication::checkpoint::roster::Roster;
 use crate::replication::checkpoint::term::Term;
-use crate::replication::consumers::Update;
+use crate::replication::consumers::{ID_NOTE_PREFIX, Update, is_group_or_awaited_note};
 
 /// The maximum bytes in flight to the log. Together with the limits below, this bounds memory use.
 const MAX_IN_FLIGHT_BYTES: usize = 16 << 20;
@@ -226,6 +226,7 @@ impl Node {
         notes: NoteWatch,
     ) -> Result<Next, Error> {
         let mut leading = Leading::new(self, log, stream, source, checkpoint, notes);
+        leading.announce_consumers();
         let run_result = leading.run().await;
         let store_result = leading.store_checkpoint().await;
         let steps_down_to_stop = leading.next_after_step_down() == Next::Stop;
@@ -258,7 +259,13 @@ impl<'a> Leading<'a> {
         // Don't resend the consumers' large saved states that were already replicated. A log that was rebuilt
         // may lack them, but the standbys then get all states in a snapshot.
         for (consumer, next) in &checkpoint.large_states {
-            source.skip_state(consumer, *next);
+            // Resend groups and notes at any size. The former leader may have changed one without a commit,
+            // and only this leader's state undoes that. Notes of ids are exempt, because they have only the
+            // ids of committed events.
+            let must_be_resent = is_group_or_awaited_note(consumer) && !consumer.starts_with(ID_NOTE_PREFIX);
+            if !must_be_resent {
+                source.skip_state(consumer, *next);
+            }
         }
         if node.is_quorum() {
             // Block the publishers while too many events wait for their commit.

@@ -63,6 +63,7 @@ fn mutated_records_are_refused_or_usable() {
         Record::Handover { to: Some("b".into()) },
         Record::Extension(Extension::Removed("risk".into())),
         Record::Extension(Extension::DeadLetter(part.clone())),
+        Record::Extension(Extension::Names(part.clone())),
         Record::State(part),
     ];
     seeds.extend(records.iter().map(|record| encoder.record(record)));

@@ -67,6 +67,8 @@ pub(crate) enum Extension {
     /// whole. An empty `Record::Events` that begins after those events follows the last chunk, and applies
     /// them. A replica that lacks a chunk sees a gap there, and fetches the events from the leader.
     Events(StatePart),
+    /// A chunk of the names of a new leader's consumers. A leader sends them before any change to a consumer.
+    Names(StatePart),
 }
 
 impl From<Update> for Record {
@@ -75,6 +77,7 @@ impl From<Update> for Record {
             Update::Progress(consumers) => Self::Progress(consumers),
             Update::State(part) => Self::State(part),
             Update::DeadLetter(part) => Self::Extension(Extension::DeadLetter(part)),
+            Update::Names(part) => Self::Extension(Extension::Names(part)),
             Update::Removed(consumer) => Self::Extension(Extension::Removed(consumer)),
         }
     }
@@ -87,6 +90,7 @@ impl Record {
             Self::Progress(consumers) => Some(Update::Progress(consumers)),
             Self::State(part) => Some(Update::State(part)),
             Self::Extension(Extension::DeadLetter(part)) => Some(Update::DeadLetter(part)),
+            Self::Extension(Extension::Names(part)) => Some(Update::Names(part)),
             Self::Extension(Extension::Removed(consumer)) => Some(Update::Removed(consumer)),
             Self::Leader(_)
             | Self::Events { .. }
@@ -163,7 +167,7 @@ fn uncompressed_body(message: &[u8]) -> Result<Vec<u8>, Error> {
     }
 }
 
-fn damaged() -> Error {
+pub(super) fn damaged() -> Error {
     Error::Record { reason: "it is damaged" }
 }
 

@@ -120,6 +120,7 @@ fn into_change(update: Update) -> Change {
         Update::State(state) => Change::State(part(state)),
         Update::DeadLetter(letter) => Change::DeadLetter(part(letter)),
         Update::Removed(consumer) => Change::Removed(consumer),
+        Update::Names(_) => unreachable!("only a leader on NATS queues the names"),
     }
 }
 

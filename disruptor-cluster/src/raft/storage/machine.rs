@@ -38,7 +38,7 @@ use crate::raft::formats::types::{
     Applied, Ballot, Change, Content, Events, Id, LARGE_BYTES, LogId, Part, StoredEntry, Types, content_bytes,
 };
 use crate::raft::world::World;
-use crate::replication::consumers::is_group_or_awaited_note;
+use crate::replication::consumers::{is_group_or_awaited_note, uncommitted_groups_and_notes};
 
 /// With more events than this in memory only, the journal gets to catch up first.
 pub(crate) const MAX_UNWRITTEN_BYTES: usize = 32 << 20;
@@ -262,14 +262,10 @@ impl Shared {
 
     /// Removes the consumer groups and notes that the leader doesn't have. Both are stored as consumers, and
     /// `names` lists the leader's consumers.
-    ///
-    /// This replica may have created such a group or note while it led, without ever getting it committed.
     pub(crate) fn remove_groups_and_notes_except(&self, names: &[String]) -> io::Result<()> {
-        let own_names = self.read(|source| io::Result::Ok(source.consumers()))?;
-        for name in &own_names {
-            if is_group_or_awaited_note(name) && !names.contains(name) {
-                self.consumers.remove_consumer(name).map_err(io::Error::other)?;
-            }
+        let uncommitted = self.read(|source| io::Result::Ok(uncommitted_groups_and_notes(source, names)))?;
+        for name in &uncommitted {
+            self.consumers.remove_consumer(name).map_err(io::Error::other)?;
         }
         Ok(())
     }
