@@ -209,6 +209,13 @@ impl Mirror {
         self.0.set_retention_leader(leads);
     }
 
+    /// While `is_suspended` is true, this machine lets no events expire when it
+    /// [leads](Self::lead_retention). It still follows another leader's decisions. Set this before the machine
+    /// leads, if its limits of retention may be outdated.
+    pub fn suspend_expiry(&self, is_suspended: bool) {
+        self.0.suspend_expiry(is_suspended);
+    }
+
     /// Returns the number of saves of notes and consumer groups since the stream was opened.
     ///
     /// To report these saves as replicated, get this number first. Then send the [`states`](Self::states) to

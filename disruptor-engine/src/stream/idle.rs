@@ -407,8 +407,8 @@ impl StreamCore {
         let until_due = idle.journal.retention_due().map(time_until);
         // With `shares_retention`, replicas remove events only when the leader proposes it. So the leader
         // must wake if more events have expired since its last proposal.
-        let is_proposal_due =
-            self.options.shares_retention && self.may_propose_removal_below(idle.journal.tail().expirable());
+        let is_proposal_due = self.options.shares_retention
+            && self.may_propose_removal_below(self.expirable_end(&idle.journal.tail()));
         // `has_unsaved_ids` means that saving the ids of removed events has failed, and must be retried.
         if is_proposal_due || idle.has_unsaved_ids {
             return Some(min_wait);

@@ -253,7 +253,7 @@ impl StreamCore {
         self.update_retention();
         journal.apply_retention()?;
         // If the replicas share their retention, the leader proposes that they all remove the expired events.
-        self.propose_retention(journal.tail().expirable(), round_at_start);
+        self.propose_retention(self.expirable_end(&journal.tail()), round_at_start);
         self.remove_expired_index_files();
         Ok(journal)
     }

@@ -21,9 +21,10 @@
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use disruptor_journal::{Follow, Retention};
+use disruptor_journal::{Follow, Retention, Tail};
 use disruptor_runtime::Sequence;
 
 use super::StreamCore;
@@ -44,6 +45,8 @@ pub(crate) struct SharedRetention {
     proposing: Mutex<()>,
     /// In the order of their sequences.
     holds: Mutex<VecDeque<Hold>>,
+    /// Whether no event counts as expired. It is outside `state`, because the writer reads it for each batch.
+    is_expiry_suspended: AtomicBool,
 }
 
 /// Keeps the events from `first` on.
@@ -113,6 +116,21 @@ impl StreamCore {
         let journal_decides = self.retention_period().is_some() && !self.options.shares_retention;
         let reader = if journal_decides { self.follow_oldest() } else { None };
         RetentionPause { core: self, _oldest: reader }
+    }
+
+    /// Sets whether this replica ignores its limits by age and size when it decides which events to remove.
+    pub(crate) fn suspend_expiry(&self, is_suspended: bool) {
+        // Relaxed is enough. A suspension precedes the leadership, which begins a new round under the lock of
+        // `state`. And if the end of a suspension is seen late, events are only removed later.
+        self.retention.is_expiry_suspended.store(is_suspended, Ordering::Relaxed);
+        self.update_alarm();
+    }
+
+    /// Returns the sequence below which a leader may propose to remove the events of the journal `tail`.
+    pub(super) fn expirable_end(&self, tail: &Tail) -> Sequence {
+        // Relaxed: see the store in `suspend_expiry`.
+        let is_suspended = self.retention.is_expiry_suspended.load(Ordering::Relaxed);
+        if is_suspended { 0 } else { tail.expirable() }
     }
 
     /// Opens a reader at the oldest event, and tries again if retention removes that event meanwhile. Returns

@@ -73,17 +73,17 @@ impl RetentionSchedule {
     }
 
     /// Whether to apply retention now.
-    fn is_due(&self, now: Instant) -> bool {
+    fn is_due(&self, core: &StreamCore, now: Instant) -> bool {
         // `expirable_end` can rise between two runs, because the journal updates it whenever a segment fills
         // up. More events can then be removed, so run without waiting for `due_at`.
-        let has_more_to_remove = self.expirable_end() > self.expirable_end_at_last_run;
+        let has_more_to_remove = self.expirable_end(core) > self.expirable_end_at_last_run;
         has_more_to_remove || self.due_at.is_some_and(|due_at| due_at <= now)
     }
 
     /// Returns the sequence below which the journal would remove events, if the leader agreed. Returns 0 if
     /// the journal needs no such agreement, because `Options::share_retention` is off.
-    fn expirable_end(&self) -> Sequence {
-        self.shared_tail.as_ref().map_or(0, Tail::expirable)
+    fn expirable_end(&self, core: &StreamCore) -> Sequence {
+        self.shared_tail.as_ref().map_or(0, |tail| core.expirable_end(tail))
     }
 }
 
@@ -209,7 +209,7 @@ impl Writer {
                 continue;
             }
             let now = Instant::now();
-            if retention.is_due(now) {
+            if retention.is_due(&core, now) {
                 self.apply_retention(&mut retention);
             }
             if let Some(check) = &mut idle_check
@@ -231,7 +231,7 @@ impl Writer {
         let _ = self.journal.apply_retention();
         // With `Options::share_retention`, the journal has only reported which events it would remove.
         // Propose that all replicas remove them.
-        let first_to_keep = schedule.expirable_end();
+        let first_to_keep = schedule.expirable_end(&self.core);
         schedule.expirable_end_at_last_run = first_to_keep;
         self.core.propose_retention(first_to_keep, round_at_start);
         // With `Options::keep_ids`, the ids of removed events must outlive the events.

@@ -392,6 +392,31 @@ fn with_shared_retention_a_replica_removes_only_what_the_leader_has_decided() {
 }
 
 #[test]
+fn a_leader_lets_no_event_expire_while_expiry_is_suspended() {
+    within("expiry is suspended", || {
+        let (_scratch, here, there) = directories();
+        let options = small().keep(Retention::Size(1)).share_retention().standby();
+        let suspended = options.clone().open(&here).expect("opened");
+        let control = options.open(&there).expect("opened");
+        Mirror::new(&suspended).suspend_expiry(true);
+        suspended.lead();
+        control.lead();
+        let event = "x".repeat(7_000);
+        let first = |stream: &Stream| stream.first_sequence().expect("readable");
+        until("many events to expire without a suspension", || {
+            for stream in [&suspended, &control] {
+                stream.publisher().publish(&*event).expect("published").wait().expect("committed");
+            }
+            first(&control) > 40
+        });
+        assert_eq!(first(&suspended), 0);
+
+        Mirror::new(&suspended).suspend_expiry(false);
+        until("the events to expire", || first(&suspended) > 0);
+    });
+}
+
+#[test]
 fn a_removal_hides_no_save_from_a_mirror() {
     let scratch = tempfile::tempdir().expect("a directory");
     let stream = Stream::open(scratch.path()).expect("opened");
