@@ -133,6 +133,71 @@ fn a_new_leader_keeps_a_stage_that_was_added_again_while_it_was_busy() {
 }
 
 #[test]
+fn a_new_leader_that_has_missed_an_edit_runs_no_removed_stage_or_input() {
+    within("a busy server is elected after an edit", || {
+        let [a, b, _c] = start_cluster();
+        create_replicated(&a, "trades");
+        retry(&a, &["cluster", "promote", "trades"]);
+        let before = json!({
+            "name": "trades",
+            "consistency": "quorum",
+            "stages": {"audit": {"filter": "true"}},
+            "inputs": {"feed": {"tcp": {"bind": "127.0.0.1:0"}}},
+        });
+        until("the edit to succeed", || request(&a, "PUT", "/trades", &before.to_string()).status == 200);
+        while_busy(&[&b], || {
+            edit(&a, &json!({}));
+            retry(&b, &["cluster", "promote", "trades"]);
+            retry(&b, &["event", "publish", "trades", "2", "--id", "second"]);
+            let waits = |it: &Value| it["last_error"].as_str().is_some_and(|it| it.contains("latest change"));
+            until("the stage and the input to wait", || {
+                let status = &details(&b)["status"];
+                waits(&status["stages"][0]) && waits(&status["inputs"][0])
+            });
+            let status = &details(&b)["status"];
+            assert!(status["stages"][0]["position"].as_u64().expect("a position") < 2, "{status}");
+            assert!(status["inputs"][0]["address"].is_null(), "{status}");
+        });
+        until("the stage to be gone", || details(&b)["status"]["stages"] == json!([]));
+    });
+}
+
+#[test]
+fn a_new_leader_that_has_missed_an_edit_does_not_apply_the_old_retention() {
+    within("a busy server is elected after a change of retention", || {
+        let [a, b, _c] = start_cluster();
+        let first = |name: &str| {
+            let response = request(&b, "GET", &format!("/{name}"), "");
+            serde_json::from_slice::<Value>(&response.body).expect("JSON")["first"].as_u64()
+        };
+        // `clock` shows when the old retention would have acted.
+        let await_expiry = || {
+            let before = first("clock");
+            until("an event of the clock to expire", || {
+                request(&b, "POST", "/clock/events", "1");
+                first("clock") > before.max(Some(0))
+            });
+        };
+        for (name, leader) in [("trades", &a), ("clock", &b)] {
+            let definition = json!({"name": name, "consistency": "quorum", "retention": "1s"}).to_string();
+            until("the pipeline to exist", || request(&a, "POST", "", &definition).status < 300);
+            retry(leader, &["cluster", "promote", name]);
+        }
+        await_expiry();
+        while_busy(&[&b], || {
+            let longer = json!({"name": "trades", "consistency": "quorum", "retention": "all"}).to_string();
+            until("the edit to succeed", || request(&a, "PUT", "/trades", &longer).status == 200);
+            retry(&b, &["cluster", "promote", "trades"]);
+            for round in 0..4 {
+                retry(&b, &["event", "publish", "trades", "1", "--id", &format!("event-{round}")]);
+                await_expiry();
+            }
+            assert_eq!(first("trades"), Some(0));
+        });
+    });
+}
+
+#[test]
 fn a_stage_that_was_added_again_starts_over_on_a_server_that_was_away() {
     within("a stage is added again", || {
         let [a, _b, mut c] = start_cluster();

@@ -35,8 +35,8 @@ fn back_up_and_delete(server: &Server) -> String {
     backups
 }
 
-/// Calls `act` while each of these servers is in the middle of another change: the deletion of a local
-/// pipeline, which waits for a consumer's write.
+/// Calls `act` while each of these servers is in the middle of another change: an edit of a local pipeline,
+/// whose stream waits for a consumer's write before it opens again. That wait has no time limit.
 pub(crate) fn while_busy(servers: &[&Server], act: impl FnOnce()) {
     thread::scope(|scope| {
         let mut writes = Vec::new();
@@ -45,8 +45,9 @@ pub(crate) fn while_busy(servers: &[&Server], act: impl FnOnce()) {
             let owner = File::open(data(server).join("slow/stream/owner")).expect("it exists");
             owner.lock().expect("locked");
             writes.push(owner);
-            scope.spawn(move || drop(request(server, "DELETE", "/slow", "").expect(204)));
-            until("the deletion to begin", || get(server.address(), "/api/v1/disruptor/slow").status != 200);
+            let edited = r#"{"name": "slow", "retention": "7 days"}"#;
+            scope.spawn(move || drop(request(server, "PUT", "/slow", edited).expect(200)));
+            until("the edit to begin", || get(server.address(), "/api/v1/disruptor/slow").status != 200);
         }
         act();
     });

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::Definition;
 use disruptor_cluster::replication::{Host, Readiness};
 use disruptor_engine::Stream;
+use disruptor_engine::replica::Mirror;
 
 use super::one_line;
 use super::probe::DiskProbe;
@@ -24,6 +25,7 @@ pub(super) struct Program {
     pub(super) service: Option<Arc<ServiceHost>>,
     pub(super) disk: Arc<DiskProbe>,
     pub(super) leads: bool,
+    pub(super) is_on_raft: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
     /// The id of the pipeline in the cluster's list.
@@ -38,6 +40,8 @@ impl Host for Program {
     /// Serves the replica's newly opened stream as a pipeline, without starting its stages. If that fails,
     /// the replication code offers the stream again later.
     fn follow(&mut self, stream: Stream) {
+        // If this replica is elected, `Cluster::confirm_definition` ends the suspension.
+        Mirror::new(&stream).suspend_expiry(self.is_on_raft);
         let error = self.pipelines.host(&self.definition, self.id, stream).err();
         self.open_error = error.map(|error| one_line(&error));
     }

@@ -48,6 +48,11 @@ impl Relay for Weak<Cluster> {
         cluster.confirm_lead(pipeline).map_err(|error| error.to_string())
     }
 
+    fn confirm_definition(&self, pipeline: &str) -> Result<(), String> {
+        let cluster = self.upgrade().ok_or("the server is stopping")?;
+        cluster.confirm_definition(pipeline)
+    }
+
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
         let cluster = self.upgrade().ok_or_else(|| temporary_error("the server is stopping".to_owned()))?;
         // There is no other leader if none is known, or if the status still names this server. The latter can

@@ -175,6 +175,7 @@ impl Cluster {
             service,
             disk: Arc::clone(&self.disk),
             leads: false,
+            is_on_raft: self.is_raft(),
             pipelines,
             definition,
             id: listing.id,

@@ -114,6 +114,13 @@ impl Progress {
         self.shown().state = InputState::Running;
     }
 
+    /// Shows the input as running, and forgets why it had to wait for its start.
+    pub(super) fn show_new_start(&self) {
+        let mut shown = self.shown();
+        shown.state = InputState::Running;
+        shown.last_error = None;
+    }
+
     pub(super) fn show_failed(&self, error: String) {
         let mut shown = self.shown();
         shown.state = InputState::Failed;

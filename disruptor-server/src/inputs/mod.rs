@@ -31,9 +31,13 @@ pub(crate) use file::{POSITIONS_NOTE_PREFIX, copy_positions_to_notes, export_pos
 pub(crate) use sources::Sources;
 
 use crate::inlet::Inlet;
+use crate::stages::lease::Lease;
 
 /// How long a stopping pipeline waits for an input to store its position.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often a new leader's input asks again whether its definition is current.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A kind of input, implemented by its definition.
 trait Kind {
@@ -102,6 +106,20 @@ fn run_to_end(run: impl FnOnce(), progress: &Progress) {
     progress.finish();
 }
 
+/// Waits until the cluster confirms that the pipeline still has this input. Returns false if the input is
+/// stopped before that.
+fn await_confirmation(mut lease: Lease, progress: &Progress) -> bool {
+    while let Err(reason) = lease.check_definition() {
+        progress.show_waiting(reason);
+        let is_stopped = progress.sleep(CONFIRMATION_INTERVAL);
+        if is_stopped {
+            return false;
+        }
+    }
+    progress.show_new_start();
+    true
+}
+
 /// All inputs of a pipeline. Each input has its own thread.
 #[derive(Debug)]
 pub(crate) struct Inputs {
@@ -110,6 +128,7 @@ pub(crate) struct Inputs {
     is_replicated: bool,
     sources: Sources,
     inlet: Inlet,
+    lease: Lease,
     /// In the order of the definitions.
     started: OnceLock<Vec<Arc<Progress>>>,
 }
@@ -128,9 +147,10 @@ impl Inputs {
         is_replicated: bool,
         sources: Sources,
         inlet: Inlet,
+        lease: Lease,
     ) -> Self {
         let directory = directory.to_owned();
-        Self { directory, definitions, is_replicated, sources, inlet, started: OnceLock::new() }
+        Self { directory, definitions, is_replicated, sources, inlet, lease, started: OnceLock::new() }
     }
 
     /// Starts the inputs, unless they were started before.
@@ -149,11 +169,16 @@ impl Inputs {
         let run = kind(input).build(&context, feed);
         let thread_progress = Arc::clone(&progress);
         let account = stream.memory().clone();
+        let lease = self.lease.clone();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
             // Make this thread's buffers count against the pipeline's memory account. `enter` gets the
             // `Progress`, so that a wait for memory ends when the input is stopped.
             memory::enter(account, Arc::clone(&thread_progress));
-            run_to_end(run, &thread_progress);
+            if await_confirmation(lease, &thread_progress) {
+                run_to_end(run, &thread_progress);
+            } else {
+                thread_progress.finish();
+            }
         });
         if let Err(error) = started {
             progress.show_failed(format!("cannot start a thread: {error}"));

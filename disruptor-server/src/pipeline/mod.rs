@@ -77,6 +77,7 @@ pub use crate::released::{
 use crate::services::{self, Link, ServiceHost};
 use crate::stages::Membership;
 use crate::stages::crashes::PipelineCrashes;
+use crate::stages::lease::Lease;
 pub use crate::stages::reader::Reader;
 use crate::stages::view::{Passage, View};
 pub use crate::stages::{Allowed, Stage, Verdict, replayed};
@@ -211,12 +212,15 @@ impl Pipeline {
             change::clean_up_removed_stages(directory, &stream, before, &definition, &plan.flow);
         // A dry run needs no inputs, because examples supply their own events.
         let inputs = if kinds.stages.is_dry_run { BTreeMap::new() } else { definition.inputs.clone() };
+        let lease = Lease::new(&kinds.stages.neighbours, &definition);
+        let inputs =
+            Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet, lease);
         // If a service owns this pipeline, `service.link` below gives that service the stream, and the hooks
         // that record the service's crashes.
         let service = service_to_attach(directory, &definition, kinds);
         Ok(Self {
             link: service.map(|service| service.link(&definition, stream.clone(), crashes.isolation())),
-            inputs: Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet),
+            inputs,
             directory: directory.to_owned(),
             definition,
             released: OnceLock::new(),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use disruptor_engine::replica::Mirror;
 use disruptor_engine::{
     Condition, IdempotencyKey, Message, PublishError, Publisher, Receipt, Sequence, Start,
 };
@@ -45,6 +46,7 @@ pub(crate) struct Hosted {
     /// Caches the last result of [`time_of`](Self::time_of), because all followers of an idle pipeline ask
     /// for the same event.
     cached_time: Mutex<Option<(Sequence, SystemTime)>>,
+    is_definition_confirmed: AtomicBool,
 }
 
 impl Hosted {
@@ -69,7 +71,21 @@ impl Hosted {
             claimed_keys: Mutex::default(),
             key_released: Notify::new(),
             cached_time: Mutex::default(),
+            is_definition_confirmed: AtomicBool::new(false),
         }
+    }
+
+    /// Records that this server leads the replicated pipeline with its current definition, and lets retention
+    /// act on that definition.
+    pub(crate) fn confirm_definition(&self) {
+        Mirror::new(self.pipeline.stream()).suspend_expiry(false);
+        // Relaxed: the flag publishes no other data. A thread that misses it only asks the cluster again.
+        self.is_definition_confirmed.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_definition_confirmed(&self) -> bool {
+        // Relaxed: see the store in `confirm_definition`.
+        self.is_definition_confirmed.load(Ordering::Relaxed)
     }
 
     /// Drops the publishers that are kept for later requests. Call this before the pipeline is closed.

@@ -1,5 +1,7 @@
 //! Stops the stages on a server that is no longer the leader. After a pause, for example, a server may not
 //! know that it was replaced, and its stages would go on causing effects for their pending events.
+//!
+//! Also holds back the stages and inputs of a new leader, until it knows that its definition is current.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,6 +30,8 @@ pub(crate) struct Lease {
     /// Until this time, `check` passes without asking the cluster.
     valid_until: Option<Instant>,
     is_from_majority: bool,
+    /// Whether the cluster's list may have a later definition of the pipeline.
+    may_be_outdated: bool,
 }
 
 impl Lease {
@@ -37,7 +41,13 @@ impl Lease {
         // log.
         let may_move = definition.is_replicated() || definition.service.is_some();
         let pipeline = if may_move { Some(pipeline_to_lead(definition).to_owned()) } else { None };
-        Self { neighbours: Arc::clone(neighbours), pipeline, valid_until: None, is_from_majority: false }
+        Self {
+            neighbours: Arc::clone(neighbours),
+            pipeline,
+            valid_until: None,
+            is_from_majority: false,
+            may_be_outdated: definition.is_replicated(),
+        }
     }
 
     /// Whether a majority confirmed the last renewal. That happens only on Raft.
@@ -45,8 +55,29 @@ impl Lease {
         self.is_from_majority
     }
 
-    /// Fails if another server may lead the pipeline by now. This may wait for the other servers.
+    /// Makes the next [`check`](Self::check) ask this server's replica, which knows if the lease has ended
+    /// early. The replica asks the other servers only then, or if the lease has expired.
+    pub(crate) fn forget_renewal(&mut self) {
+        self.valid_until = None;
+    }
+
+    /// Fails if this server may have missed a change of the pipeline before it became the leader. Until its
+    /// first success, this may wait for the other servers.
+    pub(crate) fn check_definition(&mut self) -> Result<(), String> {
+        if self.may_be_outdated
+            && let Some(pipeline) = &self.pipeline
+            && let Some(cluster) = self.neighbours.relay.get()
+        {
+            cluster.confirm_definition(pipeline)?;
+            self.may_be_outdated = false;
+        }
+        Ok(())
+    }
+
+    /// Fails if another server may lead the pipeline by now, or if the definition may be outdated. This may
+    /// wait for the other servers.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
+        self.check_definition().map_err(Failure::Wait)?;
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
         // `relay` is set only if this server is part of a cluster.
         let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };
@@ -75,15 +106,24 @@ pub(crate) mod fake {
     use crate::stages::neighbours::Relay;
     use crate::util::lock;
 
-    /// A cluster whose confirmations expire at once.
+    /// A cluster whose confirmations last for `lease`.
     #[derive(Debug)]
     struct Cluster {
         leads: Arc<Mutex<bool>>,
+        lease: Duration,
     }
 
     impl Relay for Cluster {
         fn confirm_lead(&self, _: &str) -> Result<Option<Instant>, String> {
-            if *lock(&self.leads) { Ok(Some(Instant::now())) } else { Err("no majority".to_owned()) }
+            if *lock(&self.leads) {
+                Ok(Some(Instant::now() + self.lease))
+            } else {
+                Err("no majority".to_owned())
+            }
+        }
+
+        fn confirm_definition(&self, _: &str) -> Result<(), String> {
+            Ok(())
         }
 
         fn publish(&self, _: &str, _: &[Delivery]) -> Result<Sequence, InletError> {
@@ -93,8 +133,13 @@ pub(crate) mod fake {
 
     /// Returns a lease that is valid while `leads` is true.
     pub(crate) fn lease(leads: &Arc<Mutex<bool>>) -> Lease {
+        lasting_lease(leads, Duration::ZERO)
+    }
+
+    /// Returns a lease that can be renewed while `leads` is true, each time for `lease`.
+    pub(crate) fn lasting_lease(leads: &Arc<Mutex<bool>>, lease: Duration) -> Lease {
         let neighbours = Arc::new(Neighbours::default());
-        neighbours.relay.set(Box::new(Cluster { leads: Arc::clone(leads) })).expect("it is new");
+        neighbours.relay.set(Box::new(Cluster { leads: Arc::clone(leads), lease })).expect("it is new");
         let mut definition = Definition::new("orders");
         definition.consistency = Some(Consistency::Quorum);
         Lease::new(&neighbours, &definition)

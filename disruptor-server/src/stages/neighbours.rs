@@ -33,6 +33,9 @@ pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
     /// Returns until when this server may act as a pipeline's leader, or `None` if nothing limits that.
     fn confirm_lead(&self, pipeline: &str) -> Result<Option<Instant>, String>;
 
+    /// Fails if this server may have missed a change of the pipeline before it became the leader.
+    fn confirm_definition(&self, pipeline: &str) -> Result<(), String>;
+
     /// Like [`Inlet::publish`], for a pipeline that another server leads. The sequences may not be consecutive,
     /// and some events may be published despite an error.
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError>;

@@ -11,9 +11,11 @@
 //! | `bootstrap` | whether this server may create a pipeline that the list lacks |
 //! | `consent` | whether enough servers can run a changed definition |
 //! | `announce` | makes the other servers act on a change before it is answered |
+//! | `confirm` | keeps a new leader from acting on an outdated definition |
 
 mod announce;
 mod bootstrap;
+mod confirm;
 mod consent;
 mod convert;
 mod reconcile;

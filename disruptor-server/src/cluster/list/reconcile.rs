@@ -160,7 +160,7 @@ impl Cluster {
     }
 
     /// Whether the list has a creation, a change or a deletion that this server hasn't applied.
-    fn is_behind(&self, name: &str, list: &List) -> bool {
+    pub(super) fn is_behind(&self, name: &str, list: &List) -> bool {
         let slot = list.slots.get(name).cloned().unwrap_or_default();
         match self.choose_step(name, &slot, list) {
             // `listing` has the definition that this server's replica should have.
@@ -191,6 +191,7 @@ impl Cluster {
         // first event.
         self.save_changed_records();
         let list = self.read_whole_list()?;
+        self.confirm_led_definitions();
         let mut names: BTreeSet<_> = lock(&self.replicas).keys().cloned().collect();
         names.extend(list.slots.keys().cloned());
         let mut setbacks = Setbacks::default();

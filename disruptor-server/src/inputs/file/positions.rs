@@ -215,12 +215,13 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
-    use disruptor_api::{FileInput, InputDefinition};
+    use disruptor_api::{Definition, FileInput, InputDefinition};
 
     use super::*;
     use crate::inlet::{Inlet, Turns};
     use crate::inputs::Inputs;
     use crate::inputs::sources::Sources;
+    use crate::stages::lease::Lease;
 
     #[test]
     fn an_input_that_outlasts_its_stop_stores_no_positions() {
@@ -230,7 +231,9 @@ mod tests {
         let definitions =
             BTreeMap::from([("log".to_owned(), InputDefinition::File(FileInput::new("a.log")))]);
         let is_replicated = false;
-        let inputs = Inputs::new(scratch.path(), definitions, is_replicated, Sources::default(), inlet);
+        let lease = Lease::new(&Arc::default(), &Definition::new("orders"));
+        let inputs =
+            Inputs::new(scratch.path(), definitions, is_replicated, Sources::default(), inlet, lease);
         // This thread stands for the input's, which is in the middle of a long scan.
         let progress = Arc::new(Progress::default());
         inputs.started.set(vec![Arc::clone(&progress)]).expect("it hasn't started");

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 use super::ledger::Location;
 use crate::stages::lease::Lease;
+use crate::util::log;
 
 #[derive(Debug)]
 pub(super) struct Fence {
@@ -18,6 +19,7 @@ pub(super) struct Fence {
     /// The lock file. `None` if no other server can use the stage's ledger.
     path: Option<PathBuf>,
     lease: Lease,
+    has_warned: bool,
 }
 
 /// The locked file.
@@ -34,7 +36,7 @@ impl Fence {
     pub(super) fn new(location: Location, lease: Lease) -> Self {
         let may_be_shared = location.ledger != location.local_ledger;
         let path = may_be_shared.then(|| location.ledger.with_extension("lock"));
-        Self { location, path, lease }
+        Self { location, path, lease, has_warned: false }
     }
 
     /// Fails unless this server may change the stage's files. It may do so until the result is dropped.
@@ -68,10 +70,21 @@ impl Fence {
                     path.display()
                 )));
             }
-            // Some network file systems have no locks. Only the lease protects the files then.
-            Err(TryLockError::Error(error)) => tracing::debug!(%error, "a file stage can't lock its files"),
+            // Some network file systems have no locks, and NFS grants none on a read-only descriptor. Only the
+            // lease protects the files then.
+            Err(TryLockError::Error(_)) if self.has_warned => {}
+            Err(TryLockError::Error(error)) => {
+                self.has_warned = true;
+                log(format_args!(
+                    "warning: cannot lock {}: {error}; if servers share that directory, a failover can \
+                     duplicate lines; use a file system with locks, and let all servers write to that file",
+                    path.display()
+                ));
+            }
         }
         let lock = Lock(file);
+        // A lease ends early if a follower's connection closes, because an election may follow at once.
+        self.lease.forget_renewal();
         check(&mut self.lease)?;
         Ok(Some(lock))
     }

@@ -342,6 +342,36 @@ impl Files {
             Failure::Wait(format!("cannot remove old files from {directory}: {error}"))
         })
     }
+
+    fn sync_current(&mut self) -> Result<(), Failure> {
+        let Some(current) = &mut self.current else { return Ok(()) };
+        if let Err(error) = current.file.sync_data() {
+            return Err(Failure::Rewind(format!("cannot sync {}: {error}", current.path.display())));
+        }
+        current.synced_length = current.length;
+        Ok(())
+    }
+
+    /// Removes the unsynced lines if this server still leads. A later leader may have read those lines, and
+    /// then won't write them again.
+    fn undo_failed_sync(&mut self) {
+        if let Ok(_lock) = self.fence.lock() {
+            self.remove_unsynced_lines();
+        }
+    }
+
+    /// Truncates the current file to its last synced length, after a failed sync. The caller holds the fence.
+    ///
+    /// A second sync would falsely succeed, because the kernel reports a failed write only once, and the lost
+    /// lines may still be readable from the page cache.
+    fn remove_unsynced_lines(&self) {
+        let Some(current) = &self.current else { return };
+        // On NATS, the fence stops no former leader. Keep the lines that a new leader has appended.
+        let has_grown = current.file.metadata().is_ok_and(|it| it.len() > current.length);
+        if !has_grown {
+            current.shrink_to(current.synced_length);
+        }
+    }
 }
 
 impl Handler for Files {
@@ -398,7 +428,7 @@ impl Handler for Files {
         if !self.can_append(first.sequence) {
             // Close the current file, so that `append_buffer` creates a new one. Sync it first, because later
             // syncs cover only the new file.
-            self.sync()?;
+            self.sync_current().inspect_err(|_| self.remove_unsynced_lines())?;
             self.current = None;
         }
         self.append_buffer(first).map_err(|error| self.write_failure(&error))?;
@@ -410,19 +440,7 @@ impl Handler for Files {
     }
 
     fn sync(&mut self) -> Result<(), Failure> {
-        let Some(current) = &mut self.current else { return Ok(()) };
-        if let Err(error) = current.file.sync_data() {
-            // Truncate the file to its last synced length. A second sync would falsely succeed, because the
-            // kernel reports a failed write only once, and the lost lines may still be readable from the page
-            // cache. But don't cut off lines that a new leader has appended meanwhile.
-            let has_grown = current.file.metadata().is_ok_and(|it| it.len() > current.length);
-            if !has_grown {
-                current.shrink_to(current.synced_length);
-            }
-            return Err(Failure::Rewind(format!("cannot sync {}: {error}", current.path.display())));
-        }
-        current.synced_length = current.length;
-        Ok(())
+        self.sync_current().inspect_err(|_| self.undo_failed_sync())
     }
 }
 

@@ -1,12 +1,13 @@
 //! Two leaders of one pipeline, whose `file` stages share a directory.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use disruptor_engine::Stream;
 use tempfile::TempDir;
 
 use super::*;
-use crate::stages::lease::fake::lease;
+use crate::stages::lease::fake::lasting_lease;
 
 /// A stream with one event, and a directory to archive it in.
 struct Archive {
@@ -38,7 +39,9 @@ impl Archive {
             has_handled_events: false,
         };
         let stage = serde_json::from_str("{}").expect("all options have defaults");
-        let mut files = Files::open(location, lease(leads), &stage, &mut self.stream.consumer(Start::Live))?;
+        // The lease outlasts the test, so only the replica knows that it has ended early.
+        let lease = lasting_lease(leads, Duration::from_secs(3_600));
+        let mut files = Files::open(location, lease, &stage, &mut self.stream.consumer(Start::Live))?;
         let mut consumer = self.stream.consumer(Start::First);
         let event = consumer.next().expect("readable").expect("an event");
         files.take(&event).expect("taken");
@@ -81,6 +84,19 @@ fn a_new_leader_waits_for_a_write_that_has_begun() {
     drop(held);
     archive.begin_batch(&leading()).expect("opened").finish().expect("skipped");
     assert_eq!(archive.count_lines(), 1);
+}
+
+#[test]
+fn after_a_failed_sync_only_the_leader_removes_its_lines() {
+    for (is_still_leader, lines_left) in [(true, 0), (false, 1)] {
+        let archive = Archive::new();
+        let leads = leading();
+        let mut files = archive.begin_batch(&leads).expect("opened");
+        files.finish().expect("written");
+        *lock(&leads) = is_still_leader;
+        files.undo_failed_sync();
+        assert_eq!(archive.count_lines(), lines_left);
+    }
 }
 
 #[test]
