@@ -174,7 +174,7 @@ impl Cluster {
             }
             if number == ATTEMPTS {
                 self.end_faults();
-                self.members().into_iter().for_each(|server| self.start(server));
+                join_all(self.members().into_iter().map(|server| self.start_after_stop(server))).await;
             } else if number == 2 * ATTEMPTS {
                 if !self.mend_jetstream(&ran.output).await {
                     let text = format!("`{line}` keeps failing, with {ran}");
