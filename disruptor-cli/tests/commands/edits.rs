@@ -27,11 +27,11 @@ fn an_edit_succeeds_only_once_the_leader_uses_it() {
         let [a, b, _c] = start_cluster();
         create_replicated(&a, "trades");
         retry(&b, &["cluster", "promote", "trades"]);
-        while_busy(&[&b], || {
-            edit(&a, &json!({"audit": {"filter": "true"}}));
-            let leader = details(&b);
-            assert!(leader["definition"]["stages"]["audit"].is_object(), "{leader}");
-        });
+        let audit = json!({"audit": {"filter": "true"}});
+        while_busy(&[&b], || drop(request(&a, "PUT", "/trades", &trades(&audit)).expect(503)));
+        edit(&a, &audit);
+        let leader = details(&b);
+        assert!(leader["definition"]["stages"]["audit"].is_object(), "{leader}");
     });
 }
 
