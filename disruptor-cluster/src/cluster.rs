@@ -259,10 +259,17 @@ impl Cluster {
     /// committed, this returns at once.
     ///
     /// # Errors
-    /// Returns [`Error::Unavailable`] if no majority confirms this node as the leader within 2 s, and
-    /// [`Error::Refused`] on NATS.
+    /// Returns [`Error::Unavailable`] if no majority confirms this node as the leader within 2 s. On NATS,
+    /// JetStream confirms the leader instead, and the error is [`Error::Nats`] if it doesn't respond.
     pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
-        self.require_raft("confirm the leader")?.confirm_lead(&Key::new(name, id))
+        match &self.0 {
+            Backend::Raft(raft) => raft.confirm_lead(&Key::new(name, id)),
+            Backend::Nats(nats) => {
+                let lease = nats.leases.get(name, id)?;
+                let read_last_record = async || Log::open(nats, name, id).await?.probe().await;
+                nats.block_on(async || lease.confirm(read_last_record).await).map(Into::into)
+            }
+        }
     }
 
     /// On NATS, returns the [epoch](crate::replication::Status::epoch) of the last record in a stream's log.

@@ -12,6 +12,7 @@
 //! | `damage`, `heal`, `salvage`, `room` | repairs damaged replicas, and makes room on a full disk |
 //! | `node`, `directory` | the state of a replica's thread, and what it does to the closed stream |
 //! | `standby`, `leader` | the two roles |
+//! | `lease` | whether a leader's stages may act |
 //! | `run`, `start` | opens the stream, follows, leads, and begins again when another node leads |
 
 mod checkpoint;
@@ -23,6 +24,7 @@ mod election;
 mod heal;
 mod join;
 mod leader;
+mod lease;
 mod log;
 mod node;
 mod recent;

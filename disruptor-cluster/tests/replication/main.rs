@@ -17,7 +17,7 @@ use disruptor_cluster::{Cluster, Settings};
 use disruptor_engine::{Message, Outcome};
 use nodes::Node;
 use servers::Server;
-use testkit::{LONG, within};
+use testkit::{LONG, until, within};
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
@@ -125,6 +125,33 @@ fn a_record_that_a_former_leader_sent_comes_too_late() {
         first.wait_to_have(3);
         assert_eq!(second.events(), ["1", "2", "3"]);
         assert_eq!(first.events(), ["1", "2", "3"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn a_leader_may_act_only_while_the_log_confirms_it() {
+    within("a leader may act only while the log confirms it", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut server = Server::start(scratch.path());
+        let [a, b] = ["a", "b"].map(|name| Node::start(&server, &scratch, name, Consistency::Quorum));
+        a.lead();
+        a.publish(&["1"]);
+        b.wait_to_have(1);
+        assert!(a.may_act_as_leader() && !b.may_act_as_leader());
+        b.lead();
+        assert!(b.may_act_as_leader() && !a.may_act_as_leader());
+
+        until("both vote", || b.replication().details().voters.len() == 2);
+        b.while_blocked(|| {
+            a.wait_to_lead();
+            until("the blocked leader has lost its lease", || !b.may_act_as_leader());
+        });
+
+        server.kill();
+        until("the lease ends without NATS", || !a.may_act_as_leader());
+        server.resume();
+        until("a node may act again", || a.may_act_as_leader() || b.may_act_as_leader());
     });
 }
 

@@ -112,6 +112,10 @@ impl Node {
         self.replication.as_ref().expect("it runs")
     }
 
+    pub(crate) fn may_act_as_leader(&self) -> bool {
+        self.cluster.upgrade().expect("it runs").confirm_lead("orders", 1).is_ok()
+    }
+
     pub(crate) fn stream(&self) -> Stream {
         let (stream, changed) = &*self.program.stream;
         let stream = stream.lock().expect("no panic");

@@ -30,6 +30,7 @@ use futures_util::StreamExt;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
+use super::lease::Leases;
 use crate::blocking::outside_runtime;
 use crate::listing::List;
 use crate::{Access, Error, Settings};
@@ -59,6 +60,7 @@ pub(crate) struct Nats {
     link: Arc<Mutex<Link>>,
     pub(crate) presence: Presence,
     pub(crate) echo: Echo,
+    pub(crate) leases: Leases,
     /// The list of pipelines as it was last read.
     pub(crate) last_list: Mutex<Option<List>>,
     /// Dropped last, because the connection uses it.
@@ -126,6 +128,7 @@ impl Nats {
             link,
             presence,
             echo,
+            leases: Leases::default(),
             last_list,
             runtime,
         }))

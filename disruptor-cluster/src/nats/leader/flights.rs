@@ -71,6 +71,7 @@ impl Leading<'_> {
         let stamp = Stamp::new(&message, epoch, self.last_sent.checksum, term)
             .of_generation(self.term.ballot.generation)
             .with_commit(commit);
+        let sent_at = Instant::now();
         // JetStream accepts the record only if the log still ends at `last_sent.number`.
         match self.log.append(message, &stamp, self.last_sent.number).await {
             Ok(response) => {
@@ -78,7 +79,7 @@ impl Leading<'_> {
                 self.last_sent = Mark { number, checksum: stamp.checksum() };
                 self.bytes_in_flight += bytes;
                 self.unstored_bytes += bytes as u64;
-                self.flights.push_back(Flight { response, number, bytes, stamp, content });
+                self.flights.push_back(Flight { response, sent_at, number, bytes, stamp, content });
             }
             Err(error) => {
                 // If the record has an update of the consumers, queue that update to be sent again.
@@ -133,7 +134,10 @@ impl Leading<'_> {
     fn finish_oldest_flight(&mut self) {
         self.jetstream_responded_at = Instant::now();
         self.last_error = None;
-        let Flight { number, bytes, stamp, content, .. } = self.flights.pop_front().expect("it was answered");
+        let flight = self.flights.pop_front().expect("it was answered");
+        let Flight { sent_at, number, bytes, stamp, content, .. } = flight;
+        // JetStream has also accepted all earlier records, so no other node had taken over by `sent_at`.
+        self.lease.renew(number, sent_at);
         self.bytes_in_flight -= bytes;
         match content {
             Content::Events(end) => {

@@ -74,6 +74,7 @@ impl Leading<'_> {
         // Once the record is sent, the next leader may start, even before this node has closed its files. So
         // publish first that this node no longer leads.
         self.has_handed_over = true;
+        self.lease.give_up();
         self.publish_status();
         self.send(message, Content::Handover).await;
     }

@@ -32,6 +32,7 @@ mod storing;
 mod tick;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_engine::memory::{Reservation, Use};
@@ -42,6 +43,7 @@ use futures_util::future::LocalBoxFuture;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::lease::Lease;
 use super::log::{Log, PendingAck};
 use super::node::{Next, Node};
 use super::record::{Encoder, Record};
@@ -78,6 +80,7 @@ const LOG_LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A record that was sent but not yet acknowledged by JetStream.
 struct Flight {
     response: PendingAck,
+    sent_at: Instant,
     number: u64,
     bytes: usize,
     stamp: Stamp,
@@ -149,6 +152,7 @@ struct Leading<'a> {
     stream: &'a Stream,
     source: &'a mut Source,
     checkpoint: &'a mut NatsCheckpoint,
+    lease: Arc<Lease>,
     flights: VecDeque<Flight>,
     bytes_in_flight: usize,
     /// The memory of the flights, the backlog and the downloads at the last tick.
@@ -228,6 +232,7 @@ impl Node {
         let mut leading = Leading::new(self, log, stream, source, checkpoint, notes);
         leading.announce_consumers();
         let run_result = leading.run().await;
+        leading.lease.give_up();
         let store_result = leading.store_checkpoint().await;
         let steps_down_to_stop = leading.next_after_step_down() == Next::Stop;
         if steps_down_to_stop || matches!(run_result, Ok(Next::Stop)) {
@@ -279,7 +284,10 @@ impl<'a> Leading<'a> {
         // then.
         let is_first_term = term.ballot.epoch == 1;
         let first_check_delay = if is_first_term { Duration::ZERO } else { LOG_LEADER_CHECK_INTERVAL / 2 };
+        let lease = Arc::new(Lease::new(checkpoint.last_record, node.lease()));
+        node.cluster.leases.register(&node.name, node.id, &lease);
         Self {
+            lease,
             last_sent: checkpoint.mark(),
             // If a late record from an old epoch has interrupted the log, replicas skip all further records
             // until a new epoch begins. The leader begins one when it reads the log back.
