@@ -105,6 +105,7 @@ pub mod __private {
     pub use crate::calls::retry::{Body, RepeatedInput};
     pub use crate::channels::Relay;
     pub use crate::requests::connection::{Connection, Hello};
+    pub use crate::ring::lease::RenewLease;
     pub use crate::sessions::{Fate, Message, Resume};
     pub use crate::stored::contract::{Contract, SchemaFn, WriteJson};
 

@@ -30,6 +30,7 @@ use crate::replay::Replay;
 use crate::requests::connection::{Connection, Hello};
 use crate::requests::local_session::LocalSession;
 use crate::requests::request::Request;
+use crate::ring::lease::{Lease, RenewLease};
 use crate::ring::placement::Placement;
 use crate::run::shared::{Commands, Shared, Stop, Streams};
 use crate::run::{self, couriers};
@@ -654,6 +655,13 @@ impl<D: Declaration> Service<D> {
     /// `isolation` can then keep it from running again. Call this before [`attach`](Self::attach).
     pub fn isolate(&self, isolation: Arc<dyn Isolation>) {
         *lock(&self.0.shared.signals.isolation) = Some(isolation);
+    }
+
+    /// Lets the effects run only during the leases that `renew` grants, or always if it is `None`. Call this
+    /// before [`attach`](Self::attach).
+    #[doc(hidden)]
+    pub fn require_lease(&self, renew: Option<RenewLease>) {
+        self.0.shared.signals.set_lease(renew.map(Lease::new));
     }
 
     /// Returns whether this replica may become the leader.

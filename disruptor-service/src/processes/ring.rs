@@ -176,27 +176,35 @@ fn attach_stage_processes<D: Declaration>(
     Ok(Launched { feed, monitor, join, feeder_sender: None, replicate: None })
 }
 
-/// Tells each stage process to start its stages, and spawns a thread for its link. Returns the threads. A
+/// Tells each stage process to start its stages, and spawns the threads of its link. Returns the threads. A
 /// failure is recorded in `wiring.ports`, where `wait_until_ready` finds it.
 fn start_all<D: Declaration>(links: &[Arc<Link>], ring: &str, wiring: &Wiring<D>) -> Vec<JoinHandle<()>> {
     let mut threads = Vec::new();
     for link in links {
-        match send_states_and_start(link, ring, wiring).and_then(|()| spawn_link_thread(link, wiring)) {
-            Ok(thread) => threads.push(thread),
-            Err(failure) => wiring.ports.fail(failure),
+        let started = send_states_and_start(link, ring, wiring);
+        if let Err(failure) = started.and_then(|()| spawn_link_threads(link, wiring, &mut threads)) {
+            wiring.ports.fail(failure);
         }
     }
     threads
 }
 
-fn spawn_link_thread<D: Declaration>(
+/// Adds the thread that reads the link's messages to `threads`, and in a cluster the one that renews leases.
+fn spawn_link_threads<D: Declaration>(
     link: &Arc<Link>,
     wiring: &Wiring<D>,
-) -> Result<JoinHandle<()>, Failure> {
+    threads: &mut Vec<JoinHandle<()>>,
+) -> Result<(), Failure> {
+    if let Some(lease) = wiring.ports.signals.lease() {
+        let link = Arc::clone(link);
+        let thread = thread::Builder::new().name(format!("{}/lease", D::NAME));
+        threads.push(thread.spawn(move || link.serve_lease(&lease)).map_err(Failure::storage)?);
+    }
     let link = Arc::clone(link);
     let ports = Arc::clone(&wiring.ports);
     let thread = thread::Builder::new().name(format!("{}/link", D::NAME));
-    thread.spawn(move || link.run(&ports)).map_err(Failure::storage)
+    threads.push(thread.spawn(move || link.run(&ports)).map_err(Failure::storage)?);
+    Ok(())
 }
 
 /// Tells the stages of all processes that the run stops. An effect that is waiting for the leader must stop
@@ -255,6 +263,7 @@ fn send_states_and_start<D: Declaration>(link: &Link, ring: &str, wiring: &Wirin
         stages: link.stages.clone(),
         basis: wiring.basis.clone(),
         status: status(&wiring.ports),
+        needs_lease: wiring.ports.signals.lease().is_some(),
     };
     link.send(&Down::Start(Box::new(start)), &[]).map_err(|error| process_gone(link, &error))
 }

@@ -21,6 +21,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::sync::catch_panic;
 use crate::config::Config;
 use crate::ring::effect_port::EffectPort;
+use crate::ring::lease::Lease;
 use crate::ring::link::Role;
 use crate::ring::link::message::{self, Down, Hello, Start, Status, Up};
 use crate::ring::link::socket::connect;
@@ -155,6 +156,10 @@ impl<D: Declaration> Builder<D> {
         let ports = Arc::new(Ports::new::<D>(effects, sessions, signals, sender));
         let uplink = open_uplink(stream, &ports)?;
         copy_status(&start.status, &ports);
+        if start.needs_lease {
+            let uplink = Arc::clone(&uplink);
+            ports.signals.set_lease(Some(Lease::new(Arc::new(move || uplink.renew_lease()))));
+        }
         let interval = progress_interval(&start.stages, &ports);
         let launched = match self.launch_accepted(start, states, &ports) {
             Ok(launched) => launched,
@@ -169,7 +174,7 @@ impl<D: Declaration> Builder<D> {
         thread::scope(|scope| {
             Self::spawn_part_sender(scope, parts, &uplink, &ports, interval);
             let outcome = self.handle_messages(scope, offer, reader, &uplink, &ports);
-            end_run(stream, &ports, launched.join);
+            end_run(stream, &uplink, &ports, launched.join);
             outcome
         })
     }
@@ -270,12 +275,13 @@ fn progress_interval(stages: &[usize], ports: &Ports) -> Duration {
 
 /// Closes a run's connection, and stops its stages and its `send_parts` thread. `join_stages` waits for the
 /// stages, up to a timeout.
-fn end_run(stream: &UnixStream, ports: &Ports, join_stages: impl FnOnce(Duration)) {
+fn end_run(stream: &UnixStream, uplink: &Uplink, ports: &Ports, join_stages: impl FnOnce(Duration)) {
     ports.is_stopping.set(true);
     drop(stream.shutdown(Shutdown::Both));
-    // A stage may be waiting for a caller's identity from the main process. The connection is closed, so none
-    // will arrive. Wake the stage.
+    // A stage may be waiting for a caller's identity or for a lease from the main process. The connection is
+    // closed, so neither will arrive. Wake the stage.
     ports.identities.close();
+    uplink.lease_answers.close();
     // A side run is a run that was kept going because an effect was stuck. The main process, unless it has
     // died, has already waited for a side run's stages. So wait only briefly here.
     let timeout = if ports.is_side_run() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
@@ -304,6 +310,7 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
         Ok((Down::Status(status), _)) => copy_status(&status, ports),
         // Store a caller and its session. Entries in the ring refer to them by their index in `identities`.
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
+        Ok((Down::Lease(time_left), _)) => uplink.lease_answers.push(time_left),
         Ok((Down::Ask { id, worker, name }, query)) => {
             queue_query(config, uplink, ports, id, worker, &name, query);
         }

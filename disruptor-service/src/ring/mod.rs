@@ -7,12 +7,14 @@
 //! | `ports` | the data that the stages share with the service's own threads |
 //! | `effect_port`, `parts` | among that data: an effect's position and follow-ups, and a snapshot's parts |
 //! | `signals` | what all runs of a service share |
+//! | `lease` | keeps a former leader's effects from running |
 //! | `link` | copies the ports between processes, with the feature `processes` |
 //! | `queries` | how queries reach the states |
 //! | `side_run` | lets a recovery end although an effect is stuck |
 //! | `placement` | the cores and the wait strategy |
 
 pub(crate) mod effect_port;
+pub(crate) mod lease;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub(crate) mod link;
 pub(crate) mod parts;

@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use super::lease::Lease;
 use crate::base::relaxed::Flag;
 use crate::base::sync::{ThreadWaker, lock};
 use crate::handler::isolation::{Guard, Isolation};
@@ -15,6 +16,8 @@ pub(crate) struct Signals {
     /// Wakes the supervisor.
     pub(crate) supervisor: ThreadWaker,
     pub(crate) leads: Flag,
+    /// Set if another replica can take over without this one's knowledge.
+    lease: Mutex<Option<Arc<Lease>>>,
     /// True once the server accepts no more connections, so that no session may expire.
     pub(crate) are_grace_periods_paused: Flag,
     /// True while a server is about to start the service for the first time.
@@ -23,6 +26,15 @@ pub(crate) struct Signals {
 }
 
 impl Signals {
+    pub(crate) fn lease(&self) -> Option<Arc<Lease>> {
+        lock(&self.lease).clone()
+    }
+
+    /// Sets the lease that the effects of later runs need.
+    pub(crate) fn set_lease(&self, lease: Option<Arc<Lease>>) {
+        *lock(&self.lease) = lease;
+    }
+
     /// Returns the guard through which a stage runs the user's code. The guard catches panics. It also tells
     /// `isolation`, if set, which handler is running, so that a crash of the process can be traced to it.
     ///

@@ -12,7 +12,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use disruptor_journal::Sequence;
 use disruptor_pipeline::{Fatal, HandlerResult};
@@ -25,6 +25,7 @@ use crate::base::sync::lock;
 use crate::handler::follow_up::{FollowUp, FollowUpCall};
 use crate::handler::isolation::Guard;
 use crate::handler::stopwatch::Stopwatch;
+use crate::ring::lease::Lease;
 use crate::ring::parts::Part;
 use crate::ring::ports::Ports;
 use crate::ring::signals::Signals;
@@ -32,6 +33,9 @@ use crate::stored::cause::Cause;
 
 /// How often an effect on a standby checks the leader's position.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How long an effect waits after its lease was refused, before it asks again.
+const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
     static ACTING: Cell<Acting> = const { Cell::new(Acting { service: 0, first_unreleased: 0 }) };
@@ -76,6 +80,10 @@ pub struct Effect<D: Declaration> {
     pub(crate) has_unfinished_batch: bool,
     /// True once this stage has seen that its replica leads.
     pub(crate) leads: bool,
+    /// Set in a cluster, where a replica may be replaced without noticing.
+    pub(crate) lease: Option<Arc<Lease>>,
+    /// Until this time, the effect handles calls without renewing its lease.
+    pub(crate) lease_end: Option<Instant>,
     /// The operator's decisions to skip a failure in this stage.
     pub(crate) skipped_failures: Vec<(Sequence, FailureKind)>,
     pub(crate) follow_up: FollowUp<D::Input>,
@@ -116,6 +124,9 @@ impl<D: Declaration> Effect<D> {
         if self.has_handled(header.sequence) {
             return Ok(());
         }
+        if self.has_lease_expired() {
+            self.wait_for_lease()?;
+        }
         // While this stage is stuck in its handler, the service can end this run of its stages and start
         // another. The new run then handles the remaining calls, so this stage must not.
         if self.ports.has_ended.get() {
@@ -133,6 +144,32 @@ impl<D: Declaration> Effect<D> {
     #[inline(always)]
     fn has_handled(&self, sequence: Sequence) -> bool {
         sequence < self.handled_below
+    }
+
+    /// Whether another replica may lead by now. Without a cluster, this reads no clock.
+    #[inline(always)]
+    fn has_lease_expired(&self) -> bool {
+        self.lease.is_some() && self.lease_end.is_none_or(|end| Instant::now() >= end)
+    }
+
+    /// Blocks until the cluster confirms that this replica leads. Fails if the run stops first, which leaves
+    /// the remaining calls to the next leader.
+    ///
+    /// A slow confirmation may have expired by the time it arrives. It still allows one call, so that the
+    /// effect makes progress.
+    #[cold]
+    fn wait_for_lease(&mut self) -> HandlerResult {
+        let lease = self.lease.as_ref().expect("only a lease can expire");
+        loop {
+            self.lease_end = lease.renew();
+            if self.lease_end.is_some() {
+                return Ok(());
+            }
+            if self.ports.is_stopping.get() {
+                return Err(Fatal::new("the replica is stopping, and may no longer lead").into());
+            }
+            thread::sleep(LEASE_RETRY_INTERVAL);
+        }
     }
 
     /// Runs the handler for a call, sends its follow-up calls, and advances the position. The position is

@@ -263,6 +263,8 @@ impl<D: Declaration> Wiring<D> {
             works_in_batches: takes_end_of_batch,
             has_unfinished_batch: false,
             leads: false,
+            lease: self.ports.signals.lease(),
+            lease_end: None,
             skipped_failures: decisions.of_stage(&manifest.stage(name).id),
             follow_up: FollowUp::new(codec::encode_input::<D>, limits.max_input_bytes),
             has_followed_up: false,

@@ -2,6 +2,9 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 use disruptor_ipc::Shareable;
 use disruptor_service::{
@@ -180,6 +183,34 @@ fn a_remote_effect_waits_until_its_replica_leads() {
     assert_eq!((standby.ask(Calls).unwrap().value, notified(directory)), (1, vec![]));
     standby.lead();
     until("the effect runs", || notified(directory) == [9]);
+}
+
+#[test]
+fn a_remote_effect_runs_only_during_the_lease_of_the_main_process() {
+    let directory = tempfile::tempdir().unwrap();
+    let (directory, data) = (directory.path(), directory.path().join("bank"));
+    let [log, outputs] = ["log", "outputs"].map(|name| Options::new().open(data.join(name)).unwrap());
+    let _stages = start_stages(directory, "notify");
+    let service = bank(directory).stages(["parse", "book", "count"]).socket_directory(&data).detached();
+    let lead_for_calls = |calls: usize| {
+        let renewals = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&renewals);
+        // These leases have expired when they arrive, so each allows one call.
+        let renew = move || (counter.fetch_add(1, Ordering::SeqCst) < calls).then(Instant::now);
+        service.require_lease(Some(Arc::new(renew)));
+        service.lead();
+        service.attach(log.clone(), outputs.clone()).unwrap();
+        renewals
+    };
+
+    let renewals = lead_for_calls(2);
+    service.call_batch(&[1, 2, 3, 4].map(|amount| deposit(1, amount))).unwrap();
+    until("the effect was refused repeatedly", || renewals.load(Ordering::SeqCst) > 10);
+    service.detach();
+    assert_eq!(notified(directory), [1, 2]);
+
+    lead_for_calls(usize::MAX);
+    until("the effect continues", || notified(directory).ends_with(&[3, 4]));
 }
 
 /// Leaves a log of more calls than the ring holds. The effect must repeat them, and gets stuck at the first.

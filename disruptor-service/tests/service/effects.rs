@@ -1,7 +1,8 @@
 //! Stages with effects.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use disruptor_service::{FailureKind, Phase, Sequence, disruptor};
 use testkit::{LONG, until};
@@ -27,6 +28,37 @@ fn a_replay_does_not_repeat_effects() {
         if round == 1 { drop(bank) } else { crash(bank) }
     }
     assert_eq!(seen(&notified), expected);
+}
+
+#[test]
+fn an_effect_leaves_its_backlog_to_the_next_leader_once_its_lease_is_refused() {
+    let (scratch, notified) = (tempfile::tempdir().expect("a directory"), Notified::default());
+    let renewals = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&renewals);
+    // These leases have expired when they arrive, as after a pause. Each allows one call.
+    let renew = move || (counter.fetch_add(1, Ordering::SeqCst) < 3).then(Instant::now);
+    let bank = notifying(&notified).detached();
+    bank.require_lease(Some(Arc::new(renew)));
+    let [log, outputs] =
+        ["log", "outputs"].map(|name| options().open(scratch.path().join(name)).expect("opened"));
+    bank.lead();
+    bank.attach(log.clone(), outputs.clone()).expect("attached");
+    let first = bank.call_batch(&vec![Add(1, 1); 10]).expect("replies").sequence;
+    until("the effect was refused repeatedly", || renewals.load(Ordering::SeqCst) > 20);
+    until("the wait counts as no stall", || bank.status().effects[0].stalled == Duration::ZERO);
+    bank.detach();
+    assert_eq!(seen(&notified), Vec::from_iter(first..first + 3));
+
+    renewals.store(0, Ordering::SeqCst);
+    let counter = Arc::clone(&renewals);
+    bank.require_lease(Some(Arc::new(move || {
+        counter.fetch_add(1, Ordering::SeqCst);
+        Some(Instant::now() + Duration::from_secs(3_600))
+    })));
+    bank.lead();
+    bank.attach(log, outputs).expect("attached");
+    until("the effect has run", || seen(&notified).len() >= 10);
+    assert_eq!((seen(&notified), renewals.load(Ordering::SeqCst)), (Vec::from_iter(first..first + 10), 1));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use disruptor_journal::Sequence;
 
+use super::lease::Requests;
 use super::message::{self, Down, QueryError, Status, Up};
 use super::socket::wait_until_readable;
 use crate::base::failure::{Failure, FailureKind};
@@ -23,6 +24,7 @@ use crate::base::identity::Identity;
 use crate::base::relaxed::Flag;
 use crate::base::sync::lock;
 use crate::handler::follow_up::FollowUpCall;
+use crate::ring::lease::Lease;
 use crate::ring::parts::{FrozenState, Part};
 use crate::ring::ports::{Peers, Ports};
 
@@ -85,6 +87,7 @@ pub(crate) struct Link {
     inbox: Mutex<Inbox>,
     /// `None` once the link is closed.
     queries: Mutex<Option<Queries>>,
+    lease_requests: Requests,
     pub(crate) is_ready: Flag,
     has_send_failed: Flag,
 }
@@ -154,6 +157,7 @@ impl Link {
             writing: Mutex::default(),
             inbox: Mutex::default(),
             queries: Mutex::new(Some(Queries::default())),
+            lease_requests: Requests::new(),
             is_ready: Flag::default(),
             has_send_failed: Flag::default(),
         }
@@ -195,6 +199,14 @@ impl Link {
                 return;
             }
         }
+    }
+
+    /// Renews the lease whenever the stage process asks, until the link is closed. This needs a thread of its
+    /// own: a renewal can wait for other servers, and the collector is among the threads that read messages.
+    pub(crate) fn serve_lease(&self, lease: &Lease) {
+        // Ignore a send error. It closes the connection, and the link's thread then ends the run.
+        let answer = |time_left| drop(self.send(&Down::Lease(time_left), &[]));
+        self.lease_requests.serve(|| lease.renew(), answer);
     }
 
     /// Sends the run's status to the stage process if it has changed. `sent` holds the status last sent.
@@ -256,6 +268,7 @@ impl Link {
     /// Closes the connection, which makes the stage process drop its stages. Open queries fail.
     pub(crate) fn close(&self) {
         drop(self.stream.shutdown(Shutdown::Both));
+        self.lease_requests.close();
         // Drop the queries' callbacks only after the lock is released.
         let queries = lock(&self.queries).take();
         drop(queries);
@@ -319,6 +332,7 @@ impl Link {
                 ports.signals.supervisor.wake();
             }
             Up::Warning(warning) => ports.warn(warning),
+            Up::RenewLease => self.lease_requests.push(()),
             Up::Position { effect, next, follow_ups } => advance_effect(ports, effect, next, follow_ups),
             Up::EffectError { effect, failure } => *lock(&ports.effects[effect].error) = Some(failure),
             Up::StateChunk { worker } => state_chunks.entry(worker).or_default().extend_from_slice(payload),

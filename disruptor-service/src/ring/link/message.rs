@@ -20,7 +20,7 @@ use crate::ring::plan::Basis;
 use crate::stored::timers::{Due, Offer};
 
 /// Changes whenever a message or the header of a slot changes.
-const PROTOCOL: u32 = 4;
+const PROTOCOL: u32 = 5;
 
 const LENGTHS_BYTES: usize = 16;
 
@@ -60,6 +60,8 @@ pub(crate) enum Down {
     Start(Box<Start>),
     Status(Status),
     Identity(Identity),
+    /// The answer to [`Up::RenewLease`]: the time that the lease has left, or `None` if it was refused.
+    Lease(Option<Duration>),
     /// The payload is an encoded query.
     Ask {
         id: u64,
@@ -75,6 +77,8 @@ pub(crate) struct Start {
     pub(crate) stages: Vec<usize>,
     pub(crate) basis: Basis,
     pub(crate) status: Status,
+    /// Whether effects run only during a [lease](crate::ring::lease).
+    pub(crate) needs_lease: bool,
 }
 
 /// What effects need to know about the main process.
@@ -113,6 +117,8 @@ pub(crate) enum Up {
         offer: Offer,
     },
     Warning(Warning),
+    /// An effect has a call to handle, and its lease has expired.
+    RenewLease,
     /// The effect has run for the calls below `next`, and has made these follow-up calls.
     Position {
         effect: usize,

@@ -9,8 +9,10 @@
 //! | `message`, `socket` | what is sent, and how the processes find each other |
 //! | `downlink` | the main process's end |
 //! | `uplink` | a stage process's end |
+//! | `lease` | how the effects of a stage process renew the leader's lease |
 
 pub(crate) mod downlink;
+mod lease;
 pub(crate) mod message;
 pub(crate) mod socket;
 pub(crate) mod uplink;

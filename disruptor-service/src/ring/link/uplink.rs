@@ -7,16 +7,21 @@
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
+use std::time::Instant;
 
 use disruptor_journal::Sequence;
 use disruptor_pipeline::{Fatal, HandlerResult};
 
+use super::lease::Answers;
 use super::message::{Up, put};
 use crate::base::sync::lock;
 use crate::ring::ports::{Peers, Ports};
 use crate::stored::timers::Due;
 
-pub(crate) struct Uplink(Mutex<Writer>);
+pub(crate) struct Uplink {
+    writer: Mutex<Writer>,
+    pub(crate) lease_answers: Answers,
+}
 
 /// The connection, and the values that were last sent to the main process.
 struct Writer {
@@ -39,12 +44,23 @@ impl Uplink {
     pub(crate) fn new(stream: UnixStream, ports: &Ports) -> Self {
         let timers = vec![SentTimers { due: Due::NEVER, count: 0, first_timer: 0 }; ports.workers.len()];
         let positions = vec![0; ports.effects.len()];
-        Self(Mutex::new(Writer { stream, frames: Vec::new(), timers, positions }))
+        let writer = Writer { stream, frames: Vec::new(), timers, positions };
+        Self { writer: Mutex::new(writer), lease_answers: Answers::new() }
+    }
+
+    /// Asks the main process until when effects may run. Returns `None` if it refuses, or if the run ends.
+    pub(crate) fn renew_lease(&self) -> Option<Instant> {
+        self.lease_answers.renew(|| {
+            let mut writer = lock(&self.writer);
+            put(&mut writer.frames, &Up::RenewLease, &[]);
+            // An error means that the connection is closed. The thread that reads from it then ends the run.
+            drop(writer.flush());
+        })
     }
 
     /// Sends the main process whatever has changed in `ports`, and then this message.
     pub(crate) fn tell(&self, ports: &Ports, message: &Up, payload: &[u8]) {
-        let mut writer = lock(&self.0);
+        let mut writer = lock(&self.writer);
         writer.put_changes(ports);
         put(&mut writer.frames, message, payload);
         // An error means that the connection is closed. The thread that reads from it then ends the run.
@@ -60,7 +76,7 @@ impl Peers for Uplink {
     /// Sends the stages' outputs and other changes to the main process. If this fails, the stage must stop,
     /// or its slots would reach the collector without their outputs.
     fn send_changes(&self, ports: &Ports) -> HandlerResult {
-        let mut writer = lock(&self.0);
+        let mut writer = lock(&self.writer);
         writer.put_changes(ports);
         writer.flush().map_err(|error| Fatal::new(error).into())
     }

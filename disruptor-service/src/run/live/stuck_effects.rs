@@ -23,10 +23,13 @@ impl<D: Declaration> Run<D> {
     pub(crate) fn note_effect_stalls(&mut self) {
         let ports = &self.handle.ports;
         let processed_by_collector = self.shared.gate.processed();
+        // Effects run only on the leader. If they wait for its lease, the cluster is at fault, not they.
+        let lacks_lease = ports.signals.lease().is_some_and(|lease| lease.was_refused());
+        let may_run = ports.signals.leads.get() && !lacks_lease;
         for (effect, stall) in ports.effects.iter().zip(&mut *lock(&self.handle.stalls)) {
             let next = effect.position();
-            // Effects run only on the leader, and handle an entry after the collector has.
-            let has_work = ports.signals.leads.get() && next < processed_by_collector;
+            // An effect handles an entry after the collector has.
+            let has_work = may_run && next < processed_by_collector;
             if !has_work {
                 *stall = None;
             } else if stall.is_none_or(|recorded| recorded.next != next) {
