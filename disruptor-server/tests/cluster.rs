@@ -203,6 +203,44 @@ fn a_pipeline_on_raft_goes_idle_on_every_server_and_wakes_on_the_next_leader() {
     });
 }
 
+#[test]
+fn an_edit_through_a_standby_succeeds_only_once_the_leader_uses_it() {
+    within("an edit with a busy leader", || {
+        let pair = Pair::started(|_, config| config["server"]["cluster"]["balance"] = false.into());
+        pair.create(A, json!({"name": "orders"}));
+        let edited = json!({"name": "orders", "consistency": "quorum", "flow": "< count >"}).to_string();
+        let edit = || pair.call(B, &format!("PUT {ORDERS}"), &[], &edited);
+        pair.while_busy(A, || {
+            let refusal = edit().expect(503);
+            assert!(refusal.text().contains("may not use it yet"), "{}", refusal.text());
+        });
+        until("the edit succeeds", || edit().status == 200);
+        pair.wait(A, ORDERS, |it| it["status"]["stages"][0]["name"] == "count");
+    });
+}
+
+#[test]
+fn a_new_leader_that_has_missed_an_edit_runs_no_removed_stage() {
+    within("a busy server is elected after an edit", || {
+        let pair = Pair::started(|_, config| config["server"]["cluster"]["balance"] = false.into());
+        pair.create(A, json!({"name": "orders", "flow": "< count >"}));
+        let edited = json!({"name": "orders", "consistency": "quorum"}).to_string();
+        pair.while_busy(B, || {
+            until("the edit succeeds", || pair.call(A, &format!("PUT {ORDERS}"), &[], &edited).status == 200);
+            pair.promote(B, "orders");
+            until("an event is accepted", || {
+                pair.call(B, PUBLISH, &["Idempotency-Key: 1"], "1").status == 200
+            });
+            pair.wait(B, ORDERS, |it| {
+                let stage = &it["status"]["stages"][0];
+                assert!(stage["position"].as_u64() < Some(1), "{stage}");
+                stage["last_error"].as_str().is_some_and(|error| error.contains("latest change"))
+            });
+        });
+        pair.wait(B, ORDERS, |it| it["status"]["stages"] == json!([]));
+    });
+}
+
 /// The servers `a` and `b`, which start from configuration files.
 struct Pair {
     servers: [Option<Server>; 2],
@@ -312,6 +350,22 @@ impl Pair {
         self.wait(node, &path, |it| it["next"].as_u64() >= Some(count as u64));
         let events = self.get(node, &format!("{path}/events?from=0")).expect(200).lines();
         events.into_iter().map(|mut event| event["data"].take()).collect()
+    }
+
+    /// Calls `act` while a server applies no change, because its edit of a local pipeline waits for a lock.
+    fn while_busy(&self, node: usize, act: impl FnOnce()) {
+        let slow = "/api/v1/disruptor/slow";
+        self.call(node, "POST /api/v1/disruptor", &[], r#"{"name": "slow"}"#).expect(201);
+        let (address, admin) = (self.server(node).address(), self.admin.as_str());
+        std::thread::scope(|scope| {
+            let owner = self.scratch.path().join(NODES[node]).join("slow/stream/owner");
+            let owner = std::fs::File::open(owner).expect("it exists");
+            owner.lock().expect("locked");
+            let edited = r#"{"name": "slow", "retention": "7 days"}"#;
+            scope.spawn(move || drop(call(address, &format!("PUT {slow}"), &[admin], edited).expect(200)));
+            until("the edit begins", || self.get(node, slow).status != 200);
+            act();
+        });
     }
 
     fn has_alert(&self, node: usize, kind: &str) -> bool {

@@ -306,12 +306,10 @@ impl Cluster {
     }
 
     /// Confirms that this server leads a pipeline, and returns until when it may rely on that. This may wait
-    /// for the other servers. Returns `None`, without any check, if the pipeline isn't replicated by Raft.
+    /// for the other servers. Returns `None`, without any check, if the pipeline has no replica here.
     pub(crate) fn confirm_lead(&self, name: &str) -> Result<Option<Instant>, Error> {
-        match self.id_of(name) {
-            Some(id) if self.is_raft() => self.backend().confirm_lead(name, id).map(Some),
-            _ => Ok(None),
-        }
+        let Some(id) = self.id_of(name) else { return Ok(None) };
+        self.backend().confirm_lead(name, id).map(Some)
     }
 
     /// Whether this server leads a pipeline on NATS, and the log there shows no later leader. This waits for

@@ -25,7 +25,6 @@ pub(super) struct Program {
     pub(super) service: Option<Arc<ServiceHost>>,
     pub(super) disk: Arc<DiskProbe>,
     pub(super) leads: bool,
-    pub(super) is_on_raft: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
     /// The id of the pipeline in the cluster's list.
@@ -41,7 +40,7 @@ impl Host for Program {
     /// the replication code offers the stream again later.
     fn follow(&mut self, stream: Stream) {
         // If this replica is elected, `Cluster::confirm_definition` ends the suspension.
-        Mirror::new(&stream).suspend_expiry(self.is_on_raft);
+        Mirror::new(&stream).suspend_expiry(true);
         let error = self.pipelines.host(&self.definition, self.id, stream).err();
         self.open_error = error.map(|error| one_line(&error));
     }

@@ -175,7 +175,6 @@ impl Cluster {
             service,
             disk: Arc::clone(&self.disk),
             leads: false,
-            is_on_raft: self.is_raft(),
             pipelines,
             definition,
             id: listing.id,

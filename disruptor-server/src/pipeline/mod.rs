@@ -77,7 +77,7 @@ pub use crate::released::{
 use crate::services::{self, Link, ServiceHost};
 use crate::stages::Membership;
 use crate::stages::crashes::PipelineCrashes;
-use crate::stages::lease::Lease;
+use crate::stages::lease::{Lease, lease_for_effects};
 pub use crate::stages::reader::Reader;
 use crate::stages::view::{Passage, View};
 pub use crate::stages::{Allowed, Stage, Verdict, replayed};
@@ -218,8 +218,10 @@ impl Pipeline {
         // If a service owns this pipeline, `service.link` below gives that service the stream, and the hooks
         // that record the service's crashes.
         let service = service_to_attach(directory, &definition, kinds);
+        let renew_lease = lease_for_effects(&kinds.stages.neighbours, &definition);
+        let link = service.map(|it| it.link(&definition, stream.clone(), crashes.isolation(), renew_lease));
         Ok(Self {
-            link: service.map(|service| service.link(&definition, stream.clone(), crashes.isolation())),
+            link,
             inputs,
             directory: directory.to_owned(),
             definition,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
-use disruptor_service::__private::{Hello, WriteJson};
+use disruptor_service::__private::{Hello, RenewLease, WriteJson};
 use disruptor_service::{
     CallError, Caller, Channels, Error, Failure, FailureKind, Isolation, Phase, StageInfo, Status,
 };
@@ -66,6 +66,7 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn stage_infos(&self) -> &'static [StageInfo];
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
     fn isolate(&self, isolation: Arc<dyn Isolation>);
+    fn require_lease(&self, renew: Option<RenewLease>);
     fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error>;
     fn may_lead(&self) -> bool;
     fn lead(&self);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::Definition;
 use disruptor_engine::{Options, Sequence, Stream};
-use disruptor_service::__private::WriteJson;
+use disruptor_service::__private::{RenewLease, WriteJson};
 use disruptor_service::Isolation;
 
 use super::log_stages::LogStages;
@@ -156,16 +156,19 @@ impl ServiceHost {
     /// Gives the service one of its two streams: the log or the outputs, as `definition` says. Dropping the
     /// returned `Link` takes the stream away again.
     ///
-    /// `isolation` records the service's crashes, and is used only with the log.
+    /// `isolation` records the service's crashes, and `renew_lease` confirms that this server leads. Both are
+    /// used only with the log.
     pub(crate) fn link(
         self: &Arc<Self>,
         definition: &Definition,
         stream: Stream,
         isolation: Option<Arc<dyn Isolation>>,
+        renew_lease: Option<RenewLease>,
     ) -> Link {
         let is_log = is_log(definition);
         let mut streams = lock(&self.streams);
         if is_log {
+            self.backend.require_lease(renew_lease);
             self.link_log(&mut streams, definition, stream, isolation);
         } else {
             streams.outputs = Some(stream);

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
-use disruptor_service::__private::{Body, Hello, WriteJson};
+use disruptor_service::__private::{Body, Hello, RenewLease, WriteJson};
 use disruptor_service::{
     BoxError, CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Keeps, Phase,
     Service, StageInfo, State, Status,
@@ -334,6 +334,10 @@ impl<D: Declaration> Backend for Served<D> {
 
     fn isolate(&self, isolation: Arc<dyn Isolation>) {
         self.service.isolate(isolation);
+    }
+
+    fn require_lease(&self, renew: Option<RenewLease>) {
+        self.service.require_lease(renew);
     }
 
     fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error> {

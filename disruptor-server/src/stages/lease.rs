@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_api::Definition;
+use disruptor_service::__private::RenewLease;
 
 use super::handler::Failure;
 use super::neighbours::Neighbours;
 
-/// How often a stage asks again whether its pipeline is replicated by Raft, as it is after a migration.
+/// How often a stage asks again whether its pipeline is replicated, as a service's may be later.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the name of the pipeline that a server must lead in order to run the stages and consumer groups of
@@ -19,6 +20,25 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// and `NAME-outputs`, give `NAME`.
 pub(crate) fn pipeline_to_lead(definition: &Definition) -> &str {
     definition.service.as_ref().unwrap_or(&definition.name)
+}
+
+/// Returns the function with which the effects of a service confirm that this server leads the service's log.
+/// Returns `None` unless `definition` is replicated.
+///
+/// The program defines the effects, so unlike other stages they needn't wait for the cluster's list.
+pub(crate) fn lease_for_effects(neighbours: &Arc<Neighbours>, definition: &Definition) -> Option<RenewLease> {
+    if !definition.is_replicated() {
+        return None;
+    }
+    let neighbours = Arc::clone(neighbours);
+    let pipeline = definition.name.clone();
+    Some(Arc::new(move || match neighbours.relay.get()?.confirm_lead(&pipeline) {
+        Ok(end) => end,
+        Err(reason) => {
+            tracing::debug!(pipeline, reason, "the effects wait for a lease");
+            None
+        }
+    }))
 }
 
 /// A stage's right to cause effects, which lasts while this server is known to be the leader.
@@ -29,7 +49,6 @@ pub(crate) struct Lease {
     pipeline: Option<String>,
     /// Until this time, `check` passes without asking the cluster.
     valid_until: Option<Instant>,
-    is_from_majority: bool,
     /// Whether the cluster's list may have a later definition of the pipeline.
     may_be_outdated: bool,
 }
@@ -45,14 +64,8 @@ impl Lease {
             neighbours: Arc::clone(neighbours),
             pipeline,
             valid_until: None,
-            is_from_majority: false,
             may_be_outdated: definition.is_replicated(),
         }
-    }
-
-    /// Whether a majority confirmed the last renewal. That happens only on Raft.
-    pub(crate) fn is_from_majority(&self) -> bool {
-        self.is_from_majority
     }
 
     /// Makes the next [`check`](Self::check) ask this server's replica, which knows if the lease has ended
@@ -84,9 +97,8 @@ impl Lease {
         let must_renew = self.valid_until.is_none_or(|until| Instant::now() >= until);
         if must_renew {
             let leads_until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
-            self.is_from_majority = leads_until.is_some();
-            // `None` means that Raft doesn't replicate the pipeline, so `confirm_lead` has checked only that
-            // this server isn't stopping. Ask again later, because the pipeline may be migrated to Raft.
+            // `None` means that the pipeline has no replica, so `confirm_lead` has checked only that this
+            // server isn't stopping.
             self.valid_until = Some(leads_until.unwrap_or_else(|| Instant::now() + RECHECK_INTERVAL));
         }
         Ok(())

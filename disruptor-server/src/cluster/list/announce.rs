@@ -43,14 +43,13 @@ impl Cluster {
     /// Don't call this while holding `lock_changes`. A server needs that lock to respond, so two servers that
     /// announce at the same time would wait for each other.
     pub(super) fn announce(&self, name: &str) -> Announced {
-        // On NATS, a paused server looks like a busy one, so every announcement would wait for it. Announce
-        // nothing on NATS: the servers act on the change when they see it in the list.
+        // On NATS, a paused server looks like a busy one, so every announcement would wait for it. There, the
+        // servers act on the change when they see it in the list, and `has_applied` asks only the leader.
         if !self.is_raft() {
             return Announced { confirmed: None };
         }
         let mut confirmed = BTreeSet::from([self.node().to_owned()]);
-        let request = [&[wire::ANNOUNCE], name.as_bytes()].concat();
-        for (peer, response) in self.ask_connected(&request, TIMEOUT) {
+        for (peer, response) in self.ask_connected(&announcement(name), TIMEOUT) {
             // An earlier release may not know this request, and responds with some other error. Count that as
             // confirmed, so that changes keep working during an upgrade.
             if response != NOT_APPLIED {
@@ -58,6 +57,21 @@ impl Cluster {
             }
         }
         Announced { confirmed: Some(confirmed) }
+    }
+
+    /// Whether `leader` has acted on the change of a pipeline that was `announced`. On NATS, this first tells
+    /// that server of the change, and waits for its response.
+    pub(super) fn has_applied(&self, leader: &str, name: &str, announced: &Announced) -> bool {
+        if self.is_raft() {
+            return !announced.lacks(leader);
+        }
+        match self.backend().request(leader, announcement(name), TIMEOUT) {
+            Ok(Some(response)) => response != NOT_APPLIED,
+            // Nobody listens. The server may run a release that knows no requests, and changes must keep
+            // working during an upgrade. Otherwise it is down or cut off, and its successor reads the list.
+            Ok(None) => true,
+            Err(_) => false,
+        }
     }
 
     /// Handles another server's announcement: brings the pipeline `name` in line with the cluster's list of
@@ -98,4 +112,8 @@ impl Cluster {
         }
         Ok(())
     }
+}
+
+fn announcement(name: &str) -> Vec<u8> {
+    [&[wire::ANNOUNCE], name.as_bytes()].concat()
 }

@@ -1,6 +1,6 @@
 //! Keeps a new leader from acting on an outdated definition.
 //!
-//! The list and each pipeline have Raft logs of their own. So a server can be elected before it has applied an
+//! The list and each pipeline are replicated separately. So a server can be elected before it has applied an
 //! edit, although the edit was answered. It would then run a removed stage or input from its start, or remove
 //! events that the new definition keeps. None of that can be undone. So a new leader's stages, inputs and
 //! retention wait until a read of the list, made after the election, shows the leader's definition. Publishing
@@ -18,9 +18,9 @@ const CLOSED: &str = "this server no longer leads the pipeline";
 
 impl Cluster {
     /// Fails unless this server has found its definition of the pipeline in the list, since it began to lead
-    /// the pipeline. The first success may wait for the other servers. On NATS, this checks nothing.
+    /// the pipeline. The first success may wait for the other servers.
     pub(in crate::cluster) fn confirm_definition(&self, name: &str) -> Result<(), String> {
-        if !self.is_raft() || !self.has_replica(name) {
+        if !self.has_replica(name) {
             return Ok(());
         }
         let hosted = self.open_replica(name)?;

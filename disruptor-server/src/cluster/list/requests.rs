@@ -183,15 +183,17 @@ impl Cluster {
     pub(in crate::cluster) fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
         let announced = self.announce(name);
         let hosted = self.wait_for_leader(name)?;
-        // The leader runs the stages, so fail if another server leads and hasn't confirmed the change.
-        if let Some(leader) = self.other_leader(name).filter(|leader| announced.lacks(leader)) {
+        let Some(leader) = self.other_leader(name) else { return Ok(hosted) };
+        // The leader runs the stages, so fail if it doesn't confirm the change.
+        if !self.has_applied(&leader, name, &announced) {
             let text =
                 format!("the pipeline has this definition, but its leader `{leader}` may not use it yet");
             return Err(Refusal::Later(
                 Problem::new(text).help("retry the request to check whether it does"),
             ));
         }
-        Ok(hosted)
+        // On NATS, the leader may only now have restarted its replica.
+        if self.is_raft() { Ok(hosted) } else { self.wait_for_leader(name) }
     }
 
     /// Writes the definition `text` to the pipeline's entry in the list. The caller must hold `lock_changes`.

@@ -45,10 +45,6 @@ impl Fence {
         let Some(path) = &self.path else { return Ok(None) };
         // A renewal can wait for seconds, and a former leader must not hold the lock meanwhile.
         check(&mut self.lease)?;
-        if !self.lease.is_from_majority() {
-            // On NATS, a former leader's lease stays valid, so the lock would only delay the stage.
-            return Ok(None);
-        }
         // Open the file each time, so that an operator can break a lost server's lock by removing the file.
         // NFS grants an exclusive lock only on a file that is open for writing.
         let open = || File::options().append(true).create(true).open(path);
