@@ -31,7 +31,7 @@ impl Cluster {
                 }
                 self.during(&span, Part::Process, cut_power);
             }
-            Fault::Pause(span) => self.during(&span, Part::Threads, |server| server.set_paused(true)),
+            Fault::Pause(span) => self.during(&span, Part::Threads, |server| self.pause_server(server)),
             Fault::Reload { servers } => self.choose(&servers).into_iter().for_each(Server::reload),
             Fault::Disk { state, span } => self.during(&span, Part::Disk, |server| server.set_disk(state)),
             Fault::Cut { span, from, one_way } => {
@@ -79,7 +79,7 @@ impl Cluster {
     async fn end_fault(&self, server: &Server, part: Part) {
         match part {
             Part::Process => self.start_after_stop(server).await,
-            Part::Threads => server.set_paused(false),
+            Part::Threads => self.resume_server(server),
             Part::Disk => server.set_disk(DiskState::Healthy),
             Part::Names => self.write_host_names_of(server),
         }
@@ -154,7 +154,7 @@ impl Cluster {
         for server in self.members().into_iter().chain(self.nats_servers()).chain([self.operator]) {
             server.host.has_power.set(true);
             server.set_disk(DiskState::Healthy);
-            server.set_paused(false);
+            self.resume_server(server);
         }
         self.write_host_names();
         for nats in self.nats_servers() {

@@ -31,6 +31,8 @@ pub(crate) enum Check {
     RemovedEarly,
     /// Two edits of one revision have both succeeded
     LostEdit,
+    /// A leader that was replaced during a pause runs its effect for further calls
+    LateEffect,
     /// The faults have ended, but a server doesn't work
     Unavailable,
     /// The faults have ended, but the voters aren't the members

@@ -10,11 +10,13 @@
 //! | `model`, `service` | what clients were told, and what follows from it |
 //! | `status` | compares what servers say with what is so, at all times |
 //! | `channels` | checks and resumes the channels between two services |
+//! | `effects` | checks that a former leader's effects stop |
 //! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
 
 mod channels;
 mod corruption;
 mod damage;
+mod effects;
 mod faults;
 mod finding;
 mod http;
@@ -44,6 +46,7 @@ use serde::{Deserialize, Serialize};
 use crate::scenario::{Action, Place, Scenario, Setup, Step, Who};
 use crate::tracer::tasks::{self, TaskId, now, sleep};
 use crate::tracer::{Host, Machines, Settings, trace};
+use effects::LateWaking;
 use finding::Checked;
 pub(crate) use finding::{Check, Finding};
 use model::{Existence, Kind, Log, Model, ORDERS, TARGETS};
@@ -104,6 +107,7 @@ struct Cluster {
     /// The tasks that will begin or end a fault.
     pending_faults: RefCell<Vec<TaskId>>,
     awaited_interruptions: Cell<u32>,
+    late_wakings: RefCell<Vec<LateWaking>>,
     /// Whether nothing has happened since the cluster settled.
     is_whole: Cell<bool>,
     /// Whether a server has healed, so that the run ends with a test of its vote.
@@ -139,6 +143,7 @@ pub(crate) fn run(scenario: Scenario, programs: Programs) -> io::Result<Report> 
     });
     let servers = cluster.servers.take();
     servers.iter().for_each(|server| cluster.note(server.check_output()));
+    cluster.note(cluster.check_late_effects());
     let all = servers.into_iter().chain(cluster.nats_servers());
     let logs = all.map(|server| format!("== {}\n{}", server.host.name, server.output(0))).collect();
     Ok(Report { logs, trace: trace::summary(), virtual_time: now(), ..cluster.report.take() })
@@ -185,6 +190,7 @@ impl Cluster {
             load: load::State::default(),
             pending_faults: RefCell::default(),
             awaited_interruptions: Cell::new(0),
+            late_wakings: RefCell::default(),
             is_whole: Cell::new(false),
             has_healed: Cell::new(false),
             unsettled: Cell::default(),

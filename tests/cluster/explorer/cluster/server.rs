@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::Cluster;
 use super::damage::Defect;
+use super::effects::Pause;
 use super::faults::Part;
 use super::finding::{Checked, ensure};
 use super::http::{Connection, TOKEN, TOKEN_SHA256};
@@ -75,6 +76,7 @@ pub(super) struct Server {
     pub(super) is_apart: Cell<bool>,
     /// When it last started, was paused or resumed, or its disk's state changed.
     pub(super) disturbed_at: Cell<Duration>,
+    pub(super) pause: Cell<Option<Pause>>,
     /// When the last fault began before which it could reach another member.
     pub(super) had_peer_at: Cell<Duration>,
     /// Each pipeline's known end when it lost its replica. Set until the cluster settles.
@@ -135,6 +137,7 @@ impl Server {
             is_held: Cell::new(false),
             is_apart: Cell::new(false),
             disturbed_at: Cell::new(now()),
+            pause: Cell::new(None),
             had_peer_at: Cell::default(),
             forgotten: RefCell::default(),
             defect: RefCell::default(),
@@ -270,7 +273,10 @@ impl Cluster {
         let name = format!("n{}", self.servers.borrow().len() + 1);
         let host = self.machines.add_host(&name).unwrap_or_else(|error| panic!("{error}"));
         host.lookup_time.set(self.setup.lookups);
-        let server = Server::new(host, if self.setup.release { Build::Release } else { Build::Tested });
+        let members = self.members();
+        let is_upgraded = !members.is_empty() && members.iter().all(|it| it.build.get() == Build::Tested);
+        let build = if self.setup.release && !is_upgraded { Build::Release } else { Build::Tested };
+        let server = Server::new(host, build);
         server.has_other_build.set(self.members().first().is_some_and(|it| it.has_other_build.get()));
         if self.setup.names == Names::OwnLoopback && self.servers.borrow().len() < self.setup.servers {
             server.defect.replace(Some(Defect::OwnLoopback));

@@ -35,6 +35,9 @@ pub(crate) struct Service {
     /// Whether all timers fire within seconds.
     #[serde(default)]
     pub(super) timers_end: bool,
+    /// How the lines end that the service's only effect prints, one for each call.
+    #[serde(default)]
+    pub(super) effect_lines: Vec<String>,
     /// An input for which a stage returns an error.
     pub(super) failing_call: Option<String>,
     pub(super) next_version: Option<Version>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::Check;
+use super::effects::{count_late_calls, epochs_led};
 use super::finding::Checked;
 use super::model::{Existence, Kind, Log, Model, ORDERS, Replica, Sent};
 use super::service::{check_ledger, check_shop};
@@ -88,4 +89,15 @@ fn the_books_of_the_shop_show_a_lost_or_repeated_message() {
     assert_eq!(check(json!({}), 25, 50, "2"), Some(Check::Lost));
     assert_eq!(check(json!({"3": 5}), 20, 50, "2"), Some(Check::Lost));
     assert_eq!(check(json!({}), 20, 50, "1"), Some(Check::Lost));
+}
+
+#[test]
+fn only_the_effects_of_a_former_term_are_late() {
+    let count = |role: &str| {
+        let output = format!("1 of nut\n2 of nut\npipeline `shed`: this server is {role}\n3 of nut\n");
+        count_late_calls(&output, "shed", &[" of nut".to_owned()])
+    };
+    assert_eq!(count("a standby of `n2`"), 2);
+    assert_eq!(count("the leader, in epoch 3"), 0);
+    assert_eq!(epochs_led("pipeline `shed`: this server is the leader, in epoch 3, as `n1`", "shed"), [3]);
 }

@@ -168,7 +168,7 @@ impl Cluster {
                 ensure!(sequence.is_some(), Changed, "the archive has a line that is no event");
                 let name = name_of(&event["data"]);
                 let earlier = names.insert(sequence.unwrap_or_default(), name.clone());
-                // On NATS, a stage doesn't check that its server still leads, so it may repeat an event.
+                // On NATS, a server can take over during the leader's lease, so both may write an event.
                 let is_allowed = earlier.is_none_or(|earlier| self.setup.nats.is_some() && earlier == name);
                 ensure!(is_allowed, Doubled, "the archive has two lines for {}", event["sequence"]);
             }

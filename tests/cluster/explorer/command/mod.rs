@@ -106,7 +106,7 @@ fn run(Arguments { task, runner }: Arguments) -> Result<bool> {
         }
         Task::Kept => kept::run_all(&runner),
         Task::Language => {
-            print_language();
+            print_language(&mut io::stdout())?;
             Ok(true)
         }
         Task::Exec(options) => exec::exec(options),
@@ -147,20 +147,21 @@ fn parse_seeds(text: &str) -> std::result::Result<Range<u64>, &'static str> {
         .ok_or("write the first seed and the one after the last, as in 0..100")
 }
 
-fn print_language() {
-    println!("{}", Setup::command().disable_help_flag(true).render_long_help());
+fn print_language(out: &mut impl Write) -> io::Result<()> {
+    writeln!(out, "{}", Setup::command().disable_help_flag(true).render_long_help())?;
     let mut steps = Action::command().disable_help_flag(true);
-    println!("{}\n", steps.get_about().unwrap_or_default());
+    writeln!(out, "{}\n", steps.get_about().unwrap_or_default())?;
     for step in steps.get_subcommands_mut() {
         let usage = step.render_usage().to_string();
         let flags: Vec<_> =
             step.get_arguments().filter_map(|it| it.get_long()).filter(|it| *it != "help").collect();
         let flags: Vec<_> = flags.iter().map(|flag| format!("[--{flag}]")).collect();
-        println!("  {}", usage.trim_start_matches("Usage: ").replace("[OPTIONS]", &flags.join(" ")));
-        println!("      {}", step.get_about().unwrap_or_default());
+        writeln!(out, "  {}", usage.trim_start_matches("Usage: ").replace("[OPTIONS]", &flags.join(" ")))?;
+        writeln!(out, "      {}", step.get_about().unwrap_or_default())?;
     }
-    println!("\nThe checks:");
+    writeln!(out, "\nThe checks:")?;
     for check in Check::value_variants().iter().filter_map(ValueEnum::to_possible_value) {
-        println!("  {:16} {}", check.get_name(), check.get_help().unwrap_or_default());
+        writeln!(out, "  {:16} {}", check.get_name(), check.get_help().unwrap_or_default())?;
     }
+    Ok(())
 }

@@ -10,7 +10,7 @@ use std::thread;
 use super::kept::Unmended;
 use super::{Result, names_in};
 use crate::cluster::{self, Finding, Programs, Report, Service};
-use crate::scenario::{self, Scenario};
+use crate::scenario::{self, Builds, Scenario};
 use crate::tracer::{self, trace};
 
 #[derive(clap::Args)]
@@ -21,6 +21,9 @@ pub(super) struct Runner {
     /// The directory with the programs of the last release. Seeds then mix both builds
     #[arg(long, global = true)]
     release: Option<PathBuf>,
+    /// Let only every Nth seed use the last release, for a rolling upgrade before its other steps
+    #[arg(long, global = true, value_name = "N", requires = "release")]
+    upgrade_every: Option<NonZero<u64>>,
     /// The program `nats-server`, for clusters on NATS
     #[arg(long, global = true, env = "NATS_SERVER")]
     nats_server: Option<PathBuf>,
@@ -47,11 +50,20 @@ impl Runner {
 
     pub(super) fn generate(&self, seed: u64) -> Result<Scenario> {
         let mut services = names_in(&self.services, ".toml")?;
-        if let Some(release) = &self.release {
+        let builds = self.builds_of(seed);
+        if let Some(release) = self.release.as_ref().filter(|_| builds != Builds::Tested) {
             // A service may be newer than the release.
             services.retain(|name| release.join(name).exists());
         }
-        Ok(scenario::generate(seed, &services, self.has_release()))
+        Ok(scenario::generate(seed, &services, builds))
+    }
+
+    fn builds_of(&self, seed: u64) -> Builds {
+        match self.upgrade_every {
+            Some(interval) if seed % interval == 0 => Builds::Upgraded,
+            None if self.has_release() => Builds::Mixed,
+            _ => Builds::Tested,
+        }
     }
 
     /// Calls `work` on a thread for each job, with the job's lane.
@@ -131,7 +143,7 @@ impl Runner {
         let programs = Programs {
             service: setup.service.as_ref().map(|name| Service::read(&self.services, name)).transpose()?,
             tested: checked(&self.programs)?,
-            release: self.release.as_deref().map(checked).transpose()?,
+            release: self.release.as_deref().filter(|_| setup.release).map(checked).transpose()?,
             nats: setup.nats.map(|_| self.nats_directory()).transpose()?,
         };
         if let Some(path) = trace {

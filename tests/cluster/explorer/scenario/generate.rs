@@ -119,19 +119,36 @@ const COMMON: Kind = kind(0, Needs::Nothing, &["start {some}", "burst {1|3|20}",
 /// faults, because a full disk, damage or a deletion may cost a target its ids.
 const RESEND: &str = "wait {10s|20s|30s}\nstop {all|leader} --for {time}\nresend {one}";
 
+/// The steps of a rolling upgrade, until the operator upgrades the remaining servers.
+const ROLLING_UPGRADE: Kind =
+    kind(0, Needs::Nothing, &["upgrade {one}", "upgrade {one}\nsettle\nroll-back {one}", "burst {1|3|20}"]);
+
+/// Which programs the servers of a seed run.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Builds {
+    /// Only those under test.
+    Tested,
+    /// Those of the last release at first. Any step may upgrade a server, or roll it back.
+    Mixed,
+    /// Those of the last release, until a rolling upgrade that precedes all other actions and faults. Such
+    /// a seed doesn't meet the faults of that release.
+    Upgraded,
+}
+
 struct Draw {
     random: Rng,
+    builds: Builds,
     servers: usize,
     options: Vec<String>,
 }
 
-/// `services` are the names of the services that may run. With `has_release`, builds are mixed.
-pub(crate) fn generate(seed: u64, services: &[String], has_release: bool) -> Scenario {
+/// `services` are the names of the services that may run.
+pub(crate) fn generate(seed: u64, services: &[String], builds: Builds) -> Scenario {
     let mut random = Rng::with_seed(seed);
     let servers = random.choice([1, 1, 1, 3, 3, 3, 3, 3, 3, 5]).expect("there are choices");
-    let mut draw =
-        Draw { random, servers, options: vec![format!("seed {seed}"), format!("servers {servers}")] };
-    draw.cluster(services, has_release);
+    let options = vec![format!("seed {seed}"), format!("servers {servers}")];
+    let mut draw = Draw { random, builds, servers, options };
+    draw.cluster(services);
     let steps = draw.steps();
     let text = format!("cluster --{}\n{steps}", draw.options.join(" --"));
     Scenario::parse(&text).unwrap_or_else(|error| panic!("seed {seed} draws an invalid scenario: {error}"))
@@ -153,7 +170,8 @@ impl Draw {
         self.options.iter().any(|it| it.split(' ').next() == Some(option))
     }
 
-    fn cluster(&mut self, services: &[String], has_release: bool) {
+    fn cluster(&mut self, services: &[String]) {
+        let has_release = self.builds != Builds::Tested;
         if !services.is_empty() {
             self.option(35, &format!("service {{{}}}", services.join("|")));
         }
@@ -202,7 +220,7 @@ impl Draw {
             Needs::Input => self.has("input"),
             Needs::Names => self.has("names"),
             Needs::Api => !self.has("configured"),
-            Needs::Release => self.has("release"),
+            Needs::Release => self.builds == Builds::Mixed,
             Needs::Nats => self.has("nats"),
         }
     }
@@ -230,6 +248,13 @@ impl Draw {
         let mut lines = vec![self.expand("burst {1|3|20}")];
         if self.chance(25) {
             lines.push(self.expand("group a {|--idle}"));
+        }
+        if self.builds == Builds::Upgraded {
+            for _ in 0..self.random.usize(1..=3) {
+                lines.push(self.line(&[&ROLLING_UPGRADE]));
+                lines.push("settle".to_owned());
+            }
+            lines.push("upgrade all\nsettle".to_owned());
         }
         for _ in 0..self.random.usize(STEPS) {
             let line = match self.random.u32(..10) {

@@ -323,9 +323,9 @@ pub(crate) enum Action {
     },
     /// Change the secret, in three rolling restarts
     RotateSecret,
-    /// Restart a server with the programs under test
+    /// Restart servers with the programs under test, one after the other
     Upgrade {
-        server: Who,
+        servers: Who,
     },
     /// Restart a server with the programs of the last release
     RollBack {

@@ -206,11 +206,17 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) async fn switch_build(&self, server: &Server, build: Build) -> Result<(), Skipped> {
-        if !self.has_release || server.build.get() == build {
+    pub(super) async fn switch_build(&self, mut servers: Vec<&Server>, build: Build) -> Result<(), Skipped> {
+        servers.retain(|server| server.build.get() != build);
+        if !self.has_release || servers.is_empty() {
             return Err("there is no other build to run");
         }
-        self.restart(server, || server.build.set(build)).await;
+        for (index, server) in servers.into_iter().enumerate() {
+            if index > 0 {
+                sleep(START_TIME).await;
+            }
+            self.restart(server, || server.build.set(build)).await;
+        }
         Ok(())
     }
 

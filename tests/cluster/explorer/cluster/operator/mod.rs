@@ -147,8 +147,10 @@ impl Cluster {
             Action::WipeNats { servers } => self.wipe_nats(&self.choose(&servers))?,
             Action::Migrate { server, options } => self.migrate(self.one(&server)?, options).await?,
             Action::RotateSecret => self.rotate_secret().await?,
-            Action::Upgrade { server } => self.switch_build(self.one(&server)?, Build::Tested).await?,
-            Action::RollBack { server } => self.switch_build(self.one(&server)?, Build::Release).await?,
+            Action::Upgrade { servers } => self.switch_build(self.choose(&servers), Build::Tested).await?,
+            Action::RollBack { server } => {
+                self.switch_build(vec![self.one(&server)?], Build::Release).await?
+            }
         }
         Ok(())
     }
