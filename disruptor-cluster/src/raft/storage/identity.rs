@@ -39,8 +39,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const MAX_BOOTS: usize = 64;
 
-/// How far the pings of a running process can be ahead of its greeting. A process that was resumed from a
-/// snapshot of its machine is further behind.
+/// How far the pings of a running process may be ahead of its greeting. If they are further ahead, the process
+/// was resumed from a snapshot of its machine, or its greeting was [slow](Identity::has_overtaken).
 const MAX_OVERTAKING_STAMPS: u64 = 4;
 
 /// A point in a disk's life. It is on the disk before a peer learns of it.
@@ -83,11 +83,14 @@ impl Lineage {
         }
     }
 
-    /// Records a new start of the node, with a random boot id. Only the last `MAX_BOOTS` starts are kept.
+    /// Records a new start of the node, with a random boot id. At most `MAX_BOOTS` starts are kept.
     fn reboot(&mut self) {
         self.boots.push(Stamp { boot: fastrand::u64(..), count: self.next_count() });
-        let excess_boots = self.boots.len().saturating_sub(MAX_BOOTS);
-        self.boots.drain(..excess_boots);
+        if self.boots.len() > MAX_BOOTS {
+            // No peer remembers a boot with the count 0, so such a boot goes before the oldest one.
+            let unseen = self.boots.iter().position(|stamp| stamp.count == 0);
+            self.boots.remove(unseen.unwrap_or(0));
+        }
     }
 
     /// Whether this disk may have produced the stamp `seen`, which a peer has received under this disk's id.
@@ -149,7 +152,21 @@ impl Stored {
             Ok(()) => Ok(next),
             // The disk may be full, and retention can make room only if the node starts. So go on with
             // `previous`, if there is one. `next` won't do, because peers must see only stored counts.
-            Err(error) => previous.ok_or(error),
+            Err(error) => {
+                // The last process may have been killed before it had made `previous` durable. If this sync
+                // fails too, the worst result is that the disk is later taken for a copy.
+                drop(files::sync_parent(path));
+                previous.ok_or(error)
+            }
+        }
+    }
+
+    /// Advances the stamp, unless the directory's `birth` shows that it is a copy.
+    fn advance_stamp(&mut self, birth: Option<u64>) {
+        // Peers must not record a copy's count as the original's. So a copy's count stays as `add_boot` left
+        // it: 0, or the original's last count if the new boot couldn't be stored.
+        if !self.has_other_birth(birth) {
+            self.lineage.set_count(self.lineage.next_count());
         }
     }
 
@@ -237,6 +254,16 @@ impl Identity {
         lock(&self.stored).lineage.stamp()
     }
 
+    /// Whether this disk has advanced so far since it sent the lineage `greeted` that a peer may find that
+    /// lineage outdated, although the disk is no copy.
+    ///
+    /// Elapsed time doesn't bound this: a greeting can be under way for seconds, and each peer that has
+    /// restarted meanwhile causes an extra stamp. But no peer has seen a stamp beyond the current one. So if
+    /// `greeted` includes that stamp, only another disk's stamp can make it outdated.
+    pub(crate) fn has_overtaken(&self, greeted: &Lineage) -> bool {
+        !greeted.includes(self.stamp())
+    }
+
     /// Returns false if a peer's disk is an outdated copy, because it lacks a stamp that this node has seen
     /// from that disk. Otherwise remembers the peer's current stamp, and returns true.
     pub(crate) fn remember_unless_outdated(&self, peer: &Lineage) -> bool {
@@ -317,7 +344,8 @@ impl Identity {
     pub(crate) async fn keep_stamping(&self, world: &Arc<dyn World>) {
         loop {
             let _ = tokio::time::timeout(STAMP_INTERVAL, self.write_now.notified()).await;
-            let next = self.copy_with_next_stamp();
+            let mut next = lock(&self.stored).clone();
+            next.advance_stamp(self.birth);
             let lineage = next.lineage.clone();
             let written = self.write(next, world).await;
             // Peers get the stamp from `self.stored`, so put it there only after a successful write. A crash
@@ -327,16 +355,6 @@ impl Identity {
                 lock(&self.stored).lineage = lineage;
             }
         }
-    }
-
-    /// Returns the contents for the next write: a clone of `stored`, with this disk's counter advanced.
-    fn copy_with_next_stamp(&self) -> Stored {
-        let mut next = lock(&self.stored).clone();
-        // A disk in doubt may be a copy that still has the original's id. Peers must not record a copy's
-        // count as the original's, and they ignore the count 0.
-        let count = if self.is_in_doubt() { 0 } else { next.lineage.next_count() };
-        next.lineage.set_count(count);
-        next
     }
 
     /// Replaces the file in a blocking job. `writing_since` is set meanwhile, so that the replicas can detect
@@ -372,5 +390,26 @@ mod tests {
         assert!(!snapshot.includes(late), "counting on doesn't make up for what was lost");
         (0..MAX_BOOTS).for_each(|_| disk.reboot());
         assert!(disk.includes(late));
+    }
+
+    #[test]
+    fn a_moved_disk_keeps_its_past_while_it_is_in_doubt() {
+        let directory = tempfile::tempdir().expect("created");
+        let path = directory.path().join(FILE);
+        let (birth, birth_after_move) = (Some(1), Some(2));
+        let mut stored = Stored::add_boot(&path, birth).expect("written");
+        (0..10).for_each(|_| stored.advance_stamp(birth));
+        write_file(&path, &stored).expect("written");
+        let seen = stored.lineage.stamp();
+
+        // A node that can't store its new boot goes on with the previous one.
+        stored.advance_stamp(birth_after_move);
+        assert_eq!(stored.lineage.stamp(), seen);
+
+        for _ in 0..2 * MAX_BOOTS {
+            let lineage = Stored::add_boot(&path, birth_after_move).expect("written").lineage;
+            assert!(lineage.includes(seen) && lineage.boots.len() <= MAX_BOOTS);
+            assert_eq!(lineage.stamp().count, 0);
+        }
     }
 }

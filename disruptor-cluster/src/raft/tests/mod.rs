@@ -2,6 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `greetings` | which refusals make a node take a new id |
 //! | `large` | the largest entries leave the thread of all groups free for pings |
 //! | `machines` | simulated networks and disks |
 //! | `migration` | replicas that come from NATS |
@@ -10,6 +11,7 @@
 //! | `simulation` | the faults |
 //! | `storage` | openraft's suite, and a replica's files |
 
+mod greetings;
 mod large;
 mod machines;
 mod migration;

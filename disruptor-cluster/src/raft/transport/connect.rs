@@ -170,8 +170,12 @@ impl Endpoint {
     /// older copy, such as a restored backup. If this node's disk is outdated, the disk takes a new id.
     fn refuse_outdated_disks(&self, own: &Greeting, peer: &Greeting) -> io::Result<()> {
         // A greeting's `is_outdated` is about the disk of its receiver.
-        let is_own_disk_outdated = peer.is_outdated;
-        if is_own_disk_outdated {
+        if peer.is_outdated {
+            // The peer may have compared the `own` greeting with this node's later pings, from another
+            // connection. That proves nothing, so the next greeting must decide.
+            if self.identity.has_overtaken(&own.lineage) {
+                return Err(io::Error::other("this server's greeting took too long to arrive"));
+            }
             self.identity.replace_disk_id(own.lineage.disk);
         }
         // This node has already sent its greeting, so it can't tell the peer the result of this check. An
