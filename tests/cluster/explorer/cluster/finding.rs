@@ -33,6 +33,8 @@ pub(crate) enum Check {
     LostEdit,
     /// A leader that was replaced during a pause runs its effect for further calls
     LateEffect,
+    /// A replica gives up its vote, although its disk is intact
+    LostVote,
     /// The faults have ended, but a server doesn't work
     Unavailable,
     /// The faults have ended, but the voters aren't the members

@@ -11,6 +11,7 @@
 //! | `status` | compares what servers say with what is so, at all times |
 //! | `channels` | checks and resumes the channels between two services |
 //! | `effects` | checks that a former leader's effects stop |
+//! | `votes` | checks that a replica with an intact disk keeps its vote |
 //! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
 
 mod channels;
@@ -31,6 +32,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod votes;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -112,6 +114,8 @@ struct Cluster {
     is_whole: Cell<bool>,
     /// Whether a server has healed, so that the run ends with a test of its vote.
     has_healed: Cell<bool>,
+    /// Whether nothing has happened yet that may cost a replica its vote.
+    are_disks_intact: Cell<bool>,
     unsettled: Cell<Unsettled>,
     report: RefCell<Report>,
 }
@@ -141,6 +145,7 @@ pub(crate) fn run(scenario: Scenario, programs: Programs) -> io::Result<Report> 
         let has_ended = || cluster.report.borrow().findings.iter().any(|it| it.check.ends_run());
         select(pin!(cluster.play(&scenario)), pin!(tasks::until(has_ended))).await;
     });
+    cluster.note(cluster.check_no_vote_lost());
     let servers = cluster.servers.take();
     servers.iter().for_each(|server| cluster.note(server.check_output()));
     cluster.note(cluster.check_late_effects());
@@ -193,6 +198,8 @@ impl Cluster {
             late_wakings: RefCell::default(),
             is_whole: Cell::new(false),
             has_healed: Cell::new(false),
+            // The last release has faults that cost votes.
+            are_disks_intact: Cell::new(!has_release),
             unsettled: Cell::default(),
             report: RefCell::default(),
             setup,
@@ -231,6 +238,10 @@ impl Cluster {
         }
         self.tell(&text);
         self.stir();
+        self.check_votes_before(&action);
+        if let Some(interruption) = &interruption {
+            self.check_votes_before(&Action::Fault(interruption.fault.clone()));
+        }
         if let Err(reason) = self.prepare(&action).await {
             return self.skip(reason);
         }
