@@ -13,7 +13,7 @@ const RETRY_DELAY: Duration = Duration::from_micros(100);
 /// committed it, according to its [`Consistency`](super::Consistency).
 ///
 /// Every error is [`Fatal`], so the pipeline stops when this node no longer leads.
-/// `docs/operating/replication.md` has a complete program.
+/// [The crate's documentation](crate) has a complete program.
 #[derive(Debug)]
 pub struct Replicate {
     publisher: Publisher,

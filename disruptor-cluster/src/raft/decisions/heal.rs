@@ -103,10 +103,18 @@ fn continues_history(leader: &Standing, own: Option<History>) -> bool {
     theirs == own || theirs.supersedes(own)
 }
 
-/// Whether more than half of the leader's voters are among `replicas`, and share its history.
-pub(super) fn has_majority(leader: &Standing, replicas: &[Standing]) -> bool {
-    let voters = replicas.iter().filter(|it| it.is_voter && it.history == leader.history);
-    2 * voters.count() > leader.voters
+/// Whether one of `replicas` leads, and can go on leading with only these replicas.
+///
+/// A claim to lead isn't enough, because a leader that has lost its majority steps down only after seconds.
+pub(crate) fn has_leader_with_majority(replicas: &[Standing]) -> bool {
+    replicas.iter().any(|it| it.is_leader && has_majority(it, replicas))
+}
+
+/// Whether more than half of the leader's voters are among `replicas`, share its history, and can vote.
+fn has_majority(leader: &Standing, replicas: &[Standing]) -> bool {
+    // A replica whose disk may be an outdated copy (`is_in_doubt`) refuses all messages of Raft.
+    let can_vote = |it: &&Standing| it.is_voter && !it.is_in_doubt && it.history == leader.history;
+    2 * replicas.iter().filter(can_vote).count() > leader.voters
 }
 
 /// Whether both batches have the dead letter with this number, with the same payload. The times aren't
@@ -149,5 +157,18 @@ mod tests {
         assert!(!is_dispensable(history, &[voter.clone(), voter.clone()]));
         assert!(!is_dispensable(history, &[Standing { is_ready: false, ..leader.clone() }, voter.clone()]));
         assert!(!is_dispensable(Some(History::begin(2, 0)), &[leader, voter]));
+    }
+
+    #[test]
+    fn a_leader_has_no_majority_by_its_claim_or_with_a_voter_in_doubt() {
+        let history = Some(History::begin(1, 0));
+        let voter = Standing { history, is_voter: true, is_ready: true, voters: 3, ..Standing::default() };
+        let leader = Standing { is_leader: true, ..voter.clone() };
+        let copy = Standing { is_in_doubt: true, ..voter.clone() };
+        assert!(has_leader_with_majority(&[leader.clone(), voter]));
+        assert!(!has_leader_with_majority(std::slice::from_ref(&leader)));
+        let with_copy = [leader, copy];
+        assert!(!has_leader_with_majority(&with_copy));
+        assert!(!is_dispensable(history, &with_copy));
     }
 }

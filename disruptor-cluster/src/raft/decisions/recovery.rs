@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::heal::has_majority;
+use super::heal::has_leader_with_majority;
 use crate::raft::formats::message::{Past, Standing};
 
 /// Whether the group has a leader. This is false if no replica leads, and also if replicas lead in different
@@ -17,11 +17,8 @@ pub(crate) fn is_led(all: &[Standing]) -> bool {
 }
 
 /// Whether the group has a leader (see `is_led`), and a majority of that leader's voters is among `all`.
-///
-/// A leader that has lost its majority still claims to lead for a few seconds, so `is_led` alone can be true
-/// without a majority.
 pub(crate) fn is_led_with_majority(all: &[Standing]) -> bool {
-    is_led(all) && all.iter().any(|it| it.is_leader && has_majority(it, all))
+    is_led(all) && has_leader_with_majority(all)
 }
 
 /// Whether a replica's events belong to the latest generation that any of `all` knows. A new generation

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::node::Node;
 use super::recovery::{ELECTION_TIME, POLL_INTERVAL};
+use crate::raft::decisions::heal::has_leader_with_majority;
 use crate::raft::formats::types::Key;
 use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::transport::peers::Peer;
@@ -24,16 +25,16 @@ impl Node {
             sleep(POLL_INTERVAL).await;
             // The registry is the replicated list of pipelines.
             let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
-            let has_other_leader = registry.survey().await.iter().any(|it| it.is_leader);
-            if has_other_leader {
+            let others = registry.survey().await;
+            if has_leader_with_majority(&others) {
                 // The cluster works without this node, so give up voting. Votes belong to the disk's id, so
                 // a new id makes this node a non-voter in every Raft group.
                 identity.replace_disk_id(disk);
                 return;
             }
-            // No other node leads, perhaps because all disks were moved at once. This node may keep voting if
-            // every voter vouches for its disk. A voter vouches when it connects, unless it remembers a later
-            // state of this disk.
+            // The cluster needs this node, perhaps because most disks were moved at once. This node may keep
+            // voting if every voter vouches for its disk. A voter vouches when it connects, unless it
+            // remembers a later state of this disk.
             let connected = peers.all();
             let is_vouched = self.has_all_peers(&connected)
                 && registry.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));

@@ -39,8 +39,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const MAX_BOOTS: usize = 64;
 
-/// How far the pings of a running process may be ahead of its greeting. If they are further ahead, the process
-/// was resumed from a snapshot of its machine, or its greeting was [slow](Identity::has_overtaken).
+/// How far the pings of a running process may be ahead of its greeting. If they are further ahead, the
+/// process was resumed from a snapshot of its machine, or its greeting was [slow](Identity::has_overtaken).
 const MAX_OVERTAKING_STAMPS: u64 = 4;
 
 /// A point in a disk's life. It is on the disk before a peer learns of it.
@@ -396,7 +396,8 @@ mod tests {
     fn a_moved_disk_keeps_its_past_while_it_is_in_doubt() {
         let directory = tempfile::tempdir().expect("created");
         let path = directory.path().join(FILE);
-        let (birth, birth_after_move) = (Some(1), Some(2));
+        let birth = Some(1);
+        let birth_after_move = Some(2);
         let mut stored = Stored::add_boot(&path, birth).expect("written");
         (0..10).for_each(|_| stored.advance_stamp(birth));
         write_file(&path, &stored).expect("written");
