@@ -148,6 +148,9 @@ impl Cluster {
         for server in self.members() {
             if self.get(server, "/api/v1/alerts").await.text().contains("disruptor cluster recover") {
                 self.update_unsettled(|it| it.identity = false);
+                // A recovery salvages only events from the logs of replicas without a vote. It can drop the
+                // last changes of a consumer group, even its creation.
+                self.model.borrow_mut().group = None;
                 return self.recover_votes(server).await;
             }
         }
@@ -362,10 +365,21 @@ impl Cluster {
         Ok(())
     }
 
-    /// Moves the cluster to other disks, which loses nothing.
-    pub(super) async fn copy_all(&'static self) {
-        self.hold_and_stop(&self.members()).await;
-        for server in self.members() {
+    /// Moves all servers but one to other disks. The `staying` server may still claim to lead when they return.
+    pub(super) async fn move_other_disks(&'static self, staying: &Server) -> Result<(), Skipped> {
+        if self.has_release || self.is_on_nats() {
+            return Err("only this build's Raft keeps the votes of these copies");
+        }
+        let mut others = self.members();
+        others.retain(|server| *server != staying);
+        self.move_disks(&others).await;
+        Ok(())
+    }
+
+    /// Moves servers to other disks at once, which loses nothing.
+    pub(super) async fn move_disks(&'static self, servers: &[&Server]) {
+        self.hold_and_stop(servers).await;
+        for server in servers {
             server.set_disk(DiskState::Healthy);
             let image = server.image().without_times();
             image.put(server.host, DATA).expect("the disk has room");

@@ -66,7 +66,11 @@ const ACTIONS: &[Kind] = &[
     kind(6, Needs::Cluster, &["damage-all {*|{segments}|orders/stream/journal/*.segment} {|--live}{start}"]),
     kind(12, Needs::Single, &["damage a {harm} {file} {||--last}"]),
     kind(5, Needs::Cluster, &["wipe {one}{start}", "wipe {one}{start}", "move-out {one} {|{pipeline}}"]),
-    kind(3, Needs::Cluster, &["copy {one} {one}{start}", "revert {one} {time}", "copy-all"]),
+    kind(
+        3,
+        Needs::Cluster,
+        &["copy {one} {one}{start}", "revert {one} {time}", "copy-all {|--except {one}}"],
+    ),
     kind(
         5,
         Needs::Cluster,

@@ -165,7 +165,11 @@ pub(crate) enum Action {
         to: Who,
     },
     /// Stop all servers, and replace each one's data with a copy of itself
-    CopyAll,
+    CopyAll {
+        /// Leave this server running, and its data in place
+        #[arg(long)]
+        except: Option<Who>,
+    },
     /// Take a snapshot of a server's disk, and restore it after this time
     Revert {
         server: Who,

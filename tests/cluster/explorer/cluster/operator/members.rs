@@ -155,11 +155,20 @@ impl Cluster {
     }
 
     pub(super) async fn remove(&self, server: &'static Server) -> Result<(), Skipped> {
-        if !self.may_impair(server) || self.has_release || self.is_on_nats() {
+        if !self.may_impair(server) || !self.has_remove_command() {
             return Err("the others wouldn't be a good majority, or lack the command");
         }
         self.is_whole.set(false);
         self.retire(server);
+        self.run_remove(server).await;
+        Ok(())
+    }
+
+    fn has_remove_command(&self) -> bool {
+        !self.has_release && !self.is_on_nats()
+    }
+
+    async fn run_remove(&self, server: &Server) {
         let line = format!("cluster remove {server}");
         self.insist(&line, async || match self.command(self.any_member(), &line).await {
             // It has lost its vote already, and the others have forgotten it in a restart.
@@ -167,7 +176,6 @@ impl Cluster {
             ran => ran,
         })
         .await;
-        Ok(())
     }
 
     pub(super) async fn replace(
@@ -178,10 +186,16 @@ impl Cluster {
         if !self.may_impair(server) || self.members().len() >= MAX_MEMBERS {
             return Err("the others wouldn't be a good majority, or are too many");
         }
+        let is_even = self.members().len().is_multiple_of(2);
         if is_dead {
             self.retire(server);
         }
         self.add(self.any_member())?;
+        // If the new server joins before the leader has noticed the death, the number of voters becomes odd.
+        // The dead server then keeps its vote, until an operator removes it.
+        if is_dead && is_even && self.has_remove_command() {
+            self.run_remove(server).await;
+        }
         self.settle().await;
         if is_dead { Ok(()) } else { self.leave(&[server]).await }
     }

@@ -44,7 +44,7 @@ impl Cluster {
                 unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
             }
             Action::DamageAll { .. }
-            | Action::CopyAll
+            | Action::CopyAll { .. }
             | Action::Revert { .. }
             | Action::Reconfigure { .. }
             | Action::Resolve { .. }
@@ -98,7 +98,8 @@ impl Cluster {
                 self.move_out(self.one(&server)?, pipeline).await?;
             }
             Action::Copy { from, to } => self.copy(self.one(&from)?, self.one(&to)?).await?,
-            Action::CopyAll => self.copy_all().await,
+            Action::CopyAll { except: None } => self.move_disks(&self.members()).await,
+            Action::CopyAll { except: Some(staying) } => self.move_other_disks(self.one(&staying)?).await?,
             Action::Revert { server, time } => self.revert(self.one(&server)?, time).await?,
 
             Action::Promote { server, pipeline } => {
