@@ -214,16 +214,17 @@ pub(crate) enum Location {
 }
 
 impl Location {
-    /// Returns the directory. Fails if the path leads to another journal.
+    /// Returns the directory. Fails if the path leads to another journal, or to none.
     pub(crate) fn directory(&self) -> Result<Directory, Error> {
         match self {
             Self::Open(directory) => Ok(directory.clone()),
             Self::Closed { path, journal } => {
                 let directory = Directory::open(path)?;
-                if locate::journal_id(&directory)? == Some(*journal) {
-                    Ok(directory)
-                } else {
-                    Err(replaced(path))
+                match locate::journal_id(&directory)? {
+                    Some(found) if found == *journal => Ok(directory),
+                    Some(_) => Err(replaced(path)),
+                    // All segments are gone. This error counts as damage, so a replica repairs the journal.
+                    None => Err(Error::NoJournal { path: path.to_path_buf() }),
                 }
             }
         }

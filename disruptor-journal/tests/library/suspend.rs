@@ -77,6 +77,15 @@ fn a_suspended_journal_neither_reads_nor_writes_another_journal_at_its_path() {
 }
 
 #[test]
+fn a_suspended_journal_without_segments_is_damaged() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let suspended = Options::new().open_suspended(scratch.path()).expect("created");
+    fs::remove_file(scratch.path().join("00000000000000000001.segment")).expect("removed");
+    let error = suspended.tail().follow(0).expect_err("it has no segment");
+    assert_eq!(error.damaged_file(), Some(scratch.path()), "{error}");
+}
+
+#[test]
 fn a_segment_that_was_overwritten_by_a_backup_is_not_continued() {
     let scratch = tempfile::tempdir().expect("a directory");
     let suspended = Options::new().open_suspended(scratch.path()).expect("created");
