@@ -7,10 +7,12 @@
 //! | `founding` | Which replicas begin a group's log? |
 //! | `voters` | Which change of the members comes next? |
 //! | `rivals` | Does a second history have a leader, and which side stops? |
+//! | `conflict` | Does the leader lack an entry that this replica has committed? |
 //! | `heal` | What does a damaged replica need, and may it give up its vote? |
 //! | `recovery` | Which replica continues a group that has lost its majority? |
 //! | `resolution` | Does `cluster resolve` promote a replica, begin a new history, or refuse? |
 
+pub(super) mod conflict;
 pub(super) mod election;
 pub(super) mod founding;
 pub(super) mod heal;

@@ -33,8 +33,8 @@ const ELECTION_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Durat
 const WRITES_PER_ELECTION: u32 = 4;
 
 const IN_DOUBT: &str = "this server's data directory is a copy, so it votes only once the other servers have \
-                        a leader, or all of them respond. If they are lost for good, run `disruptor cluster \
-                        recover`";
+                        a leader and a majority, or all of them respond with their data. If they or their \
+                        data are lost for good, run `disruptor cluster recover`";
 
 impl Replica {
     /// Looks for a leader and follows it, whenever this replica doesn't lead. Runs for as long as the replica
@@ -111,11 +111,13 @@ impl<'a> Search<'a> {
     }
 
     /// Searches for a leader. Each round *surveys* the other replicas, which means to ask for their state,
-    /// and then takes one step. Returns once this replica leads, or has followed a leader and lost it.
+    /// and then takes one step. Returns once this replica leads, has followed a leader and lost it, or is no
+    /// longer in doubt.
     async fn run(&mut self) {
         let replica = self.replica;
         // With `is_first`, a survey also prompts the other replicas to look for a leader.
         let mut is_first = true;
+        let began_in_doubt = replica.is_in_doubt();
         loop {
             // A change of the peers ends the wait between surveys. Forget the changes so far, because the
             // survey below covers them.
@@ -129,6 +131,11 @@ impl<'a> Search<'a> {
             if own.is_leader {
                 // Clear the problem that the search has reported, if any.
                 return replica.set_following(Following::Nobody { reason: None });
+            }
+            if began_in_doubt && !own.is_in_doubt {
+                // The copy may lack the last entries, so a better candidate must get its chance. In this
+                // search, the election is overdue by now. A new one prompts the others, and waits for them.
+                return;
             }
             // The survey is outdated if the replica has voted meanwhile.
             if own.vote != vote {

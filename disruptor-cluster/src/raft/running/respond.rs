@@ -13,8 +13,9 @@ use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, V
 
 use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, not_leader};
+use crate::raft::decisions::conflict::lacks_committed_entry;
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
-use crate::raft::formats::types::{Ballot, History, Id, Key, Member, ReplicaId, Types, next_index};
+use crate::raft::formats::types::{Applied, Ballot, History, Id, Key, Member, ReplicaId, Types, next_index};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::connect::Incoming;
 use crate::raft::transport::link::Link;
@@ -26,6 +27,8 @@ const MAX_UNAPPLIED_BYTES: u64 = 64 << 20;
 /// A follower whose disk is full takes no more entries while this many bytes of events wait for its journal.
 /// Below this limit, entries with the consumers' progress still arrive, which lets retention make room.
 const MAX_UNSTORED_BYTES: usize = 4 << 20;
+
+const CATCHING_UP: &str = "the replica is catching up";
 
 fn refusal(error: impl ToString) -> Reply {
     Reply::Refused(error.to_string())
@@ -282,20 +285,54 @@ impl Replica {
                 Some("the replica's disk is full, or too slow")
             }
             // The replica must finish copying the leader's stream first. Entries can't supply the rest.
-            Protocol::Append { .. } if self.machine.state().is_mid_catch_up => {
-                Some("the replica is catching up")
-            }
+            Protocol::Append { .. } if self.machine.state().is_mid_catch_up => Some(CATCHING_UP),
             // A snapshot is still being installed. Refuse a second one here, because openraft would confirm
             // it before the installation has ended.
-            Protocol::Snapshot { .. } if self.machine.state().copying_up_to.is_some() => {
-                Some("the replica is catching up")
-            }
+            Protocol::Snapshot { .. } if self.machine.state().copying_up_to.is_some() => Some(CATCHING_UP),
             _ => None,
         }
     }
 
+    /// Whether the message comes from a leader that lacks an entry that this replica has committed.
+    fn conflicts_with_committed(&self, message: &Protocol) -> bool {
+        // Read both under one lock. An older vote could make a former leader look like the current one.
+        let log = self.machine.log.state();
+        let (Some(vote), Some(committed)) = (log.vote, log.committed) else { return false };
+        lacks_committed_entry(message, vote, committed)
+    }
+
+    /// Makes this replica take a new id, and returns the reply for a leader that lacks committed entries. The
+    /// replica then joins the group again, which moves its events aside if they differ from the leader's.
+    fn rejoin_after_conflict(&self) -> Reply {
+        let reason = "the leader lacks committed entries, as after a rollback of other servers' disks";
+        self.order(Order::Reopen(Repair::Forget(reason)));
+        refusal(reason)
+    }
+
+    /// Installs a snapshot from the `leader`, by copying what this replica lacks of the leader's stream.
+    async fn install_snapshot(&self, leader: &Member, vote: Ballot, applied: Applied) -> io::Result<Reply> {
+        let origin = self.connect_for_copy(leader.disk, self.history()).await?;
+        // The copy only appends events, so it would hide a conflict among the earlier ones.
+        if origin.contradicts(&self.machine).await {
+            return Ok(self.rejoin_after_conflict());
+        }
+        // Another snapshot may have arrived during the waits above.
+        if self.machine.state().copying_up_to.is_some() {
+            return Ok(refusal(CATCHING_UP));
+        }
+        // The message has no events. So attach a function that copies the leader's stream. The state machine
+        // calls that function when it installs the snapshot.
+        let snapshot = applied.into_snapshot(Some(origin.into_copy()));
+        let response =
+            self.raft.install_full_snapshot(vote.into(), snapshot).await.map_err(io::Error::other)?;
+        Ok(Reply::Vote(response.vote.into()))
+    }
+
     /// Passes a message of Raft to openraft, unless the replica can't take entries or a snapshot now.
     async fn pass_to_raft(&self, caller: &Member, message: Protocol) -> io::Result<Reply> {
+        if self.conflicts_with_committed(&message) {
+            return Ok(self.rejoin_after_conflict());
+        }
         if let Some(reason) = self.reason_to_refuse(&message) {
             return Ok(refusal(reason));
         }
@@ -326,13 +363,7 @@ impl Replica {
                 Reply::Done
             }
             Protocol::Snapshot { vote, applied } => {
-                // The message has no events. So connect to the sender, and attach a function that copies its
-                // stream. The state machine calls that function when it installs the snapshot.
-                let origin = Box::pin(self.connect_for_copy(caller.disk, self.history())).await?;
-                let snapshot = applied.into_snapshot(Some(origin.into_copy()));
-                let installing = Box::pin(self.raft.install_full_snapshot(vote.into(), snapshot));
-                let response = installing.await.map_err(io::Error::other)?;
-                Reply::Vote(response.vote.into())
+                Box::pin(self.install_snapshot(caller, vote, applied)).await?
             }
             // The leader has found that this replica lacks entries that it had acknowledged. Raft can't rely
             // on such a replica, so it reopens with a new id.

@@ -2,6 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
+//! | `copies` | a majority returns on copies that lack the last events |
 //! | `greetings` | which refusals make a node take a new id |
 //! | `large` | the largest entries leave the thread of all groups free for pings |
 //! | `machines` | simulated networks and disks |
@@ -11,6 +12,7 @@
 //! | `simulation` | the faults |
 //! | `storage` | openraft's suite, and a replica's files |
 
+mod copies;
 mod greetings;
 mod large;
 mod machines;

@@ -118,6 +118,12 @@ impl Image {
         checkpoint.write(&directory).expect("written");
     }
 
+    /// Whether a stream was moved aside in the data directory.
+    pub(super) fn has_moved_aside(&self) -> bool {
+        let mut entries = fs::read_dir(&self.directory).expect("listed");
+        entries.any(|entry| entry.expect("listed").file_name().to_string_lossy().contains(".aside-"))
+    }
+
     pub(super) fn remove(&self, file: &str) {
         fs::remove_file(self.directory.join(file)).expect("removed");
     }
@@ -129,6 +135,8 @@ pub(super) struct Servers {
     pub(super) model: Arc<Mutex<Model>>,
     /// Set while operators have made two histories, whose epochs have nothing to do with each other.
     pub(super) is_split: bool,
+    /// Set while replicas may have different events, because a majority has forgotten some.
+    pub(super) may_differ: bool,
     clients: JoinSet<()>,
     stopping: JoinSet<()>,
     published: u64,
@@ -161,6 +169,7 @@ impl Servers {
             running,
             model,
             is_split: false,
+            may_differ: false,
             clients,
             stopping,
             published: 0,
@@ -334,7 +343,7 @@ impl Servers {
             let Application { stream: Some(stream), checked, .. } = &mut *lock(&server.application) else {
                 continue;
             };
-            if *checked < stream.committed() {
+            if *checked < stream.committed() && !self.may_differ {
                 let mut events = stream.consumer(Start::At(*checked));
                 while let Ok(Some(event)) = events.try_next() {
                     assert_eq!(event.sequence, *checked, "`{name}` has a gap");

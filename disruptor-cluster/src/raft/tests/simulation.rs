@@ -73,7 +73,7 @@ fn victim(servers: &Servers) -> String {
     servers.leader().filter(|_| fastrand::bool()).unwrap_or_else(any)
 }
 
-fn isolate(servers: &Servers, name: &str, directions: u8) {
+pub(super) fn isolate(servers: &Servers, name: &str, directions: u8) {
     servers.network.weather.send_modify(|weather| {
         for other in servers.running.keys().filter(|other| *other != name) {
             weather.cut.extend((directions & 1 != 0).then(|| (name.to_owned(), other.clone())));

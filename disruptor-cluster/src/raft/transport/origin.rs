@@ -43,6 +43,15 @@ pub(crate) struct Origin {
     pub(crate) history: History,
 }
 
+/// How the events that two replicas have at one sequence compare.
+#[derive(PartialEq, Eq)]
+enum Comparison {
+    Same,
+    Different,
+    /// At least one of the replicas has no event there.
+    Missing,
+}
+
 impl Origin {
     /// Sends a request to the leader, and returns the future of its reply.
     fn send(&self, call: Call) -> Pending {
@@ -136,7 +145,14 @@ impl Origin {
         }
         // Comparing the last event is enough. Each event includes its time, so once two streams have
         // diverged, all their later events differ too.
-        self.leader_has_same_event(machine, end - 1).await
+        Ok(self.compare_event(machine, end - 1).await? == Comparison::Same)
+    }
+
+    /// Whether the leader has another event in the place of this replica's last one. Raft rules that out,
+    /// unless voters have forgotten entries. A failed comparison is no evidence, so the result is then false.
+    pub(crate) async fn contradicts(&self, machine: &Machine) -> bool {
+        let end = machine.stream.committed();
+        end > 0 && matches!(self.compare_event(machine, end - 1).await, Ok(Comparison::Different))
     }
 
     /// Whether the leader has the last of the events that were salvaged from this replica's former log.
@@ -157,12 +173,16 @@ impl Origin {
         Ok(leader_first < own_first)
     }
 
-    /// Whether the leader and this replica both have the event with this sequence, with the same bytes.
-    async fn leader_has_same_event(&self, machine: &Machine, sequence: Sequence) -> io::Result<bool> {
+    /// Compares the bytes of the leader's event with this sequence to those of this replica's event.
+    async fn compare_event(&self, machine: &Machine, sequence: Sequence) -> io::Result<Comparison> {
         let compare = move |machine: &Shared, reply| {
             let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
             let own = machine.read_events(sequence, FEWEST_BYTES)?;
-            Ok(own.get(sequence).is_some_and(|event| Some(event) == theirs.get(sequence)))
+            Ok(match (own.get(sequence), theirs.get(sequence)) {
+                (Some(own), Some(theirs)) if own == theirs => Comparison::Same,
+                (Some(_), Some(_)) => Comparison::Different,
+                _ => Comparison::Missing,
+            })
         };
         self.fetch(machine, Fetch::Events(sequence, FEWEST_BYTES), compare).await
     }
