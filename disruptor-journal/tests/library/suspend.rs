@@ -6,6 +6,8 @@ use std::path::Path;
 use disruptor_journal::tools::Truncation;
 use disruptor_journal::{Error, Journal, Options, Tail};
 
+use crate::common;
+
 fn read(tail: &Tail) -> Vec<Vec<u8>> {
     let (mut follow, mut events) = (tail.follow(0).expect("nothing was removed"), Vec::new());
     while let Some(event) = follow.next_event().expect("readable") {
@@ -80,7 +82,9 @@ fn a_suspended_journal_neither_reads_nor_writes_another_journal_at_its_path() {
 fn a_suspended_journal_without_segments_is_damaged() {
     let scratch = tempfile::tempdir().expect("a directory");
     let suspended = Options::new().open_suspended(scratch.path()).expect("created");
-    fs::remove_file(scratch.path().join("00000000000000000001.segment")).expect("removed");
+    for segment in common::segments(scratch.path()) {
+        fs::remove_file(segment).expect("removed");
+    }
     let error = suspended.tail().follow(0).expect_err("it has no segment");
     assert_eq!(error.damaged_file(), Some(scratch.path()), "{error}");
 }
