@@ -13,12 +13,13 @@ use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, V
 
 use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, not_leader};
-use crate::raft::decisions::conflict::lacks_committed_entry;
+use crate::raft::decisions::conflict::{lacks_applied_events, lacks_committed_entry};
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
 use crate::raft::formats::types::{Applied, Ballot, History, Id, Key, Member, ReplicaId, Types, next_index};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::connect::Incoming;
 use crate::raft::transport::link::Link;
+use crate::raft::transport::origin::Origin;
 use crate::raft::world::World;
 
 /// A follower takes no more entries while this many committed bytes wait to be applied.
@@ -301,6 +302,18 @@ impl Replica {
         lacks_committed_entry(message, vote, committed)
     }
 
+    /// Whether the sender of a snapshot lacks events that this replica has applied, or has others in their
+    /// place. `vote` is the sender's.
+    async fn conflicts_with_events(&self, origin: &Origin, vote: Ballot, snapshot: &Applied) -> bool {
+        // A former leader's events don't count. openraft ignores its snapshot.
+        let own_vote = self.machine.log.state().vote;
+        if Some(vote) < own_vote {
+            return false;
+        }
+        let has_fewer_events = lacks_applied_events(snapshot, &self.machine.state().applied);
+        has_fewer_events || origin.contradicts(&self.machine).await
+    }
+
     /// Makes this replica take a new id, and returns the reply for a leader that lacks committed entries. The
     /// replica then joins the group again, which moves its events aside if they differ from the leader's.
     fn rejoin_after_conflict(&self) -> Reply {
@@ -313,7 +326,7 @@ impl Replica {
     async fn install_snapshot(&self, leader: &Member, vote: Ballot, applied: Applied) -> io::Result<Reply> {
         let origin = self.connect_for_copy(leader.disk, self.history()).await?;
         // The copy only appends events, so it would hide a conflict among the earlier ones.
-        if origin.contradicts(&self.machine).await {
+        if self.conflicts_with_events(&origin, vote, &applied).await {
             return Ok(self.rejoin_after_conflict());
         }
         // Another snapshot may have arrived during the waits above.

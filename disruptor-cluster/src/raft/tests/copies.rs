@@ -9,8 +9,6 @@ use super::servers::{Image, Model, Servers};
 use super::simulation::{PEERS, isolate, simulate};
 use crate::raft::storage::identity::Stamp;
 
-const LOST_EVENTS: usize = 3;
-
 /// Cuts a server off from the others in both directions.
 const BOTH_DIRECTIONS: u8 = 3;
 
@@ -24,8 +22,8 @@ fn stamp_of(servers: &Servers, name: &str) -> Stamp {
     servers.running[name].node.endpoint.identity.stamp()
 }
 
-/// Copies the disks of the leader and a standby, commits `LOST_EVENTS` more events, and crashes both servers.
-async fn copy_and_crash_two(servers: &mut Servers) -> Copies {
+/// Copies the disks of the leader and a standby, commits `lost_events` more events, and crashes both servers.
+async fn copy_and_crash_two(servers: &mut Servers, lost_events: usize) -> Copies {
     let leader = servers.leader().expect("a server leads");
     let mut names = PEERS;
     names.sort_by_key(|name| *name != leader);
@@ -36,7 +34,7 @@ async fn copy_and_crash_two(servers: &mut Servers) -> Copies {
         servers.rest(Duration::from_millis(100)).await;
         let stamps = copied.map(|name| stamp_of(servers, name));
         let images = copied.map(|name| (name, servers.image_of(name)));
-        servers.publish_in_series(LOST_EVENTS).await;
+        servers.publish_in_series(lost_events).await;
         // Let the third server get the events too, even if it trails.
         servers.rest(Duration::from_millis(50)).await;
         // A later stamp would reveal that the copies are outdated.
@@ -51,7 +49,7 @@ async fn copy_and_crash_two(servers: &mut Servers) -> Copies {
 #[test]
 fn copies_that_keep_their_votes_leave_the_election_to_an_intact_replica() {
     simulate(0..4, async |servers| {
-        let Copies { images, intact } = copy_and_crash_two(servers).await;
+        let Copies { images, intact } = copy_and_crash_two(servers, 3).await;
         let events = servers.events(intact);
         for (name, mut image) in images {
             image.birth = servers.empty_disk().birth;
@@ -63,9 +61,9 @@ fn copies_that_keep_their_votes_leave_the_election_to_an_intact_replica() {
 }
 
 /// Lets rolled-back voters elect a leader, and commit `new_events`, while the intact replica is cut off.
-async fn check_conflict_is_moved_aside(servers: &mut Servers, new_events: usize) {
-    let Copies { images, intact } = copy_and_crash_two(servers).await;
-    let kept_events = servers.events(intact).len() - LOST_EVENTS;
+async fn check_conflict_is_moved_aside(servers: &mut Servers, lost_events: usize, new_events: usize) {
+    let Copies { images, intact } = copy_and_crash_two(servers, lost_events).await;
+    let kept_events = servers.events(intact).len() - lost_events;
     for (name, image) in images {
         servers.start(name, &PEERS, image);
     }
@@ -89,10 +87,16 @@ async fn check_conflict_is_moved_aside(servers: &mut Servers, new_events: usize)
 
 #[test]
 fn a_replica_moves_aside_the_events_that_its_leader_lacks() {
-    simulate(0..2, async |servers| check_conflict_is_moved_aside(servers, 0).await);
+    simulate(0..2, async |servers| check_conflict_is_moved_aside(servers, 3, 0).await);
+}
+
+#[test]
+fn a_replica_moves_aside_an_event_that_a_leader_with_more_entries_lacks() {
+    // The new leader's first entries, which have no events, outnumber the one lost entry.
+    simulate(0..2, async |servers| check_conflict_is_moved_aside(servers, 1, 0).await);
 }
 
 #[test]
 fn a_replica_moves_aside_the_events_that_its_leader_has_replaced() {
-    simulate(0..2, async |servers| check_conflict_is_moved_aside(servers, 10 * LOST_EVENTS).await);
+    simulate(0..2, async |servers| check_conflict_is_moved_aside(servers, 3, 30).await);
 }
