@@ -188,7 +188,9 @@ impl Draw {
             self.option(30, "hasty");
         }
         if self.servers > 1 {
-            self.option(20, "names {hosts|hosts|hosts|hosts|hosts|hosts|hosts|own-loopback}");
+            // The last release neither forms a cluster nor says why, if its own name is a loopback address.
+            let rare = if has_release { "hosts" } else { "own-loopback" };
+            self.option(20, &format!("names {{hosts|hosts|hosts|hosts|hosts|hosts|hosts|{rare}}}"));
             self.option(50, "no-balance");
         }
         if self.has("names") {
