@@ -13,6 +13,7 @@
 //! | `node`, `directory` | the state of a replica's thread, and what it does to the closed stream |
 //! | `standby`, `leader` | the two roles |
 //! | `lease` | whether a leader's stages may act |
+//! | `returns` | keeps the leader across a change of settings |
 //! | `run`, `start` | opens the stream, follows, leads, and begins again when another node leads |
 
 mod checkpoint;
@@ -29,6 +30,7 @@ mod log;
 mod node;
 mod recent;
 mod record;
+mod returns;
 mod room;
 mod rpc;
 mod run;

@@ -209,13 +209,10 @@ impl Replication {
     }
 
     /// Like [`stop`](Self::stop), for a replica that you [start](Self::start) again at once with other
-    /// options. On Raft, a leader doesn't hand over, and the other nodes wait up to 5 s for its return.
+    /// options. A leader doesn't hand over to another node: the others wait up to 5 s for its return.
     #[must_use]
     pub fn stop_for_restart(self, limit: Duration) -> bool {
-        // Only a node on NATS has a `StatusLease`, so its absence means Raft.
-        let is_raft = self.lease.is_none();
-        let command = if is_raft { Command::Restart(limit) } else { Command::Stop(limit) };
-        self.send_and_wait_until_stopped(command, limit)
+        self.send_and_wait_until_stopped(Command::Restart(limit), limit)
     }
 
     /// Like [`stop`](Self::stop), without blocking the thread.

@@ -23,6 +23,7 @@ mod status;
 mod task;
 
 use std::path::Path;
+use std::time::Duration;
 
 pub(crate) use aside::is_blank;
 pub use aside::{move_aside, moved_aside, try_moved_aside};
@@ -36,6 +37,9 @@ pub(crate) use task::Task;
 
 /// The name of the consumer that replicates a stream. `receipt.outcome("replicate", …)` waits for it.
 pub const REPLICATE: &str = "replicate";
+
+/// How long the other replicas leave the election to a leader that reopens its replica.
+pub(crate) const RETURN_TIME: Duration = Duration::from_secs(5);
 
 /// When an event of a replicated stream is committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

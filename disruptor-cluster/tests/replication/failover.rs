@@ -40,6 +40,53 @@ fn standbys_take_over_from_an_exited_leader_before_the_lease_expires() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn standbys_wait_longer_than_a_lease_for_a_leader_that_reopens_its_replica() {
+    within("standbys wait longer than a lease for a leader that reopens its replica", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let start = |name| Node::start(&server, &scratch, name, Consistency::Quorum);
+        let mut leader = start("a");
+        leader.wait_to_lead();
+        let mut standbys = ["b", "c"].map(start);
+        until("all three nodes vote", || {
+            leader.publish(&["before"]);
+            leader.replication().details().voters.len() == 3
+        });
+
+        let leaders_connection = leader.stop_for_restart();
+        // One standby reopens too, so it must remember the leader's announcement beyond that.
+        let connection = standbys[0].stop_for_restart();
+        standbys[0].open_replica(&connection);
+        std::thread::sleep(server.lease * 5 / 4);
+        leader.open_replica(&leaders_connection);
+
+        let leads = |node: &Node| node.replication().status().role == Role::Leader;
+        until("a node leads", || leads(&leader) || standbys.iter().any(leads));
+        assert!(leads(&leader), "a standby has taken over");
+        leader.publish(&["after"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn standbys_take_over_from_a_leader_that_never_reopens_its_replica() {
+    within("standbys take over from a leader that never reopens its replica", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = Server::start(scratch.path());
+        let mut leader = Node::start(&server, &scratch, "a", Consistency::Async);
+        leader.wait_to_lead();
+        let standby = Node::start(&server, &scratch, "b", Consistency::Async);
+        leader.publish(&["before"]);
+        standby.wait_to_have(1);
+
+        let _connection = leader.stop_for_restart();
+        standby.wait_to_lead();
+        assert_eq!(standby.events(), ["before"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_barred_node_only_votes_and_a_node_that_is_not_ready_leads_as_a_last_resort() {
     within("a barred node only votes, and a node that is not ready leads as a last resort", || {
         let scratch = tempfile::tempdir().expect("a directory");

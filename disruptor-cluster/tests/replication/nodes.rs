@@ -76,9 +76,21 @@ impl Node {
             ..Settings::default()
         };
         let cluster = Cluster::connect(settings).expect("connected");
-        self.cluster = Arc::downgrade(&cluster);
+        self.open_replica(&cluster);
+    }
+
+    /// Closes the replica as for a change of its options. Returns the connection, for `open_replica`.
+    pub(crate) fn stop_for_restart(&mut self) -> Arc<Cluster> {
+        let cluster = self.cluster.upgrade().expect("it runs");
+        assert!(self.replication.take().expect("it runs").stop_for_restart(LONG));
+        until("its thread has ended", || Arc::strong_count(&cluster) == 1);
+        cluster
+    }
+
+    pub(crate) fn open_replica(&mut self, cluster: &Arc<Cluster>) {
+        self.cluster = Arc::downgrade(cluster);
         let replication = Replication::start(
-            &cluster,
+            cluster,
             ("orders", 1),
             &self.directory,
             options(),

@@ -130,8 +130,8 @@ impl Cluster {
             }
         };
         if was_leader {
-            // Ask for the leadership back, because another server may have taken over. Servers don't wait for
-            // a restarting leader if they use NATS or run an earlier release.
+            // Ask for the leadership back, because another server may have taken over. Servers wait for a
+            // restarting leader only for a few seconds, and those of an earlier release may not wait at all.
             replication.ask_to_lead(HANDOVER_TIMEOUT);
         }
         let mut replicas = lock(&self.replicas);

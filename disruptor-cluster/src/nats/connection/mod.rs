@@ -31,6 +31,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 
 use super::lease::Leases;
+use super::returns::ReturningLeaders;
 use crate::blocking::outside_runtime;
 use crate::listing::List;
 use crate::{Access, Error, Settings};
@@ -61,6 +62,7 @@ pub(crate) struct Nats {
     pub(crate) presence: Presence,
     pub(crate) echo: Echo,
     pub(crate) leases: Leases,
+    pub(crate) returning_leaders: ReturningLeaders,
     /// The list of pipelines as it was last read.
     pub(crate) last_list: Mutex<Option<List>>,
     /// Dropped last, because the connection uses it.
@@ -129,6 +131,7 @@ impl Nats {
             presence,
             echo,
             leases: Leases::default(),
+            returning_leaders: ReturningLeaders::default(),
             last_list,
             runtime,
         }))

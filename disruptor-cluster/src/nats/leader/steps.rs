@@ -181,19 +181,21 @@ impl Leading<'_> {
     /// `None` if the channel is closed.
     fn handle_command(&mut self, command: Option<Command>) -> Option<Next> {
         let Some(command) = command else { return Some(Next::Stop) };
-        // None of these commands chooses the next leader.
-        let successor = None;
+        let any_successor = None;
         match command {
             // `Promote` is pointless on the leader. `Scrub` could look for damage only in the checkpoint,
             // which the leader rewrites anyway.
             Command::Promote(_) | Command::Scrub => {}
-            Command::Stop(limit) | Command::Restart(limit) => {
+            Command::Stop(limit) => self.begin_step_down(any_successor, limit, Next::Stop),
+            Command::Restart(limit) => {
+                // A handover to this node itself makes the standbys wait for its return.
+                let successor = Some(self.node.own_name().to_owned());
                 self.begin_step_down(successor, limit, Next::Stop);
             }
             Command::Leave(limit) => {
                 // The node remembers the request, and leaves the voters once it is a standby.
                 self.node.handle_command(Some(command));
-                self.begin_step_down(successor, limit, Next::Open);
+                self.begin_step_down(any_successor, limit, Next::Open);
             }
             Command::Resolve(_) => {
                 // An operator makes this replica's history authoritative. Step down at once. The node

@@ -47,7 +47,8 @@ pub(crate) enum Record {
     },
     /// The progress of named consumers.
     Progress(Vec<ConsumerProgress>),
-    /// The leader has stepped down. The node `to` takes over, or any node if none is named.
+    /// The leader has stepped down. The node `to` takes over, or any node if none is named. A leader that
+    /// reopens its replica names itself.
     Handover { to: Option<String> },
     /// A part of the state that a consumer has saved.
     State(StatePart),

@@ -206,6 +206,7 @@ impl<'a> Standby<'a> {
             self.must_store_before_ack |= self.copy.is_quorum && record.is_awaited();
             // A record may name a new leader or a handover, which changes this node's part in elections.
             self.takeover.note_record(&record, self.copy.checkpoint, self.node.own_name());
+            self.note_returning_leader(&record);
         }
         Ok(outcome)
     }

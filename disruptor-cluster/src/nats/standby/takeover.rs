@@ -176,7 +176,30 @@ impl Standby<'_> {
     /// Returns when this node will stand for election, unless it hears from a leader first.
     pub(super) fn next_election_at(&mut self) -> Instant {
         let timeout = self.election_timeout();
-        self.takeover.not_before.max(self.takeover.leader_heard_at + timeout)
+        let due_at = self.takeover.not_before.max(self.takeover.leader_heard_at + timeout);
+        match self.leader_awaited_until() {
+            Some(until) => due_at.max(until),
+            None => due_at,
+        }
+    }
+
+    /// If `record` is another node's handover to itself, begins to wait for the return of that leader.
+    pub(super) fn note_returning_leader(&self, record: &Record) {
+        let Record::Handover { to: Some(successor) } = record else { return };
+        let checkpoint = &self.copy.checkpoint;
+        let is_return = checkpoint.leader.as_ref().is_some_and(|leader| leader.node == *successor);
+        if is_return && successor != self.node.own_name() {
+            self.node.cluster.returning_leaders.record(&self.node.name, self.node.id, checkpoint.epoch());
+        }
+    }
+
+    /// Returns until when this node leaves the election to a leader that is reopening its replica.
+    fn leader_awaited_until(&mut self) -> Option<Instant> {
+        if self.exited_leader().is_some() || self.node.is_chosen_by_operator() {
+            return None;
+        }
+        let epoch = self.copy.checkpoint.epoch();
+        self.node.cluster.returning_leaders.awaited_until(&self.node.name, self.node.id, epoch)
     }
 
     /// Returns how long this node waits for a heartbeat before it stands for election.

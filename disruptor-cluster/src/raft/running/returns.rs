@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::Duration;
 
 use disruptor_engine::lock;
 use futures_util::future::join_all;
@@ -14,9 +13,7 @@ use tokio::time::{Instant, timeout};
 use crate::raft::formats::message::Request;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::transport::endpoint::Endpoint;
-
-/// How long the other replicas leave the election to a leader that reopens its replica.
-const RETURN_TIME: Duration = Duration::from_secs(5);
+use crate::replication::RETURN_TIME;
 
 /// A leader that is about to stand again.
 #[derive(Clone, Copy)]
