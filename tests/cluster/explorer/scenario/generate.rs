@@ -194,7 +194,9 @@ impl Draw {
             self.option(50, "no-balance");
         }
         if self.has("names") {
-            self.option(30, "lookups {20ms|20ms|300ms|300ms|1s|3s}");
+            // The last release forms no cluster if a lookup takes 3 s.
+            let slowest = if has_release { "1s" } else { "3s" };
+            self.option(30, &format!("lookups {{20ms|20ms|300ms|300ms|1s|{slowest}}}"));
         }
         self.option(25, "cores {1|8}");
         self.option(30, "sync {100us|5ms|30ms}");
