@@ -83,9 +83,9 @@ impl Cluster {
     }
 }
 
-/// Returns the epochs in which a server with this output has begun to lead the service.
-pub(super) fn epochs_led(output: &str, service: &str) -> Vec<u64> {
-    let announcement = format!("`{service}`: {LEADS}, in epoch ");
+/// Returns the epochs in which a server with this output has begun to lead the pipeline.
+pub(super) fn epochs_led(output: &str, pipeline: &str) -> Vec<u64> {
+    let announcement = format!("`{pipeline}`: {LEADS}, in epoch ");
     let epoch_of = |line: &str| {
         let (_, rest) = line.split_once(&announcement)?;
         rest.split(',').next()?.parse().ok()

@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use serde_json::json;
 
+use crate::cluster::effects::epochs_led;
 use crate::cluster::finding::{Checked, check, ensure};
 use crate::cluster::http::{API, Response};
 use crate::cluster::model::{Existence, Kind, Log, ORDERS, TARGETS};
@@ -52,6 +53,7 @@ impl Cluster {
         let is_steady = self.is_whole.get() && self.setup.no_balance && self.is_replicated.get();
         let faults = self.disturbances();
         let before = self.leader_of(pipeline).await;
+        let elections = self.count_elections_of_others(pipeline, before);
         self.model.borrow_mut().log(pipeline).set_retention(retention);
         self.model.borrow_mut().forgets_keys = true;
         self.send_change(server, format!("PUT {API}/{pipeline}"), &self.definition(pipeline).to_string())
@@ -65,8 +67,21 @@ impl Cluster {
                 LeaderMoved,
                 "a change has moved the lead of {pipeline}"
             ));
+            // The last release lets another server lead, and then takes the lead back.
+            let may_move = is_interrupted || self.setup.release;
+            self.note(check!(
+                self.count_elections_of_others(pipeline, before) == elections || may_move,
+                LeaderMoved,
+                "another server has led {pipeline} during a change"
+            ));
         }
         Ok(())
+    }
+
+    /// Counts how often the members other than `leader` have begun to lead the pipeline.
+    fn count_elections_of_others(&self, pipeline: &str, leader: Option<&Server>) -> usize {
+        let others = self.members().into_iter().filter(|member| Some(*member) != leader);
+        others.map(|member| epochs_led(&member.output(0), pipeline).len()).sum()
     }
 
     pub(super) async fn edit(&self, one: &Server, other: &Server) -> Result<(), Skipped> {
