@@ -87,6 +87,28 @@ fn standbys_take_over_from_a_leader_that_never_reopens_its_replica() {
 
 #[test]
 #[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
+fn an_async_standby_takes_over_from_a_leader_that_exits_instead_of_reopening() {
+    within("an async standby takes over from a leader that exits instead of reopening", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let mut server = Server::start(scratch.path());
+        // The lease is so long that the test can only pass if the standby takes over without waiting for it.
+        server.lease = LONG;
+        let mut leader = Node::start(&server, &scratch, "a", Consistency::Async);
+        leader.wait_to_lead();
+        let standby = Node::start(&server, &scratch, "b", Consistency::Async);
+        leader.publish(&["before"]);
+        standby.wait_to_have(1);
+
+        let connection = leader.stop_for_restart();
+        server.wait_for_pings("a", 1);
+        drop(connection);
+        standby.wait_to_lead();
+        assert_eq!(standby.events(), ["before"]);
+    });
+}
+
+#[test]
+#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_barred_node_only_votes_and_a_node_that_is_not_ready_leads_as_a_last_resort() {
     within("a barred node only votes, and a node that is not ready leads as a last resort", || {
         let scratch = tempfile::tempdir().expect("a directory");

@@ -317,10 +317,12 @@ impl Standby<'_> {
 
     /// Watches the current leader's process, for a fast failover when it exits.
     fn watch_leader(&mut self) {
-        // Watch only with `quorum` consistency. With `async`, a failover after a false alarm would lose
-        // acknowledged events, so the standby waits for the lease to expire.
+        // With `async` consistency, a failover after a false alarm would lose acknowledged events, so the
+        // standby waits for the lease to expire. But a leader that is reopening its replica has written all
+        // its events to the log.
+        let is_false_alarm_harmless = self.copy.is_quorum || self.leader_returns_by().is_some();
         let node_to_watch = match &self.copy.checkpoint.leader {
-            Some(leader) if self.copy.is_quorum && leader.node != self.node.own_name() => {
+            Some(leader) if is_false_alarm_harmless && leader.node != self.node.own_name() => {
                 Some(leader.node.as_str())
             }
             _ => None,

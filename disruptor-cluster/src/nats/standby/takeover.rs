@@ -198,6 +198,11 @@ impl Standby<'_> {
         if self.exited_leader().is_some() || self.node.is_chosen_by_operator() {
             return None;
         }
+        self.leader_returns_by()
+    }
+
+    /// Returns the deadline for the leader's return, if its last record is a handover to itself.
+    pub(super) fn leader_returns_by(&self) -> Option<Instant> {
         let epoch = self.copy.checkpoint.epoch();
         self.node.cluster.returning_leaders.awaited_until(&self.node.name, self.node.id, epoch)
     }
