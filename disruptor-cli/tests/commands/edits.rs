@@ -1,13 +1,14 @@
 //! Edits of replicated pipelines, and conversions of local ones.
 
 use std::fs;
+use std::process::Command;
 
 use serde_json::{Value, json};
 use testkit::{until, within};
 
-use crate::common::Server;
+use crate::common::{PROGRAM, Server};
 use crate::names::{create_replicated, data, request, while_busy};
-use crate::peers::{retry, start_again, start_cluster, stop};
+use crate::peers::{retry, start_again, start_again_with, start_cluster, stop};
 
 fn trades(stages: &Value) -> String {
     json!({"name": "trades", "consistency": "quorum", "stages": stages}).to_string()
@@ -49,6 +50,30 @@ fn an_edit_that_a_majority_cannot_run_is_refused() {
         let refused = response.text();
         assert!(refused.contains("`n1` can't run this definition") && refused.contains("cycle"), "{refused}");
         retry(&b, &["event", "publish", "trades", "2", "--id", "second"]);
+    });
+}
+
+#[test]
+fn a_leader_that_cannot_run_an_edit_hands_over_and_says_why() {
+    within("an edit that only the leader refuses", || {
+        let [a, _b, mut c] = start_cluster();
+        create_replicated(&a, "trades");
+        let log = c.directory.path().join("log");
+        let mut command = Command::new("bash");
+        command.args(["-c", r#"exec "$@" 2> >(tee "$0" >&2)"#]).arg(&log).arg(PROGRAM);
+        stop(&mut c);
+        start_again_with(command, &mut c);
+        // Only `c` has this pipeline, so only there does the edit make a cycle.
+        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
+        until("the local pipeline to exist", || request(&c, "POST", "", &local).status < 300);
+        retry(&c, &["cluster", "promote", "trades"]);
+
+        edit(&a, &json!({"back": {"route": {"to": "feed"}}}));
+        retry(&a, &["event", "publish", "trades", "2", "--id", "second"]);
+        until("the log to explain the handover", || {
+            let text = fs::read_to_string(&log).expect("the file exists");
+            text.lines().any(|line| line.contains("hands over, because") && line.contains("cycle"))
+        });
     });
 }
 

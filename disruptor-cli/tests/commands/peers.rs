@@ -3,12 +3,13 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::process::Command;
 
 use serde_json::{Value, json};
 use testkit::http::{Response, call};
 use testkit::{free_port, until, within};
 
-use crate::common::{Server, errors, serve};
+use crate::common::{PROGRAM, Server, errors, serve, serve_with};
 
 pub(crate) const JSON: &str = "Content-Type: application/json";
 
@@ -35,9 +36,14 @@ pub(crate) fn stop(server: &mut Server) {
 }
 
 pub(crate) fn start_again(server: &mut Server) {
+    start_again_with(Command::new(PROGRAM), server);
+}
+
+/// Like [`start_again`], with a command that runs the program.
+pub(crate) fn start_again_with(command: Command, server: &mut Server) {
     let arguments = fs::read_to_string(server.directory.path().join("arguments")).expect("the file exists");
     let arguments: Vec<_> = arguments.split(' ').collect();
-    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &arguments);
+    (server.process, server.url) = serve_with(command, server.directory.path(), "127.0.0.1:0", &arguments);
 }
 
 fn body(response: &Response) -> Value {

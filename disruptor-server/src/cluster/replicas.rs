@@ -93,12 +93,24 @@ impl Cluster {
         let was_leader = is_redefined && self.leads(name);
         if is_redefined {
             // The stream's options may have changed, so it is opened again.
-            self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)?;
+            self.stop_for_change(name, &record.listing, was_leader)?;
         }
         let listing = record.listing.clone();
         let is_running = self.put_record(name, record);
         self.save_record(name);
         if is_running { Ok(()) } else { self.start_replica(name, &listing, was_leader) }
+    }
+
+    /// Stops a replica whose definition changes to that of `listing`. A leader makes the other servers wait
+    /// for its return, unless it can't run the new definition.
+    fn stop_for_change(&self, name: &str, listing: &Listing, is_leader: bool) -> Result<(), Refusal> {
+        if is_leader && let Some(reason) = self.objection_to(listing) {
+            log(format_args!(
+                "pipeline `{name}`: this server hands over, because it can't run the new definition: {reason}"
+            ));
+            return self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop);
+        }
+        self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)
     }
 
     /// Sets a replica's record in memory, and adds the replica if it is new. Returns whether the replica's

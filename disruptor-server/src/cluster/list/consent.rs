@@ -54,9 +54,14 @@ impl Cluster {
 
     /// Tells another server why this one can't run a definition, if it can't.
     pub(in crate::cluster) fn respond_to_check_definition(&self, text: &[u8]) -> Vec<u8> {
-        let definition = definition_of(&Listing::new(&String::from_utf8_lossy(text)));
-        let checked = definition.and_then(|it| Pipeline::validate(&it, &self.pipelines.kinds()));
-        let objection = checked.err().map(|problems| one_line(&problems)).unwrap_or_default();
+        let listing = Listing::new(&String::from_utf8_lossy(text));
+        let objection = self.objection_to(&listing).unwrap_or_default();
         [&[wire::CHECK_DEFINITION], objection.as_bytes()].concat()
+    }
+
+    /// Returns why this server can't run the definition in `listing`, if it can't.
+    pub(in crate::cluster) fn objection_to(&self, listing: &Listing) -> Option<String> {
+        let checked = definition_of(listing).and_then(|it| Pipeline::validate(&it, &self.pipelines.kinds()));
+        checked.err().map(|problems| one_line(&problems))
     }
 }
