@@ -19,6 +19,9 @@ use crate::tracer::{DiskState, Image};
 /// How often a byte is drawn, in search of a place that no other server has lost.
 const MAX_DRAWS: usize = 20;
 
+/// How many requests are published while a slow copy runs.
+const SLOW_COPY_REQUESTS: u32 = 3;
+
 /// How long a single server gets to report its damage, before clients use it again.
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
@@ -134,7 +137,7 @@ impl Cluster {
             self.corrupt(server, target, Harm::Bit);
         }
         if targets.iter().any(|target| target.path == "cluster.raft/identity") {
-            self.update_unsettled(|it| it.identity = true);
+            self.update_unsettled(|it| it.lost_votes = true);
         }
         Ok(())
     }
@@ -142,12 +145,12 @@ impl Cluster {
     /// Runs `cluster recover`, if damage may have cost a majority its votes, and an alert names the command. No
     /// server is lost, so no event may be. Returns whether it has run.
     pub(super) async fn mend_votes(&self) -> bool {
-        if !self.unsettled.get().identity {
+        if !self.unsettled.get().lost_votes {
             return false;
         }
         for server in self.members() {
             if self.get(server, "/api/v1/alerts").await.text().contains("disruptor cluster recover") {
-                self.update_unsettled(|it| it.identity = false);
+                self.update_unsettled(|it| it.lost_votes = false);
                 // A recovery salvages only events from the logs of replicas without a vote. It can drop the
                 // last changes of a consumer group, even its creation.
                 self.model.borrow_mut().group = None;
@@ -386,6 +389,32 @@ impl Cluster {
             server.is_held.set(false);
         }
         self.settle().await;
+    }
+
+    /// Moves all servers to copies in which the main pipeline's Raft log is older than its journal. The
+    /// journals have every event, so none may be lost.
+    pub(super) async fn copy_slowly(&'static self) -> Result<(), Skipped> {
+        if !self.heals_itself() || self.is_on_nats() {
+            return Err("only this build's Raft notices such copies");
+        }
+        let members = self.members();
+        let raft = format!("{DATA}/{}/stream/raft", self.main_pipeline());
+        if !members.iter().all(|server| server.host.path(&raft).exists()) {
+            return Err("a server lacks the pipeline");
+        }
+        let take_log = |server: &&Server| Image::take(server.host, &raft).expect("the files are readable");
+        let old_logs: Vec<Image> = members.iter().map(take_log).collect();
+        self.burst(SLOW_COPY_REQUESTS, 0).await;
+        self.settle().await;
+        self.hold_and_stop(&members).await;
+        for (server, old_log) in members.iter().zip(&old_logs) {
+            old_log.put(server.host, &raft).expect("the disk has room");
+            self.replace_data(server, &server.image().without_times());
+            server.is_held.set(false);
+        }
+        self.update_unsettled(|it| it.lost_votes = true);
+        self.settle().await;
+        Ok(())
     }
 
     /// The manual allows this only while all other voters run, so faults end before the disk goes back.

@@ -132,8 +132,9 @@ struct Unsettled {
     stopped_stages: bool,
     /// A nats-server has lost writes, from which JetStream may not recover by itself.
     nats_data: bool,
-    /// A server has lost all its votes with its identity, while the others have damage, too.
-    identity: bool,
+    /// A majority may lose its votes: by a slow copy, or because one server's identity file is damaged while
+    /// the others have damage, too.
+    lost_votes: bool,
 }
 
 /// The process must have been [isolated](crate::tracer::isolate).

@@ -70,10 +70,10 @@ impl Cluster {
         self.rank_members().await;
         // Damage that no scrub has met yet takes effect only at a later start.
         let has_damage = self.members().iter().any(|server| server.is_impaired());
-        let identity = self.unsettled.get().identity && has_damage;
+        let lost_votes = self.unsettled.get().lost_votes && has_damage;
         // JetStream may serve the logs that it has, and yet be unable to create one.
         let nats_data = self.unsettled.get().nats_data;
-        self.unsettled.set(Unsettled { identity, nats_data, ..Unsettled::default() });
+        self.unsettled.set(Unsettled { lost_votes, nats_data, ..Unsettled::default() });
         self.is_whole.set(true);
         self.load.is_resting.set(false);
         announce();

@@ -170,6 +170,8 @@ pub(crate) enum Action {
         #[arg(long)]
         except: Option<Who>,
     },
+    /// Like `copy-all`, but copy a pipeline's Raft log a few events before the other files
+    CopySlowly,
     /// Take a snapshot of a server's disk, and restore it after this time
     Revert {
         server: Who,

@@ -379,6 +379,21 @@ impl Leadership {
         !turn.members.is_voter(self.replica.id) && turn.members == self.replica.committed_members()
     }
 
+    /// Whether the stream has committed events that Raft's log has forgotten. That happens if the log comes
+    /// from an earlier time than the journal, as in a slow copy of a running server.
+    ///
+    /// Opening the files can't tell: a replica may also be ahead of its log because it has copied events from
+    /// a leader, or has applied entries before it synced them. But an elected replica's log must have them all.
+    fn has_log_lost_events(&self, turn: &Turn) -> bool {
+        // Only in this phase is the whole log applied, while no new event can be committed.
+        if !turn.has_applied_own_entry || self.has_served() {
+            return false;
+        }
+        let machine = &self.replica.machine;
+        let applied_end = machine.state().applied.next;
+        machine.stream.committed() > applied_end
+    }
+
     /// Whether the stream should begin to accept events now.
     fn should_serve(&self, turn: &Turn) -> bool {
         let has_waited = turn.now - self.elected_at >= self.replica.endpoint.settings.lease;
@@ -495,6 +510,9 @@ impl Group {
         let mut leadership = Leadership::new(Arc::clone(&replica), vote);
         while replica.leading() == Some(vote) {
             let turn = self.begin_turn(run, &mut leadership).await?;
+            if leadership.has_log_lost_events(&turn) {
+                return Ok(Some(Next::Open(Repair::Forget("its Raft log is older than its journal"))));
+            }
             self.begin_handover_if_due(run, &mut leadership, &turn);
             if leadership.should_serve(&turn) {
                 leadership.proposing_task = Some(self.spawn_serving(run, vote));
@@ -535,7 +553,7 @@ impl Group {
         // An operator may have asked this replica to take the lead. Until the replica serves, it can still
         // lose its term, and then needs that request to try again. So clear requests only once it serves.
         if is_serving {
-            self.fulfil_wishes(run);
+            self.clear_fulfilled_wishes(run);
         }
         self.show_leading(run, leadership, turn, rival, is_serving);
     }
@@ -691,10 +709,10 @@ impl Group {
     }
 
     /// Clears the operator's requests that are fulfilled once this replica serves as the leader.
-    fn fulfil_wishes(&mut self, run: &mut Run<'_>) {
+    fn clear_fulfilled_wishes(&mut self, run: &mut Run<'_>) {
         self.wishes.promote = None;
-        // `resolve` asks for more than leading: the replica must also have begun a new Raft log, with itself
-        // as the only voter.
+        // `cluster resolve` asks for more than leading: the replica must also have begun a new Raft log, with
+        // itself as the only voter. The flag is reset so that it doesn't fulfil a later request too.
         if run.has_new_history {
             self.wishes.resolve = None;
             run.has_new_history = false;

@@ -45,6 +45,7 @@ impl Cluster {
             }
             Action::DamageAll { .. }
             | Action::CopyAll { .. }
+            | Action::CopySlowly
             | Action::Revert { .. }
             | Action::Reconfigure { .. }
             | Action::Resolve { .. }
@@ -100,6 +101,7 @@ impl Cluster {
             Action::Copy { from, to } => self.copy(self.one(&from)?, self.one(&to)?).await?,
             Action::CopyAll { except: None } => self.move_disks(&self.members()).await,
             Action::CopyAll { except: Some(staying) } => self.move_other_disks(self.one(&staying)?).await?,
+            Action::CopySlowly => self.copy_slowly().await?,
             Action::Revert { server, time } => self.revert(self.one(&server)?, time).await?,
 
             Action::Promote { server, pipeline } => {
