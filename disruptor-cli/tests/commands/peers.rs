@@ -103,6 +103,8 @@ fn a_recovery_shows_its_plan_and_needs_every_survivor() {
         assert!(!silent.status.success() && errors(&silent).contains("n2"), "{silent:?}");
         let unconfirmed = a.fail(&["cluster", "recover", "--lost", "n1,n2"], 2);
         assert!(unconfirmed.contains("`orders` ends at 1 on `n0`"), "{unconfirmed}");
+        let itself = a.fail(&["cluster", "recover", "--lost", "n0,n1,n2", "--yes"], 3);
+        assert!(itself.contains("`n0` responds"), "{itself}");
         assert_eq!(testkit::http::get(a.address(), "/health/live").status, 204);
 
         a.run(&["cluster", "recover", "--lost", "n1,n2", "--yes"]);

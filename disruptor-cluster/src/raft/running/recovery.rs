@@ -269,8 +269,11 @@ impl Node {
     /// acknowledging events.
     async fn fail_if_lost_node_responds(&self, key: &Key, lost: &[String]) -> io::Result<()> {
         for name in lost {
+            // This node has no connection to itself, but every survey includes its replica.
+            let is_this_node = *name == self.endpoint.settings.node;
+            let asked = if is_this_node { Survivors::new() } else { Survivors::from([name.clone()]) };
             // An error only means that the node doesn't respond.
-            let found = self.survey_group(key, &Survivors::from([name.clone()])).await.unwrap_or_default();
+            let found = self.survey_group(key, &asked).await.unwrap_or_default();
             // `found` may include this node's replica, so compare the name. `history` is `None` if the
             // replica hasn't joined the group.
             if found.iter().any(|it| it.member.name == *name && it.history.is_some()) {
