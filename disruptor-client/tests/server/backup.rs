@@ -556,7 +556,8 @@ fn secrets_need_the_role_admin_and_only_the_owner_can_read_them() {
     let backup = Backup::open(&backups).expect("a backup");
     assert_eq!(writer.restore(&backup).run().expect_err("refused").status(), Some(403));
 
-    let data = scratch.path().join("restored");
+    // A path may end with a dot even if its directory doesn't exist yet.
+    let data = scratch.path().join("restored/.");
     DataDirectory::lock(&data)
         .and_then(|it| it.restore("orders", &mut backup.records(&backup.pipelines()[0])))
         .expect("restored");

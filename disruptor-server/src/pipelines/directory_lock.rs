@@ -16,6 +16,8 @@ impl DirectoryLock {
     /// Creates the directory if needed, locks it, and removes what an interrupted restore of a backup has
     /// left.
     pub(crate) fn take(directory: &Path) -> io::Result<Self> {
+        // This drops a trailing `/.`, with which the kernel refuses to create a directory.
+        let directory = directory.components().as_path();
         match files::create_directories(directory) {
             Ok(()) => {}
             // The path exists, but isn't a directory. A later step reports that: `fs::metadata` below for a
