@@ -450,6 +450,7 @@ fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
 /// state, and is higher than `end` if the stream has lost events since.
 pub(super) fn rolled_back(bytes: &[u8], saved_end: Sequence, end: Sequence) -> Option<Vec<u8>> {
     let time = SystemTime::now();
+    // Decoding drops the events from this sequence on.
     let (mut head, open) = decode(bytes, saved_end.min(end), time)?;
     let sealed_before = head.sealed_runs.clone();
     // New events will get the sequences from `end` on. The leases handed out so far must not count for them.

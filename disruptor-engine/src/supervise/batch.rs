@@ -158,7 +158,8 @@ impl<T: Task> Supervisor<T> {
         if is_replay {
             end = end.min(self.handled.position);
         }
-        // The `isolated` events are suspected of a failure, and each must get a batch of its own.
+        // Stop before the `isolated` events, which are suspected of a failure. `handle_batch` then gives each
+        // of them a batch of its own.
         if begin < self.isolated.start {
             end = end.min(self.isolated.start);
         }

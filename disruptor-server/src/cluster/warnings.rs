@@ -1,6 +1,6 @@
 //! The alerts about the cluster that this server raises although its replicas work.
 //!
-//! To add one, add a variant to [`Warning`] with its text, and add its condition to [`Cluster::warnings`].
+//! To add one, add a variant to [`Warning`] with its text, and add its condition to `found_warnings`.
 //! The observer turns each warning into an alert of the kind `cluster`, and the cluster's status lists it
 //! too. A condition that is slow to check, or that must last for a while, belongs in
 //! [`Cluster::look_for_warnings`], which stores its result in [`Findings`].

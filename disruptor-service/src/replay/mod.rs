@@ -167,6 +167,8 @@ impl<D: Declaration> Replay<D> {
 
     /// Replays from the snapshot that the service would start from. If an entry fails and the service would
     /// skip it, this records the skip in `stored`, in memory only, and replays again.
+    ///
+    /// `unused_skips` has the sequences that the operator has asked to skip. Each is removed once it is used.
     fn replay_with_skips(
         &self,
         stored: &mut Stored,

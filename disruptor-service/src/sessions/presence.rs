@@ -242,7 +242,7 @@ impl Sessions {
     fn closing_entry(&self, session: Session) -> (SessionEntry, Option<Caller>) {
         let record = &self.records[&session];
         let Presence::Closing(reason) = record.presence else {
-            unreachable!("a session with a deadline is open")
+            unreachable!("the session was marked as closing")
         };
         (SessionEntry::Close { client: record.client, session, reason }, record.caller.clone())
     }

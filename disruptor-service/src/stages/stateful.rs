@@ -310,8 +310,8 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Tells the other threads about this worker's timers: which scheduled call is next, the first due times,
-    /// and the number of timers.
+    /// Tells the other threads three things about this worker: the id of its next scheduled call, when its
+    /// next timers are due, and how many timers it has.
     fn publish_timers(&self) {
         let Context { timers, seed, .. } = &self.context;
         if let Some((Timer { id, .. }, _)) = timers.calls().next() {

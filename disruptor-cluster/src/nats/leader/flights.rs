@@ -107,7 +107,7 @@ impl Leading<'_> {
     ) -> Option<Next> {
         // The leader writes a handover record as its last one, when it steps down.
         let is_handover = matches!(self.flights.front(), Some(Flight { content: Content::Handover, .. }));
-        // Unless the record was stored under this number, it counts as lost, which sets `must_read_log_back`.
+        // The record is stored only if it got this number. Both other arms set `must_read_log_back`.
         let expected_number = self.checkpoint.last_record + 1;
         match response {
             Ok(accepted) if accepted.sequence == expected_number => self.finish_oldest_flight(),

@@ -74,8 +74,9 @@ impl Replica {
         let is_from_same_history = self.past.history() == Some(history);
         let crosses_recovery = history.generation > 0 && !is_from_same_history;
         // Salvaged events are in this replica's former Raft log, but not in its stream. Normally the leader
-        // has them too, or they were never committed. But a recovery can drop acknowledged events, whose
-        // results the application may have stored. So compare the salvaged events only across a recovery.
+        // has them too, or they were never committed, so they need no check. But a recovery can drop
+        // acknowledged events. The application may then hold results of events that the leader lacks, so in
+        // that case compare the salvaged events too.
         let salvaged_to_compare = if crosses_recovery { self.salvaged_end } else { None };
         // The stream's events are always compared, because they can differ from the leader's even without a
         // recovery. For example, this replica may have been restored from a copy of the group's only voter,

@@ -40,8 +40,8 @@ pub(super) async fn read_index(
     }
 }
 
-/// Runs a query. There is no timeout here, because the query applies its own, with an error that says what it
-/// was waiting for.
+/// Submits a query, with retries for up to `limits.timeout`, and then waits for the reply. The wait for the
+/// reply needs no timeout here, because the query applies its own, with an error that names the cause.
 pub(super) async fn run_query(
     app: &App,
     service: &ServiceHost,

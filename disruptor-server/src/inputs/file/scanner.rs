@@ -371,9 +371,9 @@ fn is_present(known: &AllKnown, number: u64) -> bool {
 }
 
 impl Scan {
-    /// Returns the `files` that this scan hasn't found for certain, so that the caller can search other
-    /// directories for them. Ignores files that the input has given up on (`is_gone`) or skips
-    /// (`is_left_out`).
+    /// Returns the *lost* `files`: those that this scan hasn't found, and those whose name now belongs to
+    /// another inode. The caller searches other directories for them. Ignores files that the input has given
+    /// up on (`is_gone`) or skips (`is_left_out`).
     fn lost_files<'a>(&self, files: &'a [Known]) -> Vec<Lost<'a>> {
         let found_entries = self.listed_by_number();
         let mut lost_files = Vec::new();

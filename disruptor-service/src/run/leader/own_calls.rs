@@ -228,8 +228,9 @@ impl OwnCalls {
         if is_any_call_due { Some(question) } else { None }
     }
 
-    /// Takes one batch of due scheduled calls from the workers' answers to `question`. Returns `None` while
-    /// an answer is missing, or if another timer must fire first.
+    /// Takes one batch of due scheduled calls from the workers' answers to `question`, and records what
+    /// `next_batch_size` needs. Returns `None`, and leaves the question open, while an answer is missing or
+    /// if another timer must fire first.
     fn take_answers<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,

@@ -75,7 +75,7 @@ impl Follower {
         let needs_every_file = self.is_one_shot && !self.input.skip_mistakes;
         for file in &scan.unreadable {
             let is_only_file = single_file == Some(file.path.as_path());
-            // A pattern may match a directory or a FIFO by accident, so only a regular file is needed.
+            // A pattern may match a directory or a FIFO by accident, so such a match never blocks the input.
             let is_blocking = is_only_file || (needs_every_file && file.is_file);
             let reason = format!("cannot read {}: {}", file.path.display(), file.reason);
             all.push(Obstacle { reason, is_blocking });
