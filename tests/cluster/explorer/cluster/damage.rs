@@ -398,16 +398,29 @@ impl Cluster {
             return Err("only this build's Raft notices such copies");
         }
         let members = self.members();
+        if members.iter().any(|server| server.is_impaired()) {
+            return Err("a copy would be damaged");
+        }
         let raft = format!("{DATA}/{}/stream/raft", self.main_pipeline());
         if !members.iter().all(|server| server.host.path(&raft).exists()) {
             return Err("a server lacks the pipeline");
         }
         let take_log = |server: &&Server| Image::take(server.host, &raft).expect("the files are readable");
         let old_logs: Vec<Image> = members.iter().map(take_log).collect();
+        let end = || self.model.borrow().logs[self.main_pipeline()].end();
+        let old_end = end();
         self.burst(SLOW_COPY_REQUESTS, 0).await;
+        let has_new_events = end() > old_end;
         self.settle().await;
         self.hold_and_stop(&members).await;
+        // Otherwise a journal may be as old as its log, and no server could notice that it was rolled back.
+        let are_journals_newer = has_new_events && members.iter().all(|it| it.has_stopped_cleanly());
+        if !are_journals_newer {
+            members.iter().for_each(|server| server.is_held.set(false));
+            return Err("a journal may lack the new events");
+        }
         for (server, old_log) in members.iter().zip(&old_logs) {
+            server.set_disk(DiskState::Healthy);
             old_log.put(server.host, &raft).expect("the disk has room");
             self.replace_data(server, &server.image().without_times());
             server.is_held.set(false);

@@ -69,7 +69,7 @@ const ACTIONS: &[Kind] = &[
     kind(
         3,
         Needs::Cluster,
-        &["copy {one} {one}{start}", "revert {one} {time}", "copy-all {|--except {one}}"],
+        &["copy {one} {one}{start}", "revert {one} {time}", "copy-all {|--except {one}}", "copy-slowly"],
     ),
     kind(
         5,
