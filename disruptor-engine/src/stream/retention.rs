@@ -356,6 +356,8 @@ impl StreamCore {
         // Save the proposal as a note, a small value that is replicated to the standbys.
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
+        #[cfg(feature = "tracing")]
+        tracing::debug!(first, is_saved = saved.is_ok(), "proposing to remove the earlier events");
         let mut state = lock(&self.retention.state);
         match saved {
             Ok(()) => {

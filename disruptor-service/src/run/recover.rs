@@ -291,6 +291,14 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     /// skips and its manifest.
     fn report(&self, snapshot: Option<SnapshotStatus>) {
         let first = self.cursor.next;
+        tracing::debug!(
+            service = D::NAME,
+            has_snapshot = snapshot.is_some(),
+            replay_from = first,
+            committed = self.log.committed(),
+            skips = self.decisions.skips.len(),
+            "recovering"
+        );
         // `gate` tracks how far the stages have got. The snapshot already covers the entries below `first`.
         self.shared.gate.set_processed(first);
         self.shared.update(|current| {

@@ -86,6 +86,7 @@ fn after_run<D: Declaration>(
     attempt: &Attempt,
     backoff: &mut Backoff,
 ) -> Next {
+    trace_end_of_run(D::NAME, &ended);
     match ended {
         Ok(()) => {
             shared.gate.interrupt_callers(&"the service stopped");
@@ -99,6 +100,17 @@ fn after_run<D: Declaration>(
             note_lost_process(shared, failure)
         }
         Err(RunError::Failed(failure)) => failed::wait(shared, streams, failure, attempt, backoff),
+    }
+}
+
+/// Traces why a run has ended. A failure's reason is left out, because it may quote an input.
+fn trace_end_of_run(service: &str, ended: &Result<(), RunError>) {
+    match ended {
+        Ok(()) => tracing::debug!(service, "the run has stopped"),
+        Err(RunError::Replan) => tracing::debug!(service, "the run needs a new plan"),
+        Err(RunError::Failed(Failure { kind, sequence, .. })) => {
+            tracing::debug!(service, ?kind, sequence, "the run has failed");
+        }
     }
 }
 

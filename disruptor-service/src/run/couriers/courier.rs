@@ -70,6 +70,13 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
     if let Err(mismatch) = courier.check_fit(new_position) {
         return Err(rejected(format!("the receiver has changed meanwhile, so try again: {mismatch}")));
     }
+    tracing::debug!(
+        service = D::NAME,
+        receiver = target,
+        from = old_position.message_count,
+        to = new_position.message_count,
+        "resuming the channel"
+    );
     // Clear the halt, and wake the channel's own thread, which then continues to deliver.
     courier.note_delivery(new_position);
     ports.channels.changed.notify(usize::MAX);
@@ -243,6 +250,13 @@ impl<D: Declaration> Courier<'_, D> {
     /// Records why the channel makes no progress. If it already had a problem, the start time of that problem
     /// is kept.
     fn note_problem(&self, state: ChannelState, reason: String) {
+        tracing::debug!(
+            service = D::NAME,
+            receiver = self.target,
+            ?state,
+            reason,
+            "the channel can't deliver"
+        );
         self.with_progress(|progress| {
             let since = match &progress.problem {
                 Some(earlier) => earlier.since,
