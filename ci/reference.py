@@ -193,7 +193,7 @@ def config_blocks() -> Iterator[str]:
         "API responses use the old names, so that older clients can read them."
     )
     for title, name in (("The server", "server"), ("Engines", "engine")):
-        schema = load(f"schemas/{name}.schema.json")
+        schema = load(f"disruptor-{name}/schemas/{name}.schema.json")
         types = ConfigTypes(schema)
         yield from (f"## {title}", types.table(schema))
         yield from types.sections()

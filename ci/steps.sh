@@ -7,7 +7,7 @@
 step_format() {
   cargo fmt --all --check
   cargo fmt --manifest-path benches/Cargo.toml --all --check
-  cargo fmt --manifest-path fuzz/Cargo.toml --check
+  cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
 }
 
 # Lists the files that match a pathspec or have this first line, so that no new script escapes a check.

@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn config_schema_in_the_repository_is_current() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../schemas/server.schema.json");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/schemas/server.schema.json");
         if std::env::var_os("UPDATE").is_some() {
             std::fs::write(path, config_schema()).expect("written");
         }

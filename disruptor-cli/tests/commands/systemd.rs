@@ -33,7 +33,7 @@ fn readiness_is_sent_to_a_socket_with_a_path_and_to_an_abstract_one() {
 #[test]
 fn a_stop_lets_a_program_finish_its_event() {
     // With this mode, systemd sends SIGTERM to the server alone.
-    assert!(include_str!("../../../packaging/disruptor.service").contains("\nKillMode=mixed\n"));
+    assert!(include_str!("../../packaging/disruptor.service").contains("\nKillMode=mixed\n"));
     let directory = tempfile::tempdir().expect("a directory");
     let [config, seen, gate] = ["config.json", "seen", "gate"].map(|name| directory.path().join(name));
     let script =

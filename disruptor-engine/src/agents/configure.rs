@@ -163,7 +163,7 @@ mod tests {
     use crate::{AgentOptions, Context};
 
     fn read(name: &str) -> String {
-        let path = format!("{}/../{name}", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/{name}", env!("CARGO_MANIFEST_DIR"));
         fs::read_to_string(&path).expect(&path)
     }
 
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn schema_in_the_repository_is_current() {
-        let path = format!("{}/../schemas/engine.schema.json", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/schemas/engine.schema.json", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE").is_some() {
             fs::write(&path, EngineConfig::schema()).expect("written");
         }

@@ -82,7 +82,7 @@ fn each_problem_of_a_definition_has_its_code() {
 
 #[test]
 fn the_manual_lists_every_code() {
-    let source = include_str!("../../../disruptor-api/src/error.rs");
+    let source = include_str!("../../api/src/error.rs");
     let manual = include_str!("../../../docs/reference/http.md").replace('_', "");
     let variants =
         source.lines().skip_while(|line| *line != "pub enum Code {").take_while(|line| *line != "}");

@@ -1,4 +1,4 @@
-//! Seeded mutation fuzzing. The targets in `fuzz/` run the same checks, guided by coverage.
+//! Seeded mutation fuzzing. The targets in `tests/fuzz/` run the same checks, guided by coverage.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

@@ -1,5 +1,5 @@
 //! The properties that must hold for any NATS message, however malformed. A valid message holds a *record*,
-//! which is what the leader sends to its standbys. `fuzz/targets/record.rs` shares this check.
+//! which is what the leader sends to its standbys. `tests/fuzz/targets/record.rs` shares this check.
 
 use disruptor_engine::Event;
 use disruptor_engine::replica::Batch;

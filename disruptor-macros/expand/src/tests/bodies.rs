@@ -3,7 +3,7 @@
 use super::{errors, places};
 use disruptor_syntax::Report;
 
-include!("../../../../disruptor-topology/tests/data/arrow_bodies.rs");
+include!("../../../topology/tests/data/arrow_bodies.rs");
 
 /// Returns the names and arrows of a declaration in the notation of the table.
 fn meaning(body: &str) -> String {

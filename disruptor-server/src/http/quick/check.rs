@@ -1,4 +1,4 @@
-//! Compares the fast path's parser with hyper's. `fuzz/targets/quick.rs` shares this check.
+//! Compares the fast path's parser with hyper's. `tests/fuzz/targets/quick.rs` shares this check.
 
 use std::cell::RefCell;
 use std::convert::Infallible;

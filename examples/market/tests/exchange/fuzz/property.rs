@@ -1,4 +1,4 @@
-//! What must hold for any bytes from a FIX client. `fuzz/targets/fix.rs` also uses this file.
+//! What must hold for any bytes from a FIX client. `tests/fuzz/targets/fix.rs` also uses this file.
 
 use market::ingestion::fix::session::{Logon, Now, Session, Step};
 use market::ingestion::fix::wire::{Decoder, Garbled, Message};
