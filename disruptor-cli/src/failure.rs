@@ -56,7 +56,7 @@ impl CommandError {
     /// Adds file locations, such as `orders.toml:3:1: …`, to the errors of a definition. The JSON pointer
     /// says where the definition is in the file.
     pub(crate) fn in_document(mut self, document: &Document, pointer: &str) -> Self {
-        self.problems = document.place_all(self.problems.into_iter().map(|it| it.within(pointer)).collect());
+        self.problems = self.problems.into_iter().map(|it| document.locate(it.within(pointer))).collect();
         self
     }
 
@@ -99,7 +99,7 @@ impl From<io::Error> for CommandError {
 impl From<ConfigError> for CommandError {
     fn from(error: ConfigError) -> Self {
         let failure = Self::usage(error.to_string());
-        Self { problems: error.problems.into_iter().map(Problem::from).collect(), ..failure }
+        Self { problems: error.problems, ..failure }
     }
 }
 

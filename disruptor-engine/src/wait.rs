@@ -13,7 +13,6 @@ use disruptor_runtime::wait::{BusySpin, Idle, PhasedBackoff, Sleeping, Wait, Yie
     derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema),
     serde(rename_all = "snake_case")
 )]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub enum WaitStrategy {
     /// Sleeps until the kernel wakes it. Uses no CPU time while idle.
     #[default]

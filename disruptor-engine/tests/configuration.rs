@@ -85,8 +85,8 @@ fn mistakes_of_file_and_program_together_have_their_lines() {
 fn impossible_values_and_keys_of_other_engines_are_explained() {
     let error = |text: &str| EngineConfig::parse("engine.yaml", text.as_bytes()).expect_err(text).to_string();
     let text = "ring: 1000\npriority: 100\nstream: {segment_size: 5 KiB}\ndefaults:\n  attempts: 0\n  \
-    shortest_pause: 1 \
-                s\n  longest_pause: 1 ms";
+    min_backoff: 1 \
+                s\n  max_backoff: 1 ms";
     let expected = "\
 engine.yaml:1:7: a ring can't have 1000 slots
 help: choose a power of two, such as 1024

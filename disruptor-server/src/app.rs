@@ -10,13 +10,14 @@ use disruptor_api::Defaults;
 use disruptor_engine::memory::Budget;
 use tokio::sync::{Semaphore, watch};
 
-use crate::auth::Grant;
+use crate::auth::Token;
 use crate::clients::{Client, Clients};
 use crate::cluster::Cluster;
+use crate::config::Config;
 use crate::observe::{Observer, Outages};
 use crate::peers::Connections;
 use crate::pipelines::Pipelines;
-use crate::settings::{ServerOptions, Settings};
+use crate::settings::Settings;
 use crate::tickets::TicketKeys;
 use crate::tls::Acceptor;
 
@@ -47,32 +48,31 @@ pub(crate) struct App {
 /// The settings that are in effect. A reload replaces all of them together.
 pub(crate) struct Policy {
     settings: Settings,
-    pub(crate) grants: Vec<Arc<Grant>>,
     pub(crate) ticket_keys: TicketKeys,
     /// For pipelines that clients create.
     pub(crate) defaults: Defaults,
 }
 
 impl Policy {
-    pub(crate) fn new(settings: &Settings, options: &ServerOptions, data: &Path) -> Self {
+    pub(crate) fn new(config: &Config, data: &Path) -> Self {
+        let settings = &config.server;
         let cluster_secrets = settings.cluster.as_ref().map(|cluster| &cluster.secrets[..]);
         Self {
             settings: settings.clone(),
-            grants: options.grants.iter().cloned().map(Arc::new).collect(),
-            ticket_keys: TicketKeys::new(options.ticket_secret.as_ref(), cluster_secrets, data),
-            defaults: options.defaults.clone(),
+            ticket_keys: TicketKeys::new(settings.ticket_secret.as_ref(), cluster_secrets, data),
+            defaults: config.defaults.clone(),
         }
     }
 
     /// Whether any token is limited to some pipelines.
     pub(crate) fn has_scopes(&self) -> bool {
-        self.grants.iter().any(|grant| grant.pipelines.is_some())
+        self.tokens.iter().any(|grant| grant.pipelines.is_some())
     }
 
     /// Returns what the token with this SHA-256 may do, if the token is known. The comparison needn't take
     /// constant time, because comparing hashes leaks nothing about the token.
-    pub(crate) fn grant(&self, sha256: &str) -> Option<&Arc<Grant>> {
-        self.grants.iter().find(|grant| grant.sha256 == sha256)
+    pub(crate) fn grant(&self, sha256: &str) -> Option<&Arc<Token>> {
+        self.tokens.iter().find(|grant| grant.sha256 == sha256)
     }
 }
 

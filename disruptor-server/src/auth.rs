@@ -6,6 +6,7 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use disruptor_api::Problem;
@@ -36,19 +37,6 @@ impl fmt::Display for Role {
     }
 }
 
-/// A token as the configuration stores it: its hash, not the token itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Token {
-    /// The name of the token's holder, for the request log.
-    pub name: String,
-    /// What its holder may do.
-    pub role: Role,
-    /// The SHA-256 of the token, in hexadecimal digits.
-    #[serde(deserialize_with = "hash")]
-    pub sha256: String,
-}
-
 /// Deserializes a SHA-256 in hexadecimal digits, and converts them to lower case.
 fn hash<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     let text = String::deserialize(deserializer)?;
@@ -59,34 +47,17 @@ fn hash<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::
     Err(serde::de::Error::custom(format!("a SHA-256 has 64 hexadecimal digits\nhelp: {help}")))
 }
 
-impl Token {
-    /// Creates a random token. Returns its secret, and the `Token` that goes into the configuration. The
-    /// secret can't be recovered from the `Token`, so give the secret to its holder now.
-    ///
-    /// # Errors
-    /// Returns an error if the OS provides no random numbers.
-    pub fn generate(name: impl Into<String>, role: Role) -> io::Result<(String, Self)> {
-        let secret = random_secret()?;
-        let token = Self { name: name.into(), role, sha256: digest(secret.as_bytes()) };
-        Ok((secret, token))
-    }
-}
-
-/// A token, with the pipelines that it is limited to.
+/// A token as the configuration stores it: its hash, not the token itself.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(
-    rename = "Token",
-    description = "A token as the configuration stores it: its hash, not the token itself."
-)]
-pub(crate) struct Grant {
+pub struct Token {
     /// The name of the token's holder, for the request log. Services get it as the caller.
-    pub(crate) name: String,
+    pub name: String,
     /// What its holder may do.
-    pub(crate) role: Role,
+    pub role: Role,
     /// The SHA-256 of the token, in hexadecimal digits.
     #[serde(deserialize_with = "hash")]
-    pub(crate) sha256: String,
+    pub sha256: String,
     /// Limits the token to these pipelines. An entry is a name, or a prefix followed by `*`, such as
     /// `billing-*`. Without this key, the token applies to all pipelines and to the server itself.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
@@ -109,16 +80,23 @@ fn present<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<V
     Ok(Some(Option::deserialize(deserializer)?.unwrap_or_default()))
 }
 
-impl Grant {
-    pub(crate) fn new(token: Token, pipelines: Option<Vec<String>>) -> Self {
-        let Token { name, role, sha256 } = token;
-        Self { name, role, sha256, pipelines, issuer: false, user: None }
+impl Token {
+    /// Creates a random token. Returns its secret, and the `Token` that goes into the configuration. The
+    /// secret can't be recovered from the `Token`, so give the secret to its holder now.
+    ///
+    /// # Errors
+    /// Returns an error if the OS provides no random numbers.
+    pub fn generate(name: impl Into<String>, role: Role) -> io::Result<(String, Self)> {
+        let secret = random_secret()?;
+        let token = Self { name: name.into(), role, sha256: digest(secret.as_bytes()), ..Self::open() };
+        Ok((secret, token))
     }
 
-    /// Returns the grant that everyone has on a server without tokens: the role `admin` for all pipelines.
+    /// Returns the token that everyone has on a server without tokens: the role `admin` for all pipelines.
     /// Like every admin, it may issue tickets for users.
     pub(crate) fn open() -> Self {
-        Self::new(Token { name: String::new(), role: Role::Admin, sha256: String::new() }, None)
+        let (name, sha256) = Default::default();
+        Self { name, role: Role::Admin, sha256, pipelines: None, issuer: false, user: None }
     }
 
     /// Whether the holder may issue tickets for end users, and so act as any of them.
@@ -126,8 +104,8 @@ impl Grant {
         self.issuer || self.role == Role::Admin
     }
 
-    /// Returns the grant for an end user who presents a ticket. `self` is the grant of the ticket's issuer.
-    /// The user's grant covers only `service`, has at most the role `write`, and can't issue user tickets.
+    /// Returns the token for an end user who presents a ticket. `self` is the token of the ticket's issuer.
+    /// The user's token covers only `service`, has at most the role `write`, and can't issue user tickets.
     pub(crate) fn for_user(&self, user: &str, service: &str, expiry: SystemTime) -> Self {
         let pipelines = Some(vec![service.to_owned()]);
         let user = Some((Caller::user(user), expiry));
@@ -137,10 +115,6 @@ impl Grant {
     /// Returns the identity that a service gets: the user of a ticket, or else the token's holder.
     pub(crate) fn caller(&self) -> Caller {
         self.user.as_ref().map_or_else(|| Caller::token(&self.name), |(user, _)| user.clone())
-    }
-
-    pub(crate) fn token(&self) -> Token {
-        Token { name: self.name.clone(), role: self.role, sha256: self.sha256.clone() }
     }
 
     /// Whether the token may be used for the pipeline `name`. A token without a scope covers all pipelines.
@@ -154,24 +128,23 @@ impl Grant {
 }
 
 /// Checks the tokens that are limited to some pipelines, and returns their errors. An error's JSON pointer
-/// begins with the token's index in `grants`.
-pub(crate) fn check_scopes(grants: &[Grant]) -> Vec<Problem> {
+/// begins with the token's index in `tokens`.
+pub(crate) fn check_scopes(tokens: &[Arc<Token>]) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for (index, grant) in grants.iter().enumerate() {
-        let Some(entries) = &grant.pipelines else { continue };
+    for (index, token) in tokens.iter().enumerate() {
+        let Some(entries) = &token.pipelines else { continue };
         if entries.is_empty() {
-            problems.push(empty_scope(grant).at(format!("/{index}/pipelines")));
+            problems.push(empty_scope(token).at(format!("/{index}/pipelines")));
         }
         for (number, entry) in entries.iter().enumerate() {
             if !is_name_or_prefix(entry) {
                 problems.push(invalid_entry(entry).at(format!("/{index}/pipelines/{number}")));
             }
         }
-        // A request gets only one grant, which is found by its token's hash. If a token had several grants,
-        // their scopes wouldn't add up.
-        let times_listed = grants.iter().filter(|other| other.sha256 == grant.sha256).count();
+        // A request gets only the first entry with its token's hash, so the scopes of several wouldn't add up.
+        let times_listed = tokens.iter().filter(|other| other.sha256 == token.sha256).count();
         if times_listed > 1 {
-            problems.push(repeated_token(grant).at(format!("/{index}/sha256")));
+            problems.push(repeated_token(token).at(format!("/{index}/sha256")));
         }
     }
     problems
@@ -183,8 +156,8 @@ fn is_name_or_prefix(entry: &str) -> bool {
     !entry.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
 }
 
-fn empty_scope(grant: &Grant) -> Problem {
-    Problem::new(format!("the token of `{}` has an empty list of pipelines", grant.name))
+fn empty_scope(token: &Token) -> Problem {
+    Problem::new(format!("the token of `{}` has an empty list of pipelines", token.name))
         .help("list its pipelines, or remove the key `pipelines` to allow all pipelines")
 }
 
@@ -193,8 +166,8 @@ fn invalid_entry(entry: &str) -> Problem {
         .help("write a name such as `orders`, or a prefix such as `billing-*`")
 }
 
-fn repeated_token(grant: &Grant) -> Problem {
-    Problem::new(format!("the token of `{}` is listed more than once", grant.name))
+fn repeated_token(token: &Token) -> Problem {
+    Problem::new(format!("the token of `{}` is listed more than once", token.name))
         .help("list all its pipelines in one entry, or create a token for each role")
 }
 

@@ -9,7 +9,6 @@ use disruptor_engine::{Engine, MessageType};
 use disruptor_runtime::Monitor;
 use disruptor_service::Declaration;
 
-use crate::auth::Grant;
 use crate::observe::Embedded;
 use crate::pipeline::{Stage, StageKinds};
 use crate::services::Backend;
@@ -22,7 +21,7 @@ pub struct Builder {
     pub(crate) address: Option<String>,
     pub(crate) data: PathBuf,
     pub(crate) config: Option<PathBuf>,
-    pub(crate) tokens: Vec<Grant>,
+    pub(crate) tokens: Vec<Token>,
     pub(crate) origins: Vec<String>,
     pub(crate) pipelines: Vec<Definition>,
     pub(crate) streams: Vec<String>,
@@ -93,15 +92,9 @@ impl Builder {
         self
     }
 
-    /// Adds a pipeline, like [`definition`](Self::definition). This method is for programs that were written
-    /// against an earlier release: it takes that release's `Definition` type, which never gains new fields.
-    pub fn pipeline(self, definition: crate::released::Definition) -> Self {
-        self.definition(definition.into())
-    }
-
     /// Adds a token in addition to the tokens in the configuration.
     pub fn token(mut self, token: Token) -> Self {
-        self.tokens.push(Grant::new(token, None));
+        self.tokens.push(token);
         self
     }
 
@@ -115,7 +108,7 @@ impl Builder {
     /// # Ok::<(), std::io::Error>(())
     /// ```
     pub fn scoped_token(mut self, token: Token, pipelines: impl IntoIterator<Item: Into<String>>) -> Self {
-        self.tokens.push(Grant::new(token, Some(pipelines.into_iter().map(Into::into).collect())));
+        self.tokens.push(Token { pipelines: Some(pipelines.into_iter().map(Into::into).collect()), ..token });
         self
     }
 

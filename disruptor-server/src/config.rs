@@ -11,16 +11,16 @@ mod unworkable;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use disruptor_api::{Defaults, Definition, Problem, build, renamed};
+use disruptor_api::{Defaults, Definition, Problem, build};
 use disruptor_engine::config::Document;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::pipeline::{Allowed, Pipeline, StageKinds, check_together};
-use crate::settings::{ServerOptions, ServerParts, ServerTable};
+use crate::settings::Settings;
 use crate::util::log;
-use crate::{ClusterOptions, Error, Settings};
+use crate::{ClusterOptions, Error};
 pub use badbatch::translate_badbatch;
 pub use effective::{ConfigSetting, config_settings};
 
@@ -30,8 +30,7 @@ pub use effective::{ConfigSetting, config_settings};
 #[schemars(rename = "Config")]
 struct ConfigFile {
     /// The settings of the server.
-    #[schemars(with = "Settings")]
-    server: ServerTable,
+    server: Settings,
     /// What stages and inputs may use.
     allow: Allowed,
     /// Defaults for all pipelines in the file.
@@ -44,7 +43,8 @@ struct ConfigFile {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Config {
     pub(crate) server: Settings,
-    pub(crate) options: ServerOptions,
+    /// The defaults for pipelines that clients create.
+    pub(crate) defaults: Defaults,
     pub(crate) cluster_options: ClusterOptions,
     pub(crate) pipelines: Vec<Definition>,
 }
@@ -52,9 +52,7 @@ pub(crate) struct Config {
 /// Returns the JSON Schema of a server's configuration. `schemas/server.schema.json` is a copy of it.
 #[must_use]
 pub fn config_schema() -> String {
-    let mut schema = schemars::schema_for!(ConfigFile);
-    // Some keys have a new name. Add the new names, and mark the old ones as deprecated.
-    renamed::add_to_schema(schema.ensure_object());
+    let schema = schemars::schema_for!(ConfigFile);
     serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
 }
 
@@ -79,13 +77,13 @@ impl Config {
             if config.pipelines.is_empty() {
                 let help = "add `name = \"orders\"` and its stages, or a list `pipelines`";
                 return Err(document
-                    .place_all(vec![Problem::new("the file has no pipeline").help(help)])
+                    .locate_all(vec![Problem::new("the file has no pipeline").help(help)])
                     .into());
             }
             return Ok(config);
         }
         let definition: Definition = document.get()?;
-        Pipeline::validate(&definition, kinds).map_err(|problems| document.place_all(problems))?;
+        Pipeline::validate(&definition, kinds).map_err(|problems| document.locate_all(problems))?;
         Ok(Self { pipelines: vec![definition], ..Self::default() })
     }
 
@@ -99,17 +97,20 @@ impl Config {
             log(format_args!("warning: {warning}"));
         }
         let file: ConfigFile = document.get()?;
-        let ServerParts { server, options, cluster_options } = file.server.split();
+        let mut server = file.server;
+        let (cluster, cluster_options) = server.cluster_table.take().unzip();
+        server.cluster = cluster;
+        let cluster_options = cluster_options.unwrap_or_default();
         let pipelines = file.pipelines.into_iter().map(|it| it.with_defaults(&file.defaults)).collect();
-        let mut config = Self { server, options, cluster_options, pipelines };
+        let mut config = Self { server, defaults: Defaults::default(), cluster_options, pipelines };
         if has_badbatch_defaults {
             // `file.defaults` applies only to the file's pipelines. But BadBatch also applies its defaults to
-            // the pipelines that clients create, so copy them to `options.defaults`, which does that.
+            // the pipelines that clients create, so copy them to `config.defaults`, which does that.
             let Defaults { size, producers, wait_strategy, .. } = file.defaults;
-            config.options.defaults = build!(Defaults { size, producers, wait_strategy });
+            config.defaults = build!(Defaults { size, producers, wait_strategy });
         }
         let problems = config.permit_and_check(&file.allow, kinds);
-        if problems.is_empty() { Ok(config) } else { Err(document.place_all(problems).into()) }
+        if problems.is_empty() { Ok(config) } else { Err(document.locate_all(problems).into()) }
     }
 
     /// Applies the allowlist `allow` to `kinds`, and returns all problems of the configuration. Each problem
@@ -119,19 +120,19 @@ impl Config {
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
-        if let Some(problem) = crate::memory::check(self.options.memory) {
+        if let Some(problem) = crate::memory::check(self.server.memory) {
             add(vec![problem], "/server/memory");
         }
-        add(crate::auth::check_scopes(&self.options.grants), "/server/tokens");
-        add(crate::tickets::check_secret(self.options.ticket_secret.as_ref()), "/server/ticket_secret");
+        add(crate::auth::check_scopes(&self.server.tokens), "/server/tokens");
+        add(crate::tickets::check_secret(self.server.ticket_secret.as_ref()), "/server/ticket_secret");
         if self.pipelines.is_empty() {
-            // Pipelines that clients create get `options.defaults`. Checking the file's pipelines normally
+            // Pipelines that clients create get `self.defaults`. Checking the file's pipelines normally
             // reveals invalid defaults, but this file has no pipeline. So check a dummy one.
-            let dummy = Definition::new("new").with_defaults(&self.options.defaults);
+            let dummy = Definition::new("new").with_defaults(&self.defaults);
             add(crate::pipeline::own_problems(&dummy), "/defaults");
         }
         // This must come before the pipelines are checked, because they are checked against the allowlist.
-        if let Err(found) = kinds.permit(allow) {
+        if let Err(found) = kinds.allow(allow) {
             add(found, "/allow");
         }
         problems.extend(check_pipelines(&self.pipelines, kinds));
@@ -217,7 +218,8 @@ pipelines: [{name: a}]
                    pipelines: [{name: a, size: 64, producers: single, wait_strategy: busy_spin}]\n";
         let read = |text: &str| {
             let config = open(text).expect("valid");
-            disruptor_api::with_secrets(&(config.server, config.pipelines)).expect("JSON")
+            disruptor_api::with_secrets(&(&config.server, &config.server.cluster, config.pipelines))
+                .expect("JSON")
         };
         assert_eq!(read(text), read(own));
         let warnings = |text: &str| {

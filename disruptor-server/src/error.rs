@@ -66,7 +66,7 @@ pub enum Error {
 
 impl From<Vec<disruptor_api::Problem>> for Error {
     fn from(problems: Vec<disruptor_api::Problem>) -> Self {
-        Self::Config(problems.into())
+        Self::Config(ConfigError { problems })
     }
 }
 

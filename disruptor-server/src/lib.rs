@@ -36,7 +36,6 @@ mod outgoing;
 mod peers;
 pub mod pipeline;
 mod pipelines;
-mod released;
 mod server;
 mod services;
 mod settings;
@@ -58,10 +57,9 @@ pub use disruptor_api as api;
 pub use error::Error;
 pub use http::openapi;
 pub use local::{Local, try_file};
-pub use released::{Alert, AlertKind, AlertLevel};
 pub use server::Server;
 pub use services::{QueryInput, Served, WithCaller};
-pub use settings::{ClusterOptions, ClusterSettings, Limits, Settings, Tls};
+pub use settings::{ClusterOptions, ClusterSettings};
 
 /// Compiles the example on this docs page.
 #[cfg(doctest)]

@@ -157,9 +157,9 @@ impl Server {
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         // Nothing below can fail, so the settings are never applied in part.
-        let policy = Policy::new(&config.server, &config.options, &builder.data);
-        memory::set_limit(&app.memory, config.options.memory);
-        app.observer.scrubs.configure(config.options.scrub);
+        let policy = Policy::new(&config, &builder.data);
+        memory::set_limit(&app.memory, config.server.memory);
+        app.observer.scrubs.configure(config.server.scrub);
         // `kinds` has the kinds of stages, and their permissions, for pipelines that are created from now on.
         app.pipelines.set_kinds(kinds);
         app.reload(policy, acceptor);

@@ -6,8 +6,8 @@
 //! server, because the hashes of tokens aren't secret. A user's ticket ends with `.USER`, which is in base64
 //! and signed too.
 //!
-//! A client with an API *token* requests a ticket, and passes it to the browser. A `Grant` is a token's hash
-//! and rights. A *user's ticket* also names an end user, whom a service then sees as the caller.
+//! A client with an API *token* requests a ticket, and passes it to the browser.
+//! A *user's ticket* also names an end user, whom a service then sees as the caller.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use disruptor_api::{Problem, Secret};
 use disruptor_engine::files;
 use ring::hmac;
 
-use crate::auth::{Grant, digest, random_secret};
+use crate::auth::{Token, digest, random_secret};
 use crate::util::lock;
 
 /// The file in the data directory that holds a single server's secret. No pipeline can have this name.
@@ -56,7 +56,7 @@ impl<'a> Ticket<'a> {
     }
 
     /// Whether one of the keys has signed the ticket for this token and this pipeline.
-    fn is_signed_for(&self, token: &Grant, pipeline: &str, keys: &[hmac::Key]) -> bool {
+    fn is_signed_for(&self, token: &Token, pipeline: &str, keys: &[hmac::Key]) -> bool {
         if token_id(token) != self.token_id {
             return false;
         }
@@ -68,7 +68,7 @@ impl<'a> Ticket<'a> {
 /// A ticket whose signature is right.
 struct Authentic {
     /// What its holder may do.
-    grant: Arc<Grant>,
+    grant: Arc<Token>,
     expiry: SystemTime,
 }
 
@@ -97,12 +97,12 @@ fn key(secret: &str) -> hmac::Key {
 }
 
 /// Returns the short id by which a ticket names its token.
-fn token_id(grant: &Grant) -> String {
+fn token_id(grant: &Token) -> String {
     digest(grant.sha256.as_bytes())[..TOKEN_ID_BYTES].to_owned()
 }
 
 /// Returns the text that a ticket's signature covers. `user` is in base64.
-fn signed_text(expiry: u64, token: &Grant, pipeline: &str, user: Option<&str>) -> String {
+fn signed_text(expiry: u64, token: &Token, pipeline: &str, user: Option<&str>) -> String {
     let token_hash = &token.sha256;
     match user {
         None => format!("{expiry}.{token_hash}.{pipeline}"),
@@ -114,7 +114,7 @@ fn signed_text(expiry: u64, token: &Grant, pipeline: &str, user: Option<&str>) -
 
 /// Returns the rights of a user's ticket that this token has issued. Returns `None` if the user's name can't
 /// be decoded, or if the token may no longer issue such a ticket.
-fn user_grant(token: &Grant, user_base64: &str, pipeline: &str, expiry: SystemTime) -> Option<Grant> {
+fn user_grant(token: &Token, user_base64: &str, pipeline: &str, expiry: SystemTime) -> Option<Token> {
     let user = String::from_utf8(URL_SAFE_NO_PAD.decode(user_base64).ok()?).ok()?;
     let may_issue = token.is_issuer() && token.covers(pipeline);
     if may_issue { Some(token.for_user(&user, pipeline, expiry)) } else { None }
@@ -179,7 +179,7 @@ impl TicketKeys {
     /// secret to the disk.
     pub(crate) fn issue(
         &self,
-        token: &Grant,
+        token: &Token,
         pipeline: &str,
         user: Option<&str>,
         expiry_seconds: u64,
@@ -201,10 +201,10 @@ impl TicketKeys {
     pub(crate) fn verify(
         &self,
         ticket: &str,
-        tokens: &[Arc<Grant>],
+        tokens: &[Arc<Token>],
         pipeline: &str,
         now: SystemTime,
-    ) -> Result<Arc<Grant>, Rejection> {
+    ) -> Result<Arc<Token>, Rejection> {
         let Authentic { grant, expiry } =
             self.authenticate(ticket, tokens, pipeline).ok_or(Rejection::Invalid)?;
         if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
@@ -212,7 +212,7 @@ impl TicketKeys {
 
     /// Returns a ticket's rights and expiry, if one of `tokens` has issued it for this pipeline. This doesn't
     /// check whether the ticket has expired.
-    fn authenticate(&self, ticket: &str, tokens: &[Arc<Grant>], pipeline: &str) -> Option<Authentic> {
+    fn authenticate(&self, ticket: &str, tokens: &[Arc<Token>], pipeline: &str) -> Option<Authentic> {
         let ticket = Ticket::parse(ticket)?;
         // A server that has no secret has issued no ticket, so checking one never creates a secret.
         let may_create = false;
@@ -234,8 +234,8 @@ mod tests {
     use super::*;
     use crate::auth::{Role, Token};
 
-    fn grants() -> [Arc<Grant>; 1] {
-        [Arc::new(Grant::new(Token::generate("shop", Role::Admin).expect("random").1, None))]
+    fn grants() -> [Arc<Token>; 1] {
+        [Arc::new(Token::generate("shop", Role::Admin).expect("random").1)]
     }
 
     #[test]

@@ -2,7 +2,6 @@
 #![forbid(unsafe_code)]
 
 mod cycles;
-mod growth;
 mod imports;
 mod orderings;
 mod source;

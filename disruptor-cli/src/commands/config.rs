@@ -152,7 +152,7 @@ fn token(shared: &Shared, name: String, role: Allows, pipelines: &[String]) -> R
     if !pipelines.is_empty() {
         Server::builder().scoped_token(entry.clone(), pipelines).check()?;
     }
-    let Token { name, role, sha256 } = entry;
+    let Token { name, role, sha256, .. } = entry;
     if shared.output.is_data() {
         let mut entry = json!({"name": name, "role": role, "sha256": sha256});
         if !pipelines.is_empty() {

@@ -65,7 +65,7 @@ impl Test {
 
 fn to_json(pipeline: &str, result: &ExampleResult) -> serde_json::Value {
     let difference = |it: &Difference| {
-        let kind = if it.is_about_refusals { "refuses" } else { "passes" };
+        let kind = if it.is_about_refusals { "rejects" } else { "passes" };
         json!({"stage": it.stage, "kind": kind, "expected": it.expected, "found": it.found})
     };
     let differences: Vec<_> = result.differences.iter().map(difference).collect();

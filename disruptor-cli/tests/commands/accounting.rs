@@ -105,7 +105,7 @@ impl Model {
         let url = format!("http://{}/{}", self.target, self.webhook);
         let mut stages =
             json!({"risk": {"exec": {"program": "risk", "batch": 3}}, "shape": {"map": MAPS[self.map]}});
-        stages[&self.webhook] = json!({"http": {"url": url, "longest_pause": "20 ms"}});
+        stages[&self.webhook] = json!({"http": {"url": url, "max_backoff": "20 ms"}});
         let check = self.filter.map_or("", |filter| {
             stages["check"] = json!({"filter": FILTERS[filter].0});
             "check ->"

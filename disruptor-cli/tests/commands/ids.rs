@@ -85,7 +85,7 @@ fn a_client_that_reconnects_notices_that_its_pipeline_was_replaced() {
 fn events_from_arguments_wait_for_a_rate_limit_and_a_failure_counts_those_before_it() {
     let directory = tempfile::tempdir().expect("a directory");
     let config = directory.path().join("config.toml");
-    std::fs::write(&config, "server.limits.requests = 3\n").expect("written");
+    std::fs::write(&config, "server.limits.requests_per_second = 3\n").expect("written");
     let server = Server::configured(directory, &config);
     let refused = server.fail(&["event", "publish", "orders", "1", "2", "3", "4", "5", "{]"], 2);
     assert!(refused.contains("5 events"), "{refused}");

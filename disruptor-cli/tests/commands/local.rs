@@ -15,7 +15,7 @@ examples:
 - name: orders without a quantity are refused
   given: [{quantity: 5, card: 1}, {quantity: 0}]
   passes: {check: [{quantity: 5, card: 1}], hide: [{quantity: 5}]}
-  refuses: {check: [doesn't let it pass]}
+  rejects: {check: [doesn't let it pass]}
 ";
 
 /// Runs the CLI in a directory, with this standard input.

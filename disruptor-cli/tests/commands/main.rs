@@ -6,9 +6,9 @@ mod common;
 mod counter;
 
 mod accounting;
-mod aliases;
 mod api;
 mod backup;
+mod badbatch;
 mod check;
 mod edits;
 mod groups;

@@ -83,7 +83,7 @@ impl Log {
 
     fn definition(&self) -> Value {
         let path = self.directory.join(if self.is_pattern { "app*" } else { "app.log" });
-        json!({"name": self.name, "inputs": {"log": {"file": {"path": path, "form": self.format}}}})
+        json!({"name": self.name, "inputs": {"log": {"file": {"path": path, "format": self.format}}}})
     }
 
     fn append(&mut self, text: &str) {

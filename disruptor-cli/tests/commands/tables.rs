@@ -48,7 +48,7 @@ fn by_every_way(
     let mut results = Vec::new();
 
     for (way, input) in
-        [("file", json!({"path": path, "csv": csv})), ("stdin", json!({"form": "csv", "csv": csv}))]
+        [("file", json!({"path": path, "csv": csv})), ("stdin", json!({"format": "csv", "csv": csv}))]
     {
         let stdin = if way == "stdin" { table.as_bytes() } else { b"" };
         let output = server.feed(&["run", &definition(way, json!({way: input}))], stdin);
@@ -66,7 +66,7 @@ fn by_every_way(
     let response = post(&server, &format!("http/events?format=csv{query}"), table);
     results.push(("http", server.data("http"), response.text().to_owned()));
 
-    let input = json!({"tcp": {"bind": "127.0.0.1:0", "answers": true, "form": "csv", "csv": csv}});
+    let input = json!({"tcp": {"bind": "127.0.0.1:0", "acks": true, "format": "csv", "csv": csv}});
     server.run(&["pipeline", "apply", &definition("tcp", input)]);
     let mut patience = Patience::default();
     let address = loop {

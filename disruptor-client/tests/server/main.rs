@@ -3,7 +3,6 @@
 
 mod backup;
 mod history;
-mod released;
 mod routes;
 mod service;
 

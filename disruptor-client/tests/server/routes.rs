@@ -201,12 +201,3 @@ fn an_array_without_a_key_is_not_sent_again_once_a_part_of_it_is_stored() {
     assert_eq!(error.stored(), 2);
     assert_eq!(requests.lock().expect("no panic").len(), 1);
 }
-
-#[test]
-fn a_frozen_view_refuses_a_newer_key_instead_of_dropping_it() {
-    let text =
-        json!({"name": "a", "inputs": {"rows": {"file": {"path": "a.csv", "csv": {"separator": ";"}}}}});
-    serde_json::from_value::<api::Definition>(text.clone()).expect("valid");
-    let error = serde_json::from_value::<disruptor_server::pipeline::Definition>(text).expect_err("too new");
-    assert!(error.to_string().contains("`disruptor_server::api::Definition`"), "{error}");
-}

@@ -110,8 +110,8 @@ fn apply_to_agent<M>(settings: &mut Settings<M>, config: &AgentConfig) {
     }
     settings.priority = config.priority.or(settings.priority);
     settings.attempts = config.attempts.unwrap_or(settings.attempts);
-    settings.shortest_pause = config.shortest_pause.map_or(settings.shortest_pause, |pause| pause.0);
-    settings.longest_pause = config.longest_pause.map_or(settings.longest_pause, |pause| pause.0);
+    settings.shortest_pause = config.min_backoff.map_or(settings.shortest_pause, |pause| pause.0);
+    settings.longest_pause = config.max_backoff.map_or(settings.longest_pause, |pause| pause.0);
     settings.messages_per_snapshot = config.messages_per_snapshot.unwrap_or(settings.messages_per_snapshot);
     settings.outbox_messages = config.outbox.unwrap_or(settings.outbox_messages);
     settings.when_full = config.when_full.unwrap_or(settings.when_full);
@@ -224,8 +224,7 @@ mod tests {
     fn example_has_every_key_of_the_schema() {
         fn keys(schema: &Value, found: &mut BTreeSet<String>) {
             if let Some(properties) = schema["properties"].as_object() {
-                let current = properties.iter().filter(|(_, property)| property["deprecated"] != true);
-                found.extend(current.map(|(key, _)| key.clone()));
+                found.extend(properties.keys().cloned());
             }
             for part in schema.as_object().into_iter().flat_map(|object| object.values()) {
                 keys(part, found);

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use disruptor_api as api;
+use disruptor_api::{Code, build};
 use serde::de::DeserializeOwned;
 
 use super::node::{Node, Value};
@@ -33,7 +33,7 @@ impl Document {
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
         let name = path.display().to_string();
-        let failed = |text: String| Problem { file: Some(name.clone()), ..Problem::new(text) };
+        let failed = |text: String| build!(Problem { file: file(&name), ..Problem::new(text) });
         let mut bytes = Vec::new();
         let file = File::open(path).map_err(|error| failed(format!("cannot open the file: {error}")))?;
         // Read one byte more than the limit, to tell a file that is too large from one that just fits.
@@ -54,6 +54,7 @@ impl Document {
         let in_this_file = |mut problems: Vec<Problem>| {
             for problem in &mut problems {
                 problem.file = file(name);
+                problem.code = Code::Syntax;
             }
             ConfigError { problems }
         };
@@ -122,24 +123,17 @@ impl Document {
     /// # Errors
     /// Returns a [`ConfigError`] with every error.
     pub fn get<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
-        Ok(self.read()?)
-    }
-
-    /// Deserializes the whole document. Unlike [`get`](Self::get), this reports each problem with a code.
-    ///
-    /// # Errors
-    /// Returns every problem.
-    pub fn read<T: DeserializeOwned>(&self) -> Result<T, Vec<api::Problem>> {
         let source = read::Source { text: &self.text, is_yaml: self.format == Format::Yaml };
-        read::read(&self.root, source)
-            .map_err(|faults| faults.into_iter().map(|fault| self.problem_of(fault)).collect())
+        read::read(&self.root, source).map_err(|faults| ConfigError {
+            problems: faults.into_iter().map(|it| self.problem_of(it)).collect(),
+        })
     }
 
     /// Converts a deserialization error into a problem with its file, line and column.
-    fn problem_of(&self, mut fault: read::Fault) -> api::Problem {
+    fn problem_of(&self, mut fault: read::Fault) -> Problem {
         let own_range = fault.take_range();
-        let mut problem = self.with_location(fault.into_problem(self.unsupported_keys));
-        // `with_location` points at the faulty value. If the fault has a byte range of its own, point there.
+        let mut problem = self.locate(fault.into_problem(self.unsupported_keys));
+        // `locate` points at the faulty value. If the fault has a byte range of its own, point there.
         if let Some(range) = own_range {
             let (line, column) = line_and_column(&self.text, range.start);
             problem.line = Some(line);
@@ -152,30 +146,12 @@ impl Document {
     /// validation finds after [`get`](Self::get).
     #[must_use]
     pub fn locate(&self, problem: Problem) -> Problem {
-        // `with_location` works on the API's problem type, so convert to that type and back.
-        self.with_location(problem.into()).into()
-    }
-
-    /// Like [`locate`](Self::locate), for problems with codes.
-    #[must_use]
-    pub fn place_all(&self, problems: Vec<api::Problem>) -> Vec<api::Problem> {
-        problems.into_iter().map(|problem| self.with_location(problem)).collect()
-    }
-
-    /// Adds the file, line and column of the value at the problem's pointer.
-    fn with_location(&self, problem: api::Problem) -> api::Problem {
         let (line, column) = line_and_column(&self.text, self.offset_in_text(&problem));
-        // `build!` stands in for a struct expression, which a `non_exhaustive` type doesn't allow here.
-        api::build!(api::Problem {
-            file: file(&self.name).map(Box::from),
-            line: Some(line),
-            column: Some(column),
-            ..problem
-        })
+        build!(Problem { file: file(&self.name), line: Some(line), column: Some(column), ..problem })
     }
 
     /// Returns the byte of the text at which a problem is shown.
-    fn offset_in_text(&self, problem: &api::Problem) -> usize {
+    fn offset_in_text(&self, problem: &Problem) -> usize {
         let found = self.root.find_closest(problem.pointer.as_deref().unwrap_or_default());
         let range = &found.node.range;
         match (&found.node.value, problem.offset) {
@@ -198,8 +174,8 @@ impl Document {
 }
 
 /// Returns the file name for a problem. A document with an empty name has none.
-fn file(name: &str) -> Option<String> {
-    if name.is_empty() { None } else { Some(name.to_owned()) }
+fn file(name: &str) -> Option<Box<str>> {
+    if name.is_empty() { None } else { Some(name.into()) }
 }
 
 #[cfg(test)]
@@ -320,7 +296,7 @@ help: write `url`";
             let lines = text.matches(['\r', '\n']).count() as u32 + 1;
             let problems = match Document::parse(name, text.as_bytes()) {
                 Ok(document) => {
-                    let problem = Problem { offset: Some(offset), ..Problem::new("wrong").at(pointer) };
+                    let problem = build!(Problem { offset: Some(offset), ..Problem::new("wrong").at(pointer) });
                     let mut problems = vec![document.locate(problem)];
                     let error = document.get::<Config>().err();
                     problems.extend(error.into_iter().flat_map(|error| error.problems));
@@ -365,7 +341,7 @@ help: write `url`";
     fn later_problems_get_their_line_from_a_pointer() {
         let at = |name: &str, text: &str, pointer: &str, offset| {
             let document = Document::parse(name, text.as_bytes()).expect("valid");
-            let problem = document.locate(Problem { offset, ..Problem::new("wrong").at(pointer) });
+            let problem = document.locate(build!(Problem { offset, ..Problem::new("wrong").at(pointer) }));
             (problem.line.expect("a line"), problem.column.expect("a column"))
         };
         assert_eq!(at("a.toml", TOML, "/stages/notify/http/url", None), (10, 7));

@@ -115,11 +115,9 @@ pub struct AgentConfig {
     pub attempts: Option<u32>,
     /// The initial delay before a failed agent is restarted. It doubles with each consecutive failure. The
     /// default is 10 ms.
-    #[serde(alias = "min_backoff")]
-    pub shortest_pause: Option<TimeSpan>,
+    pub min_backoff: Option<TimeSpan>,
     /// The maximum delay before a failed agent is restarted. The default is 5 s.
-    #[serde(alias = "max_backoff")]
-    pub longest_pause: Option<TimeSpan>,
+    pub max_backoff: Option<TimeSpan>,
     /// The number of messages between snapshots of the agent's state. The default is 10000.
     #[schemars(range(min = 1))]
     pub messages_per_snapshot: Option<u64>,
@@ -177,12 +175,11 @@ fn attempts_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
 /// Returns a problem if the table with the JSON pointer `table` sets both pauses, and the shortest pause is
 /// longer than the longest.
 fn backoff_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
-    let shortest = agent.shortest_pause?;
-    let longest = agent.longest_pause?;
+    let shortest = agent.min_backoff?;
+    let longest = agent.max_backoff?;
     if shortest <= longest {
         return None;
     }
-    // `min_backoff` and `max_backoff` are the documented keys for `shortest_pause` and `longest_pause`.
     let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
     Some(Problem::new(text).at(format!("{table}/max_backoff")).help("swap them"))
 }
@@ -227,10 +224,7 @@ impl EngineConfig {
     /// Returns the JSON Schema of the configuration. `schemas/engine.schema.json` is a copy of it.
     #[must_use]
     pub fn schema() -> String {
-        let mut schema = schemars::schema_for!(Self);
-        // The derived schema has only the Rust names of renamed keys, such as `longest_pause`. Add the
-        // documented names, such as `max_backoff`, and mark the others as deprecated.
-        disruptor_api::renamed::add_to_schema(schema.ensure_object());
+        let schema = schemars::schema_for!(Self);
         serde_json::to_string_pretty(&schema).expect("it has only texts as keys") + "\n"
     }
 

@@ -91,7 +91,12 @@ fn is_toml_key(text: &str) -> bool {
 fn syntax_problem(text: &str, at: usize, message: impl fmt::Display) -> Problem {
     let (line, column) = line_and_column(text, at);
     let help = look_alike_hint(text, at).map(str::to_owned);
-    Problem { line: Some(line), column: Some(column), help, ..Problem::new(message.to_string()) }
+    disruptor_api::build!(Problem {
+        line: Some(line),
+        column: Some(column),
+        help,
+        ..Problem::new(message.to_string())
+    })
 }
 
 fn repeated_key_problem(text: &str, key: &str, range: &Range<usize>) -> Problem {

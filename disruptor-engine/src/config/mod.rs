@@ -38,12 +38,12 @@ mod problem;
 mod read;
 mod text;
 
-pub use disruptor_api::{ByteSize, CoreList, Cores, TimeSpan};
+pub use disruptor_api::{ByteSize, CoreList, Cores, Problem, TimeSpan};
 pub use document::Document;
 pub use engine::{AgentConfig, AlertConfig, EngineConfig, StreamConfig};
 pub use format::Format;
 pub use keep::Keep;
-pub use problem::{ConfigError, Problem};
+pub use problem::ConfigError;
 
 /// Returns the candidate that the user most likely meant, if one is close enough.
 #[must_use]

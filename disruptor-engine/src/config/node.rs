@@ -2,8 +2,6 @@
 
 use std::ops::Range;
 
-use disruptor_api::renamed;
-
 /// A value with its byte range.
 #[derive(Clone, Debug)]
 pub(super) struct Node {
@@ -47,14 +45,7 @@ impl Node {
     fn child(&self, segment: &str) -> Option<Found<'_>> {
         match &self.value {
             Value::Table(entries) => {
-                let find_entry = |key: &str| entries.iter().find(|entry| entry.key == key);
-                // If the key was renamed, the pointer may use its old name and the document its new name, or
-                // the other way round.
-                let alias = renamed::new_name(segment).or(renamed::old_name(segment));
-                let entry = match find_entry(segment) {
-                    Some(entry) => entry,
-                    None => find_entry(alias?)?,
-                };
+                let entry = entries.iter().find(|entry| entry.key == segment)?;
                 Some(Found { node: &entry.value, key_range: Some(&entry.key_range), is_exact: true })
             }
             Value::List(items) => {
@@ -70,20 +61,7 @@ impl Node {
     ///
     /// Returns false if there is no such node, if it is the root, or if it was removed before.
     pub(super) fn mark_removed(&mut self, pointer: &str) -> bool {
-        let mut node = self;
-        for segment in segments(pointer) {
-            let next = match &mut node.value {
-                Value::Table(entries) => {
-                    entries.iter_mut().find(|entry| entry.key == segment).map(|entry| &mut entry.value)
-                }
-                Value::List(items) => segment.parse().ok().and_then(|index: usize| items.get_mut(index)),
-                _ => None,
-            };
-            match next {
-                Some(next) => node = next,
-                None => return false,
-            }
-        }
+        let Some(node) = self.get_mut(pointer) else { return false };
         if pointer.is_empty() || node.is_removed() {
             return false;
         }
@@ -91,13 +69,15 @@ impl Node {
         true
     }
 
-    /// Returns the node at a JSON pointer that leads only through tables.
+    /// Returns the node at a JSON pointer.
     pub(super) fn get_mut(&mut self, pointer: &str) -> Option<&mut Self> {
         let mut node = self;
-        for key in segments(pointer) {
-            let Value::Table(entries) = &mut node.value else { return None };
-            let entry = entries.iter_mut().find(|entry| entry.key == key)?;
-            node = &mut entry.value;
+        for segment in segments(pointer) {
+            node = match &mut node.value {
+                Value::Table(entries) => &mut entries.iter_mut().find(|entry| entry.key == segment)?.value,
+                Value::List(items) => items.get_mut(segment.parse::<usize>().ok()?)?,
+                _ => return None,
+            };
         }
         Some(node)
     }
@@ -112,8 +92,7 @@ impl Node {
     }
 
     /// Adds an entry at a JSON pointer, whose last segment becomes the entry's key. Missing tables on the way
-    /// are added too. Returns false if the pointer already has a value, or leads through a value that isn't a
-    /// table.
+    /// are added too. Returns false if the pointer already has a value, or if its parent isn't a table.
     pub(super) fn insert(&mut self, pointer: &str, entry: Entry) -> bool {
         let Some((parent, _)) = pointer.rsplit_once('/') else { return false };
         let Some(key) = segments(pointer).last() else { return false };

@@ -9,7 +9,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use disruptor_api::{Code, Problem, build, renamed};
+use disruptor_api::{Code, Problem, build};
 use serde::de::value::StrDeserializer;
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error, Expected, IntoDeserializer,
@@ -128,25 +128,10 @@ fn why_unsupported(key: &str, known: &[&str], unsupported: &[(&str, &str)]) -> O
 /// Returns a hint for an unknown key or variant: the closest known name, or else all of them.
 fn suggest(written: &str, known: &[&str]) -> Option<String> {
     match closest(written, known.iter().copied()) {
-        Some(closest) => {
-            // `known` includes the old names of renamed keys. If `closest` is one, suggest its new name.
-            let current_name = new_name_among(closest, known).unwrap_or(closest);
-            Some(format!("write `{current_name}`"))
-        }
+        Some(closest) => Some(format!("write `{closest}`")),
         None if known.is_empty() => None,
-        None => Some(format!("choose from {}", choices(known))),
+        None => Some(format!("choose from {}", list(known.iter().copied()))),
     }
-}
-
-/// Returns the new name of a renamed key, if that name is among the type's `known` keys. The check is needed
-/// because `new_name` searches the renamed keys of all types.
-fn new_name_among(key: &str, known: &[&str]) -> Option<&'static str> {
-    renamed::new_name(key).filter(|new| known.contains(new))
-}
-
-/// Lists the keys or variants of a type, without their old names.
-fn choices(known: &[&str]) -> String {
-    list(known.iter().copied().filter(|key| new_name_among(key, known).is_none()))
 }
 
 impl fmt::Display for Fault {
@@ -206,18 +191,6 @@ impl Error for Fault {
         let mut fault = Self::new(format!("the key `{field}` is missing"), None);
         fault.0.code = Code::MissingKey;
         fault
-    }
-
-    fn duplicate_field(field: &'static str) -> Self {
-        // The parsers already reject a key that appears twice with the same spelling. So if serde reports a
-        // duplicate, the document has the key under both its old and its new name.
-        let (text, help) = match renamed::new_name(field) {
-            Some(new) => {
-                (format!("both `{new}` and its old name `{field}` are set"), format!("remove `{field}`"))
-            }
-            None => (format!("the key `{field}` is here twice"), "remove one of them".to_owned()),
-        };
-        Self::new(text, Some(help))
     }
 }
 
@@ -371,7 +344,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
                 }
                 let found = if has_several { "several keys" } else { "no key" };
                 let text = format!("expected a table with one key, found {found}");
-                Err(Fault::new(text, Some(format!("choose one of {}", choices(variants)))))
+                Err(Fault::new(text, Some(format!("choose one of {}", list(variants.iter().copied())))))
             }
             _ => self.deserialize_any(visitor),
         }

@@ -33,7 +33,7 @@ fn encoding_problem(bytes: &[u8], encoding: &Encoding) -> Problem {
     let before_error = chunk.valid();
     let (line, column) = line_and_column(before_error, before_error.len());
     let text = format!("the byte {:#04x} is not valid UTF-8", chunk.invalid()[0]);
-    Problem { line: Some(line), column: Some(column), ..Problem::new(text) }
+    disruptor_api::build!(Problem { line: Some(line), column: Some(column), ..Problem::new(text) })
 }
 
 /// Returns the last character boundary up to this byte.

@@ -116,7 +116,7 @@ pub struct Example {
     pub passes: BTreeMap<String, Vec<Value>>,
     /// For each stage, the expected rejections and failures. Each entry is a substring of the reason for one
     /// event.
-    #[serde(alias = "rejects", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(rename = "rejects", skip_serializing_if = "BTreeMap::is_empty")]
     pub refuses: BTreeMap<String, Vec<String>>,
 }
 

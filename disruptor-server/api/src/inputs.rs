@@ -109,11 +109,11 @@ pub struct TcpInput {
     pub bind: String,
     /// Whether to acknowledge each event with a line. The line has the event's sequence once the event is on
     /// disk, or an error. The default is false.
-    #[serde(alias = "acks", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "acks", default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub answers: bool,
     /// The format of the events. The default is `json`.
-    #[serde(alias = "format", default, skip_serializing_if = "is_default")]
+    #[serde(rename = "format", default, skip_serializing_if = "is_default")]
     pub form: Form,
     /// CSV options. Setting any option implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -145,14 +145,14 @@ pub struct FileInput {
     #[cfg_attr(feature = "utoipa", schema(example = "/var/log/gateway/orders.ndjson"))]
     pub path: String,
     /// The format of the events. The default is `csv` for `.csv` and `.tsv` files, and otherwise `json`.
-    #[serde(alias = "format", default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "format", default, skip_serializing_if = "Option::is_none")]
     pub form: Option<Form>,
     /// CSV options. Setting any option implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
     /// Whether to skip invalid lines. If false, the input waits at an invalid line until it is corrected. The
     /// default is false.
-    #[serde(alias = "skip_errors", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "skip_errors", default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
 }
@@ -173,14 +173,14 @@ impl FileInput {
 #[non_exhaustive]
 pub struct StdinInput {
     /// The format of the events. The default is `json`.
-    #[serde(alias = "format", skip_serializing_if = "is_default")]
+    #[serde(rename = "format", skip_serializing_if = "is_default")]
     pub form: Form,
     /// CSV options. Setting any option implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub csv: CsvOptions,
     /// Whether to skip invalid lines. If false, the input stops at the first invalid line. The default is
     /// false.
-    #[serde(alias = "skip_errors", skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "skip_errors", skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "utoipa", schema(default = false))]
     pub skip_mistakes: bool,
 }

@@ -1,15 +1,11 @@
 //! The types that `disruptor serve` and its clients exchange. The server, `disruptor-client` and the CLI all
 //! use these, and both libraries re-export this crate as `api`.
 //!
-//! The types can be extended without breaking older programs, clients or servers:
-//!
 //! - **In Rust**, structs and enums are `#[non_exhaustive]`. Construct a struct with its `new`, or with
 //!   [`build!`].
 //! - **In a response**, unknown fields are ignored, and an unknown enum value is deserialized as the variant
-//!   `Unknown`. A new field needs `#[serde(default)]`, because older servers don't send it.
-//! - **In a definition**, unknown keys are errors, so that a misspelt key is never ignored. Some keys, such
-//!   as `max_backoff`, were renamed while their Rust field kept the old name. Both names are accepted, but
-//!   only the old name is serialized.
+//!   `Unknown`.
+//! - **In a definition**, unknown keys are errors, so that a misspelt key is never ignored.
 
 #![forbid(unsafe_code)]
 
@@ -24,8 +20,6 @@ mod events;
 mod groups;
 mod history;
 mod inputs;
-#[doc(hidden)]
-pub mod renamed;
 mod secret;
 mod services;
 mod stages;

@@ -35,7 +35,7 @@ pub enum StageDefinition {
     /// Pipes events through a program, which responds to each event with one line.
     Exec(ExecStage),
     /// A custom stage that the embedding program has registered under this name.
-    #[serde(alias = "custom")]
+    #[serde(rename = "custom")]
     Own(String),
 }
 
@@ -95,7 +95,7 @@ pub struct HttpStage {
     pub attempts: u32,
     /// The maximum delay between attempts. The backoff starts at 100 ms and doubles each time. The default is
     /// 1 min.
-    #[serde(alias = "max_backoff", default = "one_minute")]
+    #[serde(rename = "max_backoff", default = "one_minute")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "1 min"))]
     pub longest_pause: TimeSpan,
     /// The maximum number of requests in flight. Events with the same key are sent one at a time and in

@@ -189,7 +189,7 @@ impl Unpacker {
         if record.kind != Kind::Definition {
             return Err(invalid("the definition is missing"));
         }
-        let definition: Definition = serde_json::from_slice(record.data).map_err(invalid)?;
+        let definition = crate::stages::from_stored("", record.data).map_err(|all| invalid(&all[0].text))?;
         if definition.name != self.name {
             return Err(invalid(format_args!(
                 "it contains the pipeline `{}`",

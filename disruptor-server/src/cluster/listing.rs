@@ -2,14 +2,12 @@
 
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::Listing;
-use disruptor_engine::config::{ConfigError, Document};
 
 use crate::pipelines::Refusal;
 
 /// Parses the definition in an entry of the list. Fails if this release can't read it.
 pub(super) fn definition_of(listing: &Listing) -> Result<Definition, Vec<Problem>> {
-    // The text has no file name, so its format is detected from the content.
-    Document::parse("", listing.definition.as_bytes()).map_err(ConfigError::into_syntax_problems)?.read()
+    crate::stages::from_stored("", listing.definition.as_bytes())
 }
 
 /// Returns the text that the list stores: JSON, with the secrets unmasked. Definitions are compared by this

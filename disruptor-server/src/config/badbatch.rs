@@ -96,9 +96,9 @@ pub fn translate_badbatch(document: &mut Document) -> Result<Vec<Problem>, Confi
     translation.remove_cluster_table()?;
     let Translation { warnings, errors, .. } = translation;
     if errors.is_empty() {
-        return Ok(original.place_all(warnings));
+        return Ok(original.locate_all(warnings).problems);
     }
-    Err(original.locate_all(errors.into_iter().map(Into::into).collect()))
+    Err(original.locate_all(errors))
 }
 
 /// A document while its keys are being replaced.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use disruptor_api::{Problem, renamed};
+use disruptor_api::Problem;
 use disruptor_engine::config::Document;
 use serde_json::{Value, json};
 
@@ -72,8 +72,6 @@ impl SettingList<'_> {
         match value {
             Value::Object(table) if !table.is_empty() => {
                 for (key, inner) in table {
-                    // Use the key's new name if the key was renamed and the file uses that name.
-                    let key = listed_key(key, pointer, self.written);
                     // A JSON pointer writes `~` as `~0`, and `/` as `~1`.
                     let escaped = key.replace('~', "~0").replace('/', "~1");
                     self.add_all(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), inner, listed);
@@ -98,7 +96,7 @@ impl SettingList<'_> {
 /// Returns where the file has the value at a JSON pointer, as `FILE:LINE`.
 fn place_of(document: &Document, pointer: &str) -> Option<String> {
     // `Document` can find the line only for a `Problem`, so make an empty problem at the pointer.
-    let located = document.place_all(vec![Problem::default().at(pointer)]).remove(0);
+    let located = document.locate(Problem::default().at(pointer));
     Some(format!("{}:{}", located.file?, located.line?))
 }
 
@@ -108,17 +106,13 @@ fn shown_server(config: &Config) -> Value {
     if server["bind"].is_null() {
         server["bind"] = crate::settings::ADDRESS.into();
     }
-    // `Config` splits the keys of this table among several structs, so merge them again.
-    add_keys(&mut server, &json!(config.options));
-    // `config.options` has no defaults for these two keys, so fill in the values that are in effect.
-    server["memory"] = json!(crate::memory::limit(config.options.memory));
-    server["idle_timeout"] = json!(disruptor_api::TimeSpan(config.options.idle_timeout()));
+    server["memory"] = json!(crate::memory::limit(config.server.memory));
+    server["idle_timeout"] = json!(disruptor_api::TimeSpan(config.server.idle_timeout()));
     if let Some(cluster) = &config.server.cluster {
         // `to_shown` hides the cluster's secrets.
         server["cluster"] = cluster.to_shown();
         add_keys(&mut server["cluster"], &json!(config.cluster_options));
     }
-    server["tokens"] = json!(config.options.grants);
     for token in server["tokens"].as_array_mut().into_iter().flatten() {
         token["sha256"] = "***".into();
     }
@@ -154,17 +148,5 @@ pub(super) fn without_passwords(value: &Value) -> Value {
             format!("{scheme}://***{}", &rest[credentials_end..]).into()
         }
         other => other.clone(),
-    }
-}
-
-/// Returns the name to show for `key`, which is in the table at `pointer`. `written` is the whole file.
-///
-/// Some keys have both an old and a new name, and `key` is always the old one. This returns the new name if
-/// the file uses only the new name, and otherwise `key`.
-fn listed_key<'a>(key: &'a str, pointer: &str, written: &Value) -> &'a str {
-    let is_written = |key: &str| written.pointer(&format!("{pointer}/{key}")).is_some();
-    match renamed::new_name(key) {
-        Some(new) if is_written(new) && !is_written(key) => new,
-        _ => key,
     }
 }

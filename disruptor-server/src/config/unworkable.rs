@@ -1,5 +1,5 @@
-//! Finds settings that are valid one by one, but can't work. Only `config validate` refuses them, because
-//! earlier releases start with most of them.
+//! Finds settings that are valid one by one, but can't work. Only `config validate` refuses them, so that
+//! a server whose other parts work still starts.
 
 use std::net::SocketAddr;
 
@@ -53,11 +53,11 @@ impl Config {
             let problem = Problem::new("`peers` mixes IPv4 and IPv6, but gossip uses only one of them");
             problems.push(problem.help("give all servers addresses of one kind").at("/server/cluster/peers"));
         }
-        if self.server.limits.request.0 == 0 {
+        if self.server.limits.max_request.0 == 0 {
             let problem = Problem::new("a limit of 0 refuses every request with a body");
             problems.push(problem.help("choose a size such as `64 MiB`").at("/server/limits"));
         }
-        if self.server.limits.connections == 0 || self.server.limits.requests == 0 {
+        if self.server.limits.connections == 0 || self.server.limits.requests_per_second == 0 {
             let problem = Problem::new("a limit of 0 connections or requests refuses every client");
             problems.push(problem.help("leave the limit out, or raise it").at("/server/limits"));
         }

@@ -15,7 +15,7 @@ use disruptor_api::{Definition, Problem};
 
 use super::problem::ApiError;
 use crate::app::App;
-use crate::auth::{Grant, Role};
+use crate::auth::{Role, Token};
 use crate::{services, stages};
 
 /// Which pipelines a route concerns. This decides how the route treats scoped tokens.
@@ -126,7 +126,7 @@ pub(super) struct Caller {
 /// The token of a request. A request has no token if the server has none, or if the route is public.
 #[derive(Clone, Debug)]
 pub(super) struct Access {
-    pub(super) grant: Option<Arc<Grant>>,
+    pub(super) grant: Option<Arc<Token>>,
 }
 
 impl<S: Sync> FromRequestParts<S> for Access {

@@ -485,8 +485,7 @@ async fn unpack(
     let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
     // The bytes that have arrived, but aren't a complete record yet.
     let mut buffer = Vec::new();
-    // `limits.pause` is how long the client may send nothing.
-    while let Some(chunk) = memory.next_chunk(body, app.settings().limits.pause.0).await? {
+    while let Some(chunk) = memory.next_chunk(body, app.settings().limits.read_timeout.0).await? {
         reserve_for_buffer(memory, buffer.len() + chunk.len()).await?;
         buffer.extend_from_slice(&chunk);
         while let Some(record) = take_record(&mut buffer) {

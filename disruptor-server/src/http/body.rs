@@ -240,7 +240,7 @@ impl<'a> BodyMemory<'a> {
             let Some(decompression) = &mut self.decompression else { return Ok(None) };
             let settings = self.app.settings();
             // `step` refuses a body that expands too much, unless the output stays within this size.
-            let always_allowed_bytes = settings.limits.request.0;
+            let always_allowed_bytes = settings.limits.max_request.0;
             match decompression.decompressor.step(always_allowed_bytes)? {
                 // The step has produced nothing, so take another.
                 Step::Output(chunk) if chunk.is_empty() => {}
@@ -322,7 +322,7 @@ impl<'a> BodyMemory<'a> {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let content_length = body.size_hint().exact().map(to_usize);
         let limit = to_usize(limit);
-        let read_timeout = self.app.settings().limits.pause.0;
+        let read_timeout = self.app.settings().limits.read_timeout.0;
         // Compression can make data slightly larger, but never twice as large. So a body of more than twice
         // the limit is too large, whether it is compressed or not.
         if content_length.is_some_and(|bytes| bytes / 2 > limit) {
@@ -391,7 +391,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Reads a body to its end, only to see whether that fails.
     async fn read_and_discard(&mut self, mut body: Body) -> Result<(), ApiError> {
-        let read_timeout = self.app.settings().limits.pause.0;
+        let read_timeout = self.app.settings().limits.read_timeout.0;
         loop {
             let chunk = self.next_chunk(&mut body, read_timeout).await?;
             if chunk.is_none() {
@@ -492,7 +492,7 @@ pub(super) async fn read_all<'a>(
     body: Body,
 ) -> Result<(Bytes, BodyMemory<'a>), ApiError> {
     let mut memory = BodyMemory::new(app, pipeline, caller).decompressing(BodyDecompressor::of(headers)?);
-    let max_bytes = app.settings().limits.request.0;
+    let max_bytes = app.settings().limits.max_request.0;
     let body = memory.read(body, max_bytes).await?.ok_or_else(|| {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request has more than {max_bytes} bytes"))

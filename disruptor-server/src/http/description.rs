@@ -1,7 +1,5 @@
 //! The parts of the OpenAPI description that can't be derived from the handlers.
 
-use utoipa::openapi::{RefOr, Schema};
-
 use super::LINES;
 use super::access::{Reach, Rule};
 
@@ -31,51 +29,6 @@ impl utoipa::Modify for Token {
                 .push(ticket.clone().into());
         }
     }
-}
-
-/// Adds the new names of renamed keys to the schemas. A renamed field or variant keeps its old name in Rust,
-/// and has the new one only as a serde alias, so the derived schemas lack it.
-pub(super) struct RenamedKeys;
-
-impl utoipa::Modify for RenamedKeys {
-    fn modify(&self, api: &mut utoipa::openapi::OpenApi) {
-        let schemas = &mut api.components.get_or_insert_default().schemas;
-        for &(type_name, old, new) in disruptor_api::renamed::KEYS {
-            if let Some(RefOr::T(schema)) = schemas.get_mut(type_name) {
-                add_new_name(schema, old, new);
-            }
-        }
-    }
-}
-
-/// Makes a type's schema accept the key `new` as well as `old`, and says so in its description. A struct gets
-/// a second property, and an enum a second variant.
-fn add_new_name(schema: &mut Schema, old: &str, new: &str) {
-    let note = || format!(" Requests accept `{new}` or its old name `{old}`. Responses use `{old}`.");
-    match schema {
-        Schema::Object(object) => {
-            object.properties.insert(new.to_owned(), object.properties[old].clone());
-            object.description.get_or_insert_default().push_str(&note());
-        }
-        Schema::OneOf(variants) => {
-            let renamed = variants.items.iter().find_map(|variant| rename_variant(variant, old, new));
-            if let Some(renamed) = renamed {
-                variants.items.push(renamed);
-            }
-            variants.description.get_or_insert_default().push_str(&note());
-        }
-        _ => {}
-    }
-}
-
-/// Copies the schema of an enum's variant, and renames the variant from `old` to `new`. Returns `None` for
-/// any other variant. In JSON, a variant is an object with its name as the only key, as in `{"old": ...}`.
-fn rename_variant(variant: &RefOr<Schema>, old: &str, new: &str) -> Option<RefOr<Schema>> {
-    let RefOr::T(Schema::Object(mut object)) = variant.clone() else { return None };
-    let value = object.properties.remove(old)?;
-    object.properties.insert(new.to_owned(), value);
-    object.required = vec![new.to_owned()];
-    Some(RefOr::T(Schema::Object(object)))
 }
 
 /// Declares an `Accept` header on the routes that respond with NDJSON unless a client asks for JSON.

@@ -23,7 +23,7 @@
 //! frames of a relayed WebSocket are admitted by the leader, because the relay doesn't parse them.
 //!
 //! A request's *credential* is a token or a *ticket*: a short-lived, signed credential that the holder of a
-//! token issues for one pipeline or service. A `Grant` is what a credential may do: its role, and its
+//! token issues for one pipeline or service. A *grant* is what a credential may do: its role, and its
 //! *scope*, the pipelines that it may use. A route's `Reach` says how the scope applies to that route. A
 //! `Policy` is the server's settings, which a *reload* of the configuration replaces.
 
@@ -44,7 +44,7 @@ use super::problem::ApiError;
 use super::target::is_events_route;
 use super::{RULES, Shared, page, unknown_route, wrong_method};
 use crate::app::{App, Policy};
-use crate::auth::{Grant, Role};
+use crate::auth::{Role, Token};
 use crate::clients::Client;
 use credentials::{Tickets, credential, identify, needs_check};
 use origin::check_origin;
@@ -55,7 +55,7 @@ pub(super) use origin::has_allowed_origin;
 /// Counts a client's requests against its rate limit, and returns how many of them may proceed now.
 #[inline]
 pub(super) fn admit(policy: &Policy, client: &Client, now: Instant, requests: u32) -> u32 {
-    client.allow(now, policy.limits.requests, requests)
+    client.allow(now, policy.limits.requests_per_second, requests)
 }
 
 /// Applies the rate limit of `client` to a request, and checks the request's head. Returns warnings about the
@@ -112,8 +112,10 @@ pub(super) fn is_liveness_probe<B>(request: &Request<B>) -> bool {
 }
 
 fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {
-    let detail =
-        format!("more than {} requests a second came from {}", policy.limits.requests, client.address);
+    let detail = format!(
+        "more than {} requests a second came from {}",
+        policy.limits.requests_per_second, client.address
+    );
     ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
         .help("batch several events into one request")
         .retry(Duration::from_secs(1))
@@ -228,7 +230,7 @@ fn identify_for_route(
     reach: Reach,
     method: &Method,
     pipeline: Option<&str>,
-) -> Result<Arc<Grant>, ApiError> {
+) -> Result<Arc<Token>, ApiError> {
     // A plain ticket names no user. It must be signed for reading this pipeline, or for connecting to this
     // service. `None` means that the route accepts no plain ticket.
     let plain_purpose = pipeline.and_then(|name| plain_ticket_purpose(reach, method, name));
@@ -297,7 +299,7 @@ fn role_to_keep(access: &Access, rule: Rule) -> Role {
 /// Returns a future that completes when a token no longer has this role for a pipeline.
 fn loss_of_role(
     app: &Shared,
-    grant: Arc<Grant>,
+    grant: Arc<Token>,
     role: Role,
     pipeline: String,
 ) -> impl Future<Output = ()> + use<> {
@@ -316,10 +318,10 @@ fn loss_of_role(
 
 /// Whether the holder of `grant` still has `role` for `pipeline`. The settings may have been reloaded since
 /// `grant` was looked up.
-fn still_has_role(app: &App, grant: &Grant, role: Role, pipeline: &str) -> bool {
+fn still_has_role(app: &App, grant: &Token, role: Role, pipeline: &str) -> bool {
     let policy = app.settings();
     // A server without tokens allows everything.
-    if policy.grants.is_empty() {
+    if policy.tokens.is_empty() {
         return true;
     }
     // Find the token by its hash in the current settings. For a ticket, this is the token that has issued it.

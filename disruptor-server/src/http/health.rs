@@ -45,7 +45,7 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
     for (name, outage) in app.outages().0 {
         // Anyone can call this route, so the reason is shown only if the server requires no tokens at all.
         let (name, text) =
-            if policy.grants.is_empty() { (name, outage.reason) } else { redact_outage(name, may_see) };
+            if policy.tokens.is_empty() { (name, outage.reason) } else { redact_outage(name, may_see) };
         problems.insert(name, text);
     }
     let status = if problems.is_empty() { app.observer.worst_alert_level() } else { HealthStatus::Critical };

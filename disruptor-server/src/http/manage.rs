@@ -13,7 +13,7 @@ use disruptor_api::{
     Code, Defaults, Definition, PipelineDetails, PipelineStatus, Problem, Topology, Validity, build,
 };
 use disruptor_engine::Sequence;
-use disruptor_engine::config::{ConfigError, Document};
+use disruptor_engine::config::Document;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -88,8 +88,8 @@ pub(super) fn read_definition(
 ) -> Result<Definition, Vec<Problem>> {
     // Without a file name, the parser detects the format from the content.
     let no_file_name = "";
-    let document = Document::parse(no_file_name, body).map_err(ConfigError::into_syntax_problems)?;
-    let mut definition = document.read()?;
+    let document = Document::parse(no_file_name, body)?;
+    let mut definition = document.get()?;
     if let Some(original) = original {
         // A secret that is written as `***` takes its value from `original`.
         definition = crate::stages::unmask(&definition, original).unwrap_or(definition);
@@ -97,11 +97,11 @@ pub(super) fn read_definition(
     // The scope is checked first, because other errors may describe pipelines outside the scope.
     let forbidden = access.check_definition(app, &definition);
     if !forbidden.is_empty() {
-        return Err(document.place_all(forbidden));
+        return Err(document.locate_all(forbidden).problems);
     }
     let definition = with_defaults(app, definition);
     Pipeline::validate(&definition, &app.pipelines.kinds())
-        .map_err(|problems| document.place_all(problems))?;
+        .map_err(|problems| document.locate_all(problems))?;
     Ok(definition)
 }
 

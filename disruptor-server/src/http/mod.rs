@@ -68,7 +68,7 @@ use utoipa::OpenApi;
 
 use crate::app::App;
 use access::{Line, Reach, Rule, Rules, ServedBy};
-use description::{AcceptJson, RenamedKeys, Token};
+use description::{AcceptJson, Token};
 use problem::ApiError;
 
 pub(crate) use listen::serve;
@@ -111,7 +111,7 @@ macro_rules! routes {
             ),
             paths($($module::$function),*),
             security((), ("token" = [])),
-            modifiers(&Token, &RenamedKeys, &AcceptJson),
+            modifiers(&Token, &AcceptJson),
         )]
         struct Api;
 

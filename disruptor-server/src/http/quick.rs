@@ -68,7 +68,7 @@ where
     // aren't on the disk yet. That lets the next request start.
     let is_newest_logged = Logged::default();
     let on_logged = || is_newest_logged.set(true);
-    let max_pause = app.settings().limits.pause.0;
+    let max_pause = app.settings().limits.read_timeout.0;
     let timer = pin!(tokio::time::sleep(max_pause));
     let mut path = FastPath {
         stream,

@@ -1,7 +1,7 @@
 //! Issues tickets. The guard verifies them.
 //!
 //! A *ticket* is a signed text that stands in for a token, for a limited time and one purpose. A *user's
-//! ticket* also names an end user, its `subject`. A `Grant` is a token with what it may do.
+//! ticket* also names an end user, its `subject`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,7 +21,7 @@ use super::extract::{Count, Path, Payload, Query};
 use super::guard::ticket_purpose;
 use super::lookup::{find, is_replicated, service_of};
 use super::problem::{ApiError, OtherResponses, json};
-use crate::auth::Grant;
+use crate::auth::Token;
 
 const DEFAULT_TTL_SECONDS: u64 = 300;
 const MAX_TTL_SECONDS: u64 = 24 * 3_600;
@@ -122,7 +122,7 @@ fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result<(
 /// Returns a signed ticket that stands in for the token that `grant` describes. `expiry` is in Unix seconds.
 async fn sign_ticket(
     app: Shared,
-    grant: Arc<Grant>,
+    grant: Arc<Token>,
     pipeline: &str,
     query: TicketQuery,
     expiry: u64,
@@ -138,11 +138,10 @@ async fn sign_ticket(
 }
 
 /// Checks that the request's token may issue tickets for end users, and that `subject` is a valid user name.
-/// Returns the token's `Grant`, which says what the token may do.
-fn checked_issuer(access: Access, subject: &str) -> Result<Arc<Grant>, ApiError> {
+fn checked_issuer(access: Access, subject: &str) -> Result<Arc<Token>, ApiError> {
     // Even a server without tokens issues these tickets, so that a service can tell its users apart during
-    // development. Such a server uses `Grant::open`, which allows everything.
-    let grant = access.grant.unwrap_or_else(|| Arc::new(Grant::open()));
+    // development. Such a server uses `Token::open`, which allows everything.
+    let grant = access.grant.unwrap_or_else(|| Arc::new(Token::open()));
     if !grant.is_issuer() {
         let detail = format!("the token of `{}` may not create tickets for users", grant.name);
         let help = "if you trust its holder to act as any user, add `issuer = true` to it in `server.tokens`";

@@ -1,6 +1,6 @@
 //! Reads one event per line from every client that connects.
 //!
-//! With the option `answers`, a client gets a line in response to each event. A `Feed` publishes the events,
+//! With the option `acks`, a client gets a line in response to each event. A `Feed` publishes the events,
 //! and its `Progress` holds the input's status and its stop flag.
 
 use std::fmt;

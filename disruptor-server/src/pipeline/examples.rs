@@ -2,7 +2,7 @@
 //! instead.
 //!
 //! An example has the events to publish (`given`). For some stages, it lists the events that the stage must
-//! pass on (`passes`), or the reasons for which it must reject events (`refuses`).
+//! pass on (`passes`), or the reasons for which it must reject events (`rejects`).
 
 use std::fmt::Display;
 use std::path::Path;
@@ -132,7 +132,7 @@ fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Differen
     Ok(differences)
 }
 
-/// Finds the stages whose reasons for rejecting events differ from the example's `refuses`. The reasons are
+/// Finds the stages whose reasons for rejecting events differ from the example's `rejects`. The reasons are
 /// compared in order, and each must contain the expected text. A dead letter counts as a rejection.
 fn compare_refusals(
     pipeline: &Pipeline,

@@ -35,8 +35,11 @@ impl StageKinds {
         self.stages.custom.add(name.into(), make);
     }
 
-    /// Sets the permissions of stages and inputs. Fails with a problem for each invalid entry in `allowed`.
-    pub(crate) fn permit(&mut self, allowed: &Allowed) -> Result<(), Vec<Problem>> {
+    /// Sets the permissions of stages and inputs.
+    ///
+    /// # Errors
+    /// Returns a problem for each invalid entry in `allowed`.
+    pub fn allow(&mut self, allowed: &Allowed) -> Result<(), Vec<Problem>> {
         let (permissions, mut problems) = Permissions::new(allowed);
         self.stages.permissions = Arc::new(permissions);
         match Sources::new(&allowed.read, &allowed.listen) {

@@ -17,7 +17,6 @@
 //! | `problems` | the errors of files and streams, as problems |
 //! | `groups` | the status of consumer groups |
 //! | `topology` | the order as data and as drawings |
-//! | `released` | the functions that take or return frozen views |
 
 mod change;
 mod control;
@@ -28,7 +27,6 @@ pub(crate) mod groups;
 mod kinds;
 mod plan;
 mod problems;
-mod released;
 mod removal;
 pub(crate) mod restore_mark;
 mod runner;
@@ -39,12 +37,10 @@ mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_api::{self as api, build};
-pub use disruptor_api::{Consistency, Example, Producers, Secret, Topology, TopologyStage};
-pub use disruptor_engine::config::Problem;
+use disruptor_api::{self as api, Topology, build};
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
@@ -60,7 +56,6 @@ pub(crate) use flow::as_local;
 pub use kinds::StageKinds;
 use plan::Plan;
 pub(crate) use problems::file_failed;
-pub use released::try_examples;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 use running::Stages;
 use stored::read_usable_definition;
@@ -69,11 +64,6 @@ pub(crate) use stored::{check_definition_not_lost, defined_micros, read_definiti
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
 use crate::inputs::Inputs;
-pub use crate::released::{
-    Defaults, Definition, ExecStage, FileInput, FileStage, Form, HttpStage, InputDefinition, InputState,
-    InputStatus, NatsStage, PipelineState, PipelineStatus, RouteStage, StageDefinition, StageStatus,
-    StdinInput, TcpInput,
-};
 use crate::services::{self, Link, ServiceHost};
 use crate::stages::Membership;
 use crate::stages::crashes::PipelineCrashes;
@@ -94,8 +84,6 @@ pub(crate) const STREAM: &str = "stream";
 pub struct Pipeline {
     directory: PathBuf,
     definition: api::Definition,
-    /// The cached view that [`definition`](Self::definition) returns.
-    released: OnceLock<Definition>,
     stream: Stream,
     /// The number of events when the pipeline was opened.
     committed_at_opening: Sequence,
@@ -130,6 +118,14 @@ impl Pipeline {
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
         Self::open_with(directory, definition, read_usable_definition(directory)?, kinds)
+    }
+
+    /// Opens the pipeline that [`new`](Self::new) created in this directory.
+    ///
+    /// # Errors
+    /// Fails for the same reasons as [`new`](Self::new), or if the directory contains no pipeline.
+    pub fn open(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
+        Self::new(directory, read_definition(directory)?, kinds)
     }
 
     /// Creates or opens the pipeline in `directory` with `definition`, and starts it as [`new`](Self::new)
@@ -225,7 +221,6 @@ impl Pipeline {
             inputs,
             directory: directory.to_owned(),
             definition,
-            released: OnceLock::new(),
             stream,
             committed_at_opening,
             first_at_opening,
@@ -447,7 +442,10 @@ impl Pipeline {
     }
 
     /// Removes the pipeline with all its events. A stuck stage doesn't prevent that.
-    pub(crate) fn remove(&self) -> Result<(), api::Problem> {
+    ///
+    /// # Errors
+    /// Fails if the files can't be removed.
+    pub fn remove(&self) -> Result<(), api::Problem> {
         self.close();
         remove_directory(&self.directory)
     }
@@ -476,8 +474,8 @@ fn store_definition(
 /// a time if the definition says so, and otherwise any number.
 fn turns_of(definition: &api::Definition) -> Turns {
     match definition.producers.unwrap_or_default() {
-        Producers::Multi => Turns::default(),
-        Producers::Single => Turns::single(),
+        api::Producers::Multi => Turns::default(),
+        api::Producers::Single => Turns::single(),
     }
 }
 

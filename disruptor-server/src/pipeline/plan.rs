@@ -94,12 +94,12 @@ impl Plan {
 }
 
 /// Returns a problem for each stage that the definition's examples name, but that the pipeline doesn't have.
-/// An example lists the events that each stage `passes` and `refuses`.
+/// An example lists the events that each stage `passes` and `rejects`.
 fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, example) in definition.examples.iter().enumerate() {
         let passes = example.passes.keys().map(|stage| (stage, "passes"));
-        let refuses = example.refuses.keys().map(|stage| (stage, "refuses"));
+        let refuses = example.refuses.keys().map(|stage| (stage, "rejects"));
         for (stage, key) in passes.chain(refuses) {
             let exists = stage == JOURNAL || flow.names_without_journal().any(|name| name == stage);
             if exists {

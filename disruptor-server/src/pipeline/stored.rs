@@ -9,7 +9,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use disruptor_api as api;
-use disruptor_engine::config::{Document, Problem};
 use disruptor_engine::files;
 
 use super::{DEFINITION, Pipeline, problems};
@@ -40,14 +39,14 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
             return Err(vec![problem.help(help)]);
         }
     };
-    Document::parse(&name, &bytes).and_then(|document| document.get()).map_err(|error| {
+    stages::from_stored(&name, &bytes).map_err(|problems| {
         // The parser's advice is meant for a definition that a user has sent, but this is the server's own
         // file. So drop that advice, and give `help` instead.
-        let to_api = |problem| {
-            let text_with_location = Problem { help: None, ..problem }.to_string();
-            api::Problem::new(text_with_location).help(help)
+        let with_help = |mut problem: api::Problem| {
+            problem.help = None;
+            api::Problem::new(problem.to_string()).help(help)
         };
-        error.problems.into_iter().map(to_api).collect()
+        problems.into_iter().map(with_help).collect()
     })
 }
 
@@ -141,7 +140,7 @@ pub(super) fn keep_previous(directory: &Path, definition: &api::Definition) -> i
 /// Returns what [`keep_previous`] has stored, unless that is missing or unreadable.
 pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
     let text = files::read_sealed(&directory.join(PREVIOUS)).ok()?;
-    serde_json::from_slice(&text).ok()
+    stages::from_stored("", &text).ok()
 }
 
 /// Removes the copy that `keep_previous` has stored, once the change of the definition is finished.

@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use disruptor_api::{Consistency, Definition, Problem, build};
 use disruptor_engine::config::Document;
 
-use crate::auth::{Grant, check_scopes};
+use crate::auth::check_scopes;
 use crate::builder::Builder;
 use crate::config::Config;
 use crate::pipeline::{Pipeline, StageKinds, read_definition};
@@ -31,7 +32,7 @@ impl Builder {
         }
         // If there is a file, read it again, to give each problem its line and column.
         match &self.config {
-            Some(path) => Err(Document::open(path)?.place_all(problems).into()),
+            Some(path) => Err(Document::open(path)?.locate_all(problems).into()),
             None => Err(problems.into()),
         }
     }
@@ -107,12 +108,9 @@ fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config
 
 /// Adds the builder's tokens and origins, and checks the scopes of all tokens.
 fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
-    // Tokens are listed twice: in `server.tokens` without their scopes, and in `options.grants` with them. A
-    // scope is the set of pipelines that a token may use.
-    config.server.tokens.extend(builder.tokens.iter().map(Grant::token));
+    config.server.tokens.extend(builder.tokens.iter().cloned().map(Arc::new));
     config.server.origins.extend(builder.origins.iter().cloned());
-    config.options.grants.extend(builder.tokens.iter().cloned());
-    let problems = check_scopes(&config.options.grants);
+    let problems = check_scopes(&config.server.tokens);
     if !problems.is_empty() {
         return Err(problems.into_iter().map(|it| it.within("/server/tokens")).collect::<Vec<_>>().into());
     }
@@ -137,7 +135,7 @@ fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> 
             continue;
         }
         let bare = build!(Definition { consistency, ..Definition::new(name) });
-        let definition = bare.with_defaults(&config.options.defaults);
+        let definition = bare.with_defaults(&config.defaults);
         Pipeline::validate(&definition, kinds)?;
         config.pipelines.push(definition);
     }
@@ -166,14 +164,14 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
 /// That table is checked only here, when the server starts. `Builder::check` skips it, because that check may
 /// run in a different program, or on a machine with different cores.
 pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) -> Result<(), Error> {
-    let problems = builder.kinds.services.place(&config.options.services);
+    let problems = builder.kinds.services.place(&config.server.services);
     if problems.is_empty() {
         return Ok(());
     }
     // The `else` never happens: the problems are in `server.services`, which only a file can set.
     let Some(path) = &builder.config else { return Ok(()) };
     // The file is read again, to give each problem its line and column.
-    Err(Document::open(path)?.place_all(problems).into())
+    Err(Document::open(path)?.locate_all(problems).into())
 }
 
 /// Fails if the directory for a service's log or outputs holds other data. With such a directory, the service

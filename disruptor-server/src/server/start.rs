@@ -66,7 +66,7 @@ impl Server {
         let cluster = join_cluster(&config, &pipelines, local)?;
         let embedded = std::mem::take(&mut builder.embedded);
         let observer = open_observer(&config, &pipelines, cluster.as_ref(), embedded);
-        let policy = Policy::new(&config.server, &config.options, &builder.data);
+        let policy = Policy::new(&config, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
         // Once serving begins, a request may ask for a configured pipeline that isn't created yet. Queue the
@@ -96,14 +96,14 @@ fn prepare(builder: &mut Builder) -> Result<(Config, StageKinds), Error> {
     let (config, mut kinds) = read_config(builder)?;
     // Both copies need the idle policy: this start uses `kinds`, and a later reload begins with a clone of
     // `builder.kinds`.
-    builder.kinds.idle = Some(IdlePolicy::new(config.options.idle_timeout()).map_err(Error::Start)?);
+    builder.kinds.idle = Some(IdlePolicy::new(config.server.idle_timeout()).map_err(Error::Start)?);
     kinds.idle.clone_from(&builder.kinds.idle);
     check_service_directories(builder)?;
     set_cores_and_wait_strategies(builder, &config)?;
     if config.server.cluster.is_some() {
         kinds.services.set_clustered();
     }
-    memory::set_limit(kinds.memory(), config.options.memory);
+    memory::set_limit(kinds.memory(), config.server.memory);
     Ok((config, kinds))
 }
 
@@ -220,7 +220,7 @@ fn open_observer(
     embedded: Embedded,
 ) -> Arc<Observer> {
     let observer = Observer::open(Arc::clone(pipelines), cluster.cloned(), embedded);
-    observer.scrubs.configure(config.options.scrub);
+    observer.scrubs.configure(config.server.scrub);
     let observer = Arc::new(observer);
     if let Some(cluster) = cluster {
         // The observer holds the cluster, so a strong reference would form a cycle.

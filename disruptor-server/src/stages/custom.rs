@@ -144,8 +144,7 @@ pub(super) struct Custom<'a>(pub(super) &'a str);
 
 impl<'a> Kind<'a> for Custom<'a> {
     fn name(&self) -> &'static str {
-        // The key under which a pipeline's definition names a custom stage.
-        "own"
+        "custom"
     }
 
     fn check(&self, check: &mut Check<'_>) {

@@ -32,6 +32,7 @@ mod neighbours;
 mod permissions;
 pub(crate) mod reader;
 mod route;
+mod stored;
 mod targets;
 pub(crate) mod view;
 
@@ -50,6 +51,7 @@ use handler::Recipe;
 pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
 pub use permissions::Allowed;
 pub(crate) use permissions::{Permissions, is_below_any};
+pub(crate) use stored::{from_stored, to_stored};
 use view::PureStage;
 
 /// The size in bytes at which a batch is full.
@@ -244,11 +246,6 @@ fn check_scope_of_stage(
 fn out_of_scope(place: String, text: String) -> Problem {
     let help = "ask the holder of an admin token without `pipelines` to add it";
     Problem::new(text).at(place).help(help).code(disruptor_api::Code::Forbidden)
-}
-
-/// Returns a definition as JSON with its secrets, to be stored.
-pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
-    serde_json::to_string_pretty(&disruptor_api::with_secrets(definition)?)
 }
 
 /// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage keeps

@@ -24,8 +24,7 @@ pub struct Allowed {
     pub directories: Vec<PathBuf>,
     /// PEM files with CA certificates, such as your company's, that `http` and `nats` stages trust in
     /// addition to Mozilla's list.
-    #[serde(alias = "ca_files")]
-    pub authorities: Vec<PathBuf>,
+    pub ca_files: Vec<PathBuf>,
     /// The programs that `exec` stages may run, by name, each with its arguments:
     /// `score: [/usr/local/bin/score, --fast]`.
     pub programs: BTreeMap<String, Vec<String>>,
@@ -65,7 +64,7 @@ impl Permissions {
         // `read` concerns inputs, so it is only checked here, and isn't part of the permissions.
         report_relative_paths("read", &allowed.read, &mut problems);
         report_unusable_programs(&allowed.programs, &mut problems);
-        let authorities = read_authorities(&allowed.authorities, &mut problems);
+        let authorities = read_authorities(&allowed.ca_files, &mut problems);
         let directories = allowed.directories.clone();
         let programs = allowed.programs.clone();
         (Self { targets, directories, authorities, programs }, problems)
@@ -108,7 +107,6 @@ fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<Certi
             Ok(certificates) => authorities.extend(certificates),
             Err(reason) => {
                 let text = format!("cannot read certificates from {}: {reason}", path.display());
-                // In the configuration, the list `paths` has the key `ca_files`.
                 problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
             }
         }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use crate::client::{EVENTS, Json, Live, begin, call, curl, get, read_head, start};
-use disruptor_server::pipeline::Definition;
+use disruptor_server::api::Definition;
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
 
@@ -474,7 +474,7 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     std::fs::write(scratch.path().join("orders/stream"), "").expect("written");
 
     let orders = Definition { name: "orders".to_owned(), ..Definition::default() };
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path()).pipeline(orders);
+    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path()).definition(orders);
     let server = builder.start().expect("started");
     curl(server.address(), "/api/v1/disruptor/audit/events", "1").expect(200);
     let refused = curl(server.address(), EVENTS, "1").expect(503).json();
@@ -546,7 +546,7 @@ fn a_reader_of_whatever_is_retained_gets_no_error_while_retention_removes_events
 fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
     let scratch = tempfile::tempdir().expect("a directory");
     let file = scratch.path().join("config.toml");
-    std::fs::write(&file, "server.limits.requests = 1\n").expect("written");
+    std::fs::write(&file, "server.limits.requests_per_second = 1\n").expect("written");
     let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file);
     let server = builder.start().expect("started");
     // On a busy machine, each of the first requests may land in a different second.

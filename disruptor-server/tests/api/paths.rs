@@ -111,7 +111,7 @@ fn connect_to_hyper(server: SocketAddr) -> TcpStream {
 fn both_paths_respond_and_store_alike() {
     let scratch = tempfile::tempdir().expect("a directory");
     let config = scratch.path().join("config.toml");
-    std::fs::write(&config, "server.limits.request = '150 B'\n[[pipelines]]\nname = 'orders'\n")
+    std::fs::write(&config, "server.limits.max_request = '150 B'\n[[pipelines]]\nname = 'orders'\n")
         .expect("written");
     let [fast, hyper] = ["fast", "hyper"].map(|name| {
         let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join(name));

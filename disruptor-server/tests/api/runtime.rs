@@ -70,7 +70,7 @@ fn examples_run_inside_a_runtime() {
         let scratch = tempfile::tempdir().expect("a directory");
         let file = scratch.path().join("orders.yaml");
         let text = "name: orders\nstages: {check: {filter: '. > 0'}}\n\
-                    examples: [{given: [0], refuses: {check: [check]}}]\n";
+                    examples: [{given: [0], rejects: {check: [check]}}]\n";
         std::fs::write(&file, text).expect("written");
         let results = try_file(&file, &scratch.path().join("data")).expect("tried");
         assert!(results[0].1[0].differences.is_empty(), "{results:?}");

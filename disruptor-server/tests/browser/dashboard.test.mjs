@@ -19,7 +19,7 @@ const ALERTS = "#alerts li:not([data-kind=disk])";
 async function withTarget(test) {
   const target = new Target();
   const host = await target.start();
-  const notify = { http: { url: `http://${host}/`, attempts: 1, longest_pause: "200 ms" } };
+  const notify = { http: { url: `http://${host}/`, attempts: 1, max_backoff: "200 ms" } };
   const stages = { check: { filter: ".quantity > 0" }, notify };
   const orders = { name: "orders", flow: "< journal -> check -> notify >", stages };
   try {

@@ -121,7 +121,7 @@ fn state_survives_a_kill() {
 fn a_snapshot_of_another_kind_halts_the_stage_until_it_is_moved_away() {
     within("a snapshot of another kind halts the stage", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let text = |kind| format!("name: orders\nstages: {{risk: {{own: {kind}}}}}");
+        let text = |kind| format!("name: orders\nstages: {{risk: {{custom: {kind}}}}}");
         let pipeline = create(scratch.path(), &text("saved"), &kinds());
         numbers(&pipeline, &[1, 2]);
         pipeline.stop(LONG);
@@ -145,7 +145,7 @@ fn a_removed_stage_loses_its_position_only_if_the_change_succeeds() {
         let (text, obstacle) =
             ("name: orders\nflow: < closure >", scratch.path().join("pipeline.unfinished"));
         std::fs::create_dir(&obstacle).expect("created");
-        Pipeline::create(scratch.path(), definition(text), &kinds()).expect_err("it can't be stored");
+        Pipeline::new(scratch.path(), definition(text), &kinds()).expect_err("it can't be stored");
         assert!(scratch.path().join("stream/consumers/saved/snapshot").exists());
         std::fs::remove_dir(obstacle).expect("removed");
         let consumers = create(scratch.path(), text, &kinds()).stream().consumers();

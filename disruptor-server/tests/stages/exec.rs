@@ -53,7 +53,7 @@ fn program_scores_refuses_and_survives_what_ends_it() {
             let Outcome::Dead(reason) = &outcomes[5] else { panic!("{outcomes:?}") };
             assert!(reason.contains("exit code 3: cannot stand this"), "{reason}");
             assert!([0, 2, 4, 6].iter().all(|index| outcomes[*index] == Outcome::Handled), "{outcomes:?}");
-            let status = &orders.status().stages;
+            let status = &orders.report().stages;
             assert_eq!((status[0].handled, status[0].withheld, status[0].failed), (4, 1, 2));
             assert_eq!(status[1].handled, 4, "later stages get the others");
 
@@ -81,7 +81,7 @@ fn text_loses_the_inputs_type_and_sigterm_is_excused_only_once() {
             orders.stream().publisher().publish(message).expect("published").wait().expect("committed");
         }
         settle(&orders);
-        assert_eq!(orders.status().stages[0].failed, 1);
+        assert_eq!(orders.report().stages[0].failed, 1);
         let mut answers = scores.stream().consumer(Start::First);
         let answer = answers.try_next().expect("readable").expect("an answer");
         assert_eq!((answer.attributes().count(), answer.correlation()), (0, Some("7")));
@@ -97,7 +97,7 @@ fn program_that_cannot_work_loses_no_event() {
         publish(&broken, ["1".to_owned()]);
         let mut patience = testkit::Patience::default();
         let error = loop {
-            if let Some(error) = broken.status().stages[0].last_error.clone() {
+            if let Some(error) = broken.report().stages[0].last_error.clone() {
                 break error;
             }
             patience.check("the stage says what is wrong");
@@ -107,7 +107,7 @@ fn program_that_cannot_work_loses_no_event() {
         drop(broken);
         let repaired = Pipeline::open(scratch.path(), &kinds("exec cat")).expect("opened");
         settle(&repaired);
-        let status = &repaired.status().stages[0];
+        let status = &repaired.report().stages[0];
         assert_eq!((status.handled, status.failed), (1, 0));
     });
 }
@@ -132,7 +132,7 @@ fn verdicts_may_have_other_fields_unless_the_answer_is_data() {
             let orders = create(&scratch.path().join("orders"), &text, &kinds);
             publish(&orders, events.map(str::to_owned));
             settle(&orders);
-            let status = &orders.status().stages[0];
+            let status = &orders.report().stages[0];
             assert_eq!((status.handled, status.withheld, status.failed), counts, "{script}{more}");
         }
     });
@@ -156,7 +156,7 @@ fn stray_lines_do_not_shift_verdicts() {
             settle(&orders);
             let passed = read_all(orders.reader(Some("score"), Start::First).expect("a stage"));
             assert_eq!(passed.into_iter().map(|it| it.1).collect::<Vec<_>>(), ["first", "honest"]);
-            let status = &orders.status().stages[0];
+            let status = &orders.report().stages[0];
             assert_eq!((status.withheld, status.failed), (2, 1));
         });
     }
@@ -166,7 +166,7 @@ fn stray_lines_do_not_shift_verdicts() {
 fn only_programs_that_the_operator_allows_can_run() {
     let check = |stage: &str| {
         let text = format!("name: a\nstages: {{run: {{exec: {stage}}}}}");
-        Pipeline::check(&definition(&text), &kinds(SCORE))
+        Pipeline::validate(&definition(&text), &kinds(SCORE))
     };
     check("{program: score}").expect("it is allowed");
     for program in ["sh", "/bin/sh", "score; rm"] {

@@ -47,7 +47,7 @@ impl Rig {
 
     fn close(&self, pipeline: Pipeline) -> PathBuf {
         assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
-        self.scratch.path().join(&pipeline.definition().name)
+        self.scratch.path().join(&pipeline.spec().name)
     }
 
     fn names(&self) -> Vec<String> {
@@ -137,7 +137,7 @@ fn recreated_pipeline_writes_beside_the_old_files() {
             let pipeline = rig.create("orders", &["save"], "keep: 1");
             write(&pipeline, events);
             pipeline.stop(LONG);
-            pipeline.delete().expect("deleted");
+            pipeline.remove().expect("deleted");
         }
         for (events, end) in rounds {
             assert_eq!(rig.numbers(end), all(events));
@@ -227,7 +227,7 @@ fn stage_waits_while_it_cannot_write() {
         fs::write(&rig.out, "in the way").expect("written");
         publish(&pipeline, ["2".to_owned()]);
         await_error(&pipeline, "cannot write to");
-        assert_eq!(pipeline.status().stages[0].lag, 1);
+        assert_eq!(pipeline.report().stages[0].lag, 1);
         fs::remove_file(&rig.out).expect("removed");
         settle(&pipeline);
         assert_eq!(rig.numbers(".ndjson"), [2]);

@@ -38,8 +38,8 @@ fn the_position_moves_during_a_run_of_dead_letters() {
         pipeline.stop(LONG);
         publish(&pipeline, (0..4).map(|number| number.to_string()));
         pipeline.start();
-        testkit::until("the stage is past the failures", || pipeline.status().stages[0].position >= 3);
+        testkit::until("the stage is past the failures", || pipeline.report().stages[0].position >= 3);
         assert!(pipeline.stop(LONG).is_empty());
-        assert_eq!(pipeline.status().stages[0].position, 3, "the last event was interrupted");
+        assert_eq!(pipeline.report().stages[0].position, 3, "the last event was interrupted");
     });
 }

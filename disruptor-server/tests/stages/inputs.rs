@@ -8,7 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use disruptor_engine::Start;
-use disruptor_server::pipeline::{Allowed, InputState, InputStatus, Pipeline, StageKinds};
+use disruptor_server::api::{InputState, InputStatus};
+use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
 use testkit::{Patience, within};
 
 use crate::{create, definition, read_all};
@@ -25,7 +26,7 @@ pub(crate) fn reading(directory: &Path) -> StageKinds {
 fn wait(pipeline: &Pipeline, what: &str, is_so: impl Fn(&InputStatus) -> bool) -> InputStatus {
     let mut patience = Patience::default();
     loop {
-        let input = pipeline.status().inputs.remove(0);
+        let input = pipeline.report().inputs.remove(0);
         if is_so(&input) {
             return input;
         }
@@ -38,7 +39,7 @@ fn wait(pipeline: &Pipeline, what: &str, is_so: impl Fn(&InputStatus) -> bool) -
 pub(crate) fn events(pipeline: &Pipeline, count: usize) -> Vec<String> {
     let mut patience = Patience::default();
     while (pipeline.stream().committed() as usize) < count {
-        patience.check(&format!("{count} events come: {:?}", pipeline.status()));
+        patience.check(&format!("{count} events come: {:?}", pipeline.report()));
         std::thread::sleep(Duration::from_millis(5));
     }
     read_all(pipeline.reader(None, Start::First).expect("the journal")).into_iter().map(|it| it.1).collect()
@@ -53,7 +54,7 @@ pub(crate) fn append(path: &Path, text: &str) {
 fn tcp_client_gets_an_answer_for_each_line() {
     within("a TCP client gets an answer for each line", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let text = "name: a\ninputs: {lines: {tcp: {bind: '127.0.0.1:0', answers: true, connections: 1}}}";
+        let text = "name: a\ninputs: {lines: {tcp: {bind: '127.0.0.1:0', acks: true, connections: 1}}}";
         let pipeline = create(scratch.path(), text, &StageKinds::default());
         let input = wait(&pipeline, "the input listens", |input| input.address.is_some());
         let address = input.address.expect("it listens");
@@ -186,16 +187,16 @@ fn file_with_a_mistake_waits_for_its_correction() {
         fs::write(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n").expect("written");
         let text = format!("name: a\ninputs: {{orders: {{file: {{path: '{}'}}}}}}", path.display());
         let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
-        let input = wait(&pipeline, "the mistake is shown", |input| input.state == InputState::Waiting);
+        let input = wait(&pipeline, "the mistake is shown", |input| input.state() == InputState::Waiting);
         let error = input.last_error.expect("one");
         assert!(error.contains("orders.ndjson: line 2, column 6: this isn't JSON"), "{error}");
         // Editors save by writing a new file.
         fs::write(files.join("new"), "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n").expect("written");
         fs::rename(files.join("new"), &path).expect("renamed");
         assert_eq!(events(&pipeline, 3), ["{\"a\":1}", "{\"a\":2}", "{\"a\":3}"]);
-        wait(&pipeline, "the input goes on", |input| input.state == InputState::Running);
+        wait(&pipeline, "the input goes on", |input| input.state() == InputState::Running);
 
-        let text = text.replace("ndjson'", "ndjson', skip_mistakes: true");
+        let text = text.replace("ndjson'", "ndjson', skip_errors: true");
         fs::write(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n").expect("written");
         let skipping = create(&scratch.path().join("b"), &text, &reading(&files));
         assert_eq!(events(&skipping, 2), ["{\"a\":1}", "{\"a\":3}"]);
@@ -213,7 +214,7 @@ fn link_that_leads_out_of_the_allowed_directory_is_not_followed() {
         let path = files.canonicalize().expect("there").join("orders.log");
         let text = format!("name: a\ninputs: {{log: {{file: {{path: '{}'}}}}}}", path.display());
         let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
-        let input = wait(&pipeline, "the link is refused", |input| input.state == InputState::Waiting);
+        let input = wait(&pipeline, "the link is refused", |input| input.state() == InputState::Waiting);
         assert!(input.last_error.expect("one").contains("orders.log: it is a link"));
         assert_eq!(pipeline.stream().committed(), 0);
     });
@@ -225,7 +226,7 @@ fn inputs_need_the_operators_permission() {
     let kinds = reading(scratch.path());
     let mistakes = |input: &str| {
         let text = format!("name: a\ninputs: {{it: {input}}}");
-        let problems = Pipeline::check(&definition(&text), &kinds).err().unwrap_or_default();
+        let problems = Pipeline::validate(&definition(&text), &kinds).err().unwrap_or_default();
         assert!(problems.iter().all(|it| it.help.is_some()), "{problems:?}");
         problems.into_iter().map(|it| it.pointer.expect("a place")).collect::<Vec<_>>()
     };
@@ -260,7 +261,7 @@ fn file_input_continues_once_its_positions_can_be_read() {
         fs::rename(&stored, &aside).expect("moved");
         append(&log, "2\n");
         let pipeline = Pipeline::open(&place, &kinds).expect("opened");
-        let input = wait(&pipeline, "the input waits", |input| input.state == InputState::Waiting);
+        let input = wait(&pipeline, "the input waits", |input| input.state() == InputState::Waiting);
         assert!(input.last_error.is_some_and(|error| error.contains("log.json")));
 
         fs::rename(&aside, &stored).expect("moved");

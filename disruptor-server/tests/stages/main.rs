@@ -20,7 +20,8 @@ use std::time::Duration;
 
 use disruptor_engine::config::Document;
 use disruptor_engine::{BoxError, Event, Outcome, Start};
-use disruptor_server::pipeline::{Allowed, Definition, Pipeline, PipelineState, Reader, StageKinds, Verdict};
+use disruptor_server::api::{Definition, PipelineState};
+use disruptor_server::pipeline::{Allowed, Pipeline, Reader, StageKinds, Verdict};
 use target::Target;
 use testkit::{LONG, Patience, within};
 
@@ -29,7 +30,7 @@ fn definition(text: &str) -> Definition {
 }
 
 fn create(directory: &Path, text: &str, kinds: &StageKinds) -> Pipeline {
-    Pipeline::create(directory, definition(text), kinds).expect("created")
+    Pipeline::new(directory, definition(text), kinds).expect("created")
 }
 
 fn publish(pipeline: &Pipeline, events: impl IntoIterator<Item = String>) {
@@ -49,7 +50,7 @@ fn allowing(targets: &[&Target]) -> StageKinds {
 /// Waits until every stage has handled all events.
 fn settle(pipeline: &Pipeline) {
     let mut patience = Patience::default();
-    while pipeline.status().stages.iter().any(|stage| stage.lag > 0) {
+    while pipeline.report().stages.iter().any(|stage| stage.lag > 0) {
         patience.check("the stages handle all events");
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -59,7 +60,7 @@ fn settle(pipeline: &Pipeline) {
 fn await_error(pipeline: &Pipeline, part: &str) -> String {
     let mut patience = Patience::default();
     loop {
-        match pipeline.status().stages[0].last_error.clone() {
+        match pipeline.report().stages[0].last_error.clone() {
             Some(error) if error.contains(part) => return error,
             _ => patience.check(part),
         }
@@ -108,7 +109,7 @@ fn filters_and_maps_change_what_later_stages_and_readers_get() {
         let checked = read_all(pipeline.reader(Some("check"), Start::First).expect("a stage"));
         assert_eq!(checked[0], (1, "{\"n\": 1, \"card\": 5}".to_owned()), "a filter changes nothing");
         assert_eq!(read_all(pipeline.reader(None, Start::First).expect("the journal")).len(), 10);
-        let status = pipeline.status();
+        let status = pipeline.report();
         let counts =
             |at: usize| (status.stages[at].handled, status.stages[at].withheld, status.stages[at].failed);
         assert_eq!([counts(0), counts(1), counts(2)], [(5, 5, 0), (5, 0, 0), (5, 0, 0)]);
@@ -126,7 +127,7 @@ fn deeply_nested_events_do_not_overflow_the_stack() {
         let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
         publish(&pipeline, [nested(500), nested(100_000), nested(1)]);
         settle(&pipeline);
-        let status = pipeline.status();
+        let status = pipeline.report();
         assert_eq!([0, 1, 2].map(|stage| status.stages[stage].handled), [2, 2, 2]);
         assert_eq!(status.stages[0].failed, 1);
         assert_eq!(read_all(pipeline.reader(Some("b"), Start::First).expect("a stage")).len(), 2);
@@ -150,7 +151,7 @@ fn an_event_that_a_filter_cannot_handle_becomes_a_dead_letter() {
             .expect("readable");
         assert_eq!(reasons.iter().map(|(sequence, _)| *sequence).collect::<Vec<_>>(), [1, 2]);
         assert!(reasons[0].1.contains("not JSON") && reasons[1].1.contains("cannot be added"), "{reasons:?}");
-        assert_eq!(pipeline.status().stages[0].failed, 2);
+        assert_eq!(pipeline.report().stages[0].failed, 2);
     });
 }
 
@@ -221,7 +222,7 @@ fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
         });
         let text = format!(
             "name: orders\nstages:\n  notify:\n    http:\n      url: {}\n      attempts: 2\n      \
-            longest_pause: 1 ms\n      \
+            max_backoff: 1 ms\n      \
              headers: {{authorization: Bearer secret}}",
             target.url()
         );
@@ -233,15 +234,14 @@ fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
         assert_eq!(bodies, ["slow", "slow", "slow", "bad", "broken", "broken", "good"]);
         assert_eq!(requests[0].header("authorization"), Some("Bearer secret"));
         assert_eq!(requests[6].header("disruptor-sequence"), Some("3"));
-        let status = &pipeline.status().stages[0];
+        let status = &pipeline.report().stages[0];
         assert_eq!((status.handled, status.failed), (2, 2));
         assert!(status.last_error.as_ref().expect("one").contains("500 Internal Server Error: words"));
-        let shown = serde_json::to_string(pipeline.definition()).expect("JSON")
-            + &format!("{:?}", pipeline.definition());
+        let shown = serde_json::to_string(pipeline.spec()).expect("JSON") + &format!("{:?}", pipeline.spec());
         assert!(!shown.contains("secret"), "{shown}");
         drop(pipeline);
         let stored = Pipeline::open(scratch.path(), &allowing(&[&target])).expect("opened");
-        assert_eq!(stored.definition(), &definition(&text));
+        assert_eq!(stored.spec(), &definition(&text));
     });
 }
 
@@ -256,7 +256,7 @@ fn webhook_follows_no_redirect_and_calls_only_allowed_targets() {
             format!("name: orders\nstages: {{notify: {{http: {{url: '{}'}}}}}}", target.url())
         };
         let refused =
-            Pipeline::check(&definition(&text(&other)), &allowing(&[&target])).expect_err("not allowed");
+            Pipeline::validate(&definition(&text(&other)), &allowing(&[&target])).expect_err("not allowed");
         assert_eq!(refused[0].pointer.as_deref(), Some("/stages/notify/http/url"));
         assert!(refused[0].help.as_ref().expect("a remedy").contains("allow.targets"));
 
@@ -264,7 +264,7 @@ fn webhook_follows_no_redirect_and_calls_only_allowed_targets() {
         publish(&pipeline, ["1".to_owned()]);
         target.next();
         target.next();
-        let error = pipeline.status().stages[0].last_error.clone().expect("one");
+        let error = pipeline.report().stages[0].last_error.clone().expect("one");
         assert!(error.contains("redirects to") && error.contains("change its `url`"), "{error}");
         assert_eq!(other.rest(), []);
         // The stage is still waiting, but it can be stopped anyway.
@@ -297,7 +297,7 @@ fn webhook_trusts_the_authorities_that_the_operator_names() {
         publish(&pipeline, ["1".to_owned()]);
         let mut patience = Patience::default();
         let error = loop {
-            if let Some(error) = pipeline.status().stages[0].last_error.clone() {
+            if let Some(error) = pipeline.report().stages[0].last_error.clone() {
                 break error;
             }
             patience.check("the certificate is refused");
@@ -307,7 +307,7 @@ fn webhook_trusts_the_authorities_that_the_operator_names() {
 
         let file = scratch.path().join("own.pem");
         fs::write(&file, own.cert.pem()).expect("written");
-        allowed.authorities = vec![file];
+        allowed.ca_files = vec![file];
         kinds.allow(&allowed).expect("valid");
         let pipeline = Pipeline::open(&scratch.path().join("orders"), &kinds).expect("opened");
         assert_eq!(target.next().body, "1");
@@ -338,8 +338,8 @@ fn a_stuck_stage_blocks_neither_deletion_nor_other_pipelines() {
         publish(&stuck, ["stuck".to_owned()]);
         is_stuck.recv_timeout(LONG).expect("it begins");
         assert_eq!(stuck.stop(Duration::from_millis(5)), ["risk"]);
-        assert!(stuck.status().stages[0].busy_for.is_some());
-        stuck.delete().expect("deleted");
+        assert!(stuck.report().stages[0].busy_for.is_some());
+        stuck.remove().expect("deleted");
         assert!(!scratch.path().join("stuck").exists());
         drop(stuck);
         publish(&fine, ["a".to_owned()]);
@@ -349,7 +349,7 @@ fn a_stuck_stage_blocks_neither_deletion_nor_other_pipelines() {
         release.send(()).expect("it waits");
         publish(&again, ["a".to_owned()]);
         settle(&again);
-        assert_eq!(again.status().events, 1);
+        assert_eq!(again.report().events, 1);
     });
 }
 
@@ -375,7 +375,7 @@ fn own_stages_can_reject_fail_and_panic() {
                 }
             }
         });
-        let text = "name: orders\nflow: < check -> save >\nstages: {check: {own: risk}, save: {file: {}}}";
+        let text = "name: orders\nflow: < check -> save >\nstages: {check: {custom: risk}, save: {file: {}}}";
         let pipeline = create(scratch.path(), text, &kinds);
         let mut publisher = pipeline.stream().publisher();
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
@@ -420,9 +420,9 @@ fn stopped_stages_continue_when_they_start_again() {
             pipeline.stop(if round % 2 == 0 { Duration::ZERO } else { LONG });
             pipeline.start();
         }
-        assert_eq!(pipeline.status().stages[0].last_error, None);
+        assert_eq!(pipeline.report().stages[0].last_error, None);
         pipeline.stop(LONG);
-        assert_eq!(pipeline.status().state, PipelineState::Stopped);
+        assert_eq!(pipeline.report().state, PipelineState::Stopped);
         publish(&pipeline, ["1".to_owned()]);
         pipeline.start();
         settle(&pipeline);
@@ -444,7 +444,7 @@ fn a_removed_stage_whose_consumer_has_stayed_loses_it_when_the_pipeline_is_next_
         // A consumer's directory is renamed to this name before it is removed.
         let obstacle = scratch.path().join("stream/consumers/.removed");
         fs::write(&obstacle, "").expect("written");
-        drop(Pipeline::create(scratch.path(), definition("name: orders"), &kinds));
+        drop(Pipeline::new(scratch.path(), definition("name: orders"), &kinds));
         assert!(scratch.path().join("stream/consumers/check").exists());
         fs::remove_file(&obstacle).expect("removed");
 
@@ -471,7 +471,7 @@ stages:
 ";
     let document = Document::parse("orders.yaml", text.as_bytes()).expect("YAML");
     let problems =
-        Pipeline::check(&document.get().expect("readable"), &StageKinds::default()).expect_err("mistakes");
+        Pipeline::validate(&document.get().expect("readable"), &StageKinds::default()).expect_err("mistakes");
     let expected = "\
 orders.yaml:7:27: there is no filter `selct`
 help: write `select`
@@ -491,9 +491,11 @@ help: order them with `low -> high`";
 #[test]
 fn mistakes_in_a_flow_are_explained() {
     let mistakes = |flow: &str| {
-        let definition =
-            Definition { flow: Some(flow.to_owned()), ..definition("name: a\nstages: {b: {file: {}}}") };
-        let problems = Pipeline::check(&definition, &StageKinds::default()).expect_err(flow);
+        let definition = disruptor_server::api::build!(Definition {
+            flow: Some(flow.to_owned()),
+            ..definition("name: a\nstages: {b: {file: {}}}")
+        });
+        let problems = Pipeline::validate(&definition, &StageKinds::default()).expect_err(flow);
         problems
             .into_iter()
             .map(|it| format!("{} / {}", it.text, it.help.unwrap_or_default()))
@@ -504,7 +506,7 @@ fn mistakes_in_a_flow_are_explained() {
     assert!(mistakes("< [b; 4] >")[0].contains("has one thread"));
     assert!(mistakes("< b -> b >")[0].contains("itself"));
     let several = definition("name: a\nstages: {b: {file: {}}, c: {file: {}}}");
-    let problems = Pipeline::check(&several, &StageKinds::default()).expect_err("no order");
+    let problems = Pipeline::validate(&several, &StageKinds::default()).expect_err("no order");
     assert!(problems[0].help.as_ref().expect("a remedy").contains("< journal -> b -> c >"));
 }
 

@@ -76,7 +76,7 @@ fn nats_gets_events_in_order() {
             let headers = message.headers.expect("some");
             assert_eq!(headers.get("Disruptor-Sequence").expect("a sequence").as_str(), n.to_string());
         }
-        let shown = serde_json::to_string(pipeline.definition()).expect("JSON");
+        let shown = serde_json::to_string(pipeline.spec()).expect("JSON");
         assert!(!shown.contains("secret"), "{shown}");
     });
 }
@@ -97,7 +97,7 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
         let pipeline = create(&place, &text, &kinds);
         publish(&pipeline, (0..10).map(|n| n.to_string()));
         let mut patience = Patience::default();
-        while !pipeline.status().stages[0]
+        while !pipeline.report().stages[0]
             .last_error
             .as_ref()
             .is_some_and(|it| it.contains("no JetStream stream"))
@@ -167,11 +167,11 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
         ] {
             let refused = start(name, text);
             await_error(&refused, error);
-            assert_eq!(refused.status().stages[0].position, 0, "{name}");
+            assert_eq!(refused.report().stages[0].position, 0, "{name}");
         }
         let allowed = start("allowed", server.text(""));
         settle(&allowed);
-        let status = &allowed.status().stages[0];
+        let status = &allowed.report().stages[0];
         assert_eq!((status.handled, status.failed), (2, 1), "one is larger than `max_payload`");
         for expected in ["1", "3"] {
             assert_eq!(runtime.block_on(subscriber.next()).expect("a message").payload, expected);
@@ -200,7 +200,7 @@ fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
         let pipeline = create(&scratch.path().join("orders"), &text, &server.kinds());
         publish(&pipeline, ["1".repeat(300)]);
         settle(&pipeline);
-        assert_eq!(pipeline.status().stages[0].failed, 1);
+        assert_eq!(pipeline.report().stages[0].failed, 1);
         // The JetStream stream accepts the first event of this batch, and the event's id soon leaves the
         // duplicate window.
         pipeline.stop(LONG);
@@ -209,7 +209,7 @@ fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
         await_error(&pipeline, "maximum messages");
         runtime.block_on(async { stream.purge().await }).expect("purged");
         settle(&pipeline);
-        let status = &pipeline.status().stages[0];
+        let status = &pipeline.report().stages[0];
         assert_eq!((status.handled, status.failed), (2, 0));
         assert_eq!(runtime.block_on(stream.get_raw_message(2)).expect("a message").payload, "3");
     });
@@ -233,12 +233,10 @@ fn tls_needs_a_trusted_certificate() {
         pipeline.stop(LONG);
         drop(pipeline);
         let targets = vec!["127.0.0.1".to_owned()];
-        kinds
-            .allow(&Allowed { targets, authorities: vec![certificate], ..Allowed::default() })
-            .expect("valid");
+        kinds.allow(&Allowed { targets, ca_files: vec![certificate], ..Allowed::default() }).expect("valid");
         let pipeline = Pipeline::open(&place, &kinds).expect("opened");
         settle(&pipeline);
-        assert_eq!(pipeline.status().stages[0].handled, 1);
+        assert_eq!(pipeline.report().stages[0].handled, 1);
     });
 }
 
@@ -249,8 +247,8 @@ fn nats_needs_the_operators_permission_and_a_right_definition() {
         let mut kinds = StageKinds::default();
         let targets = vec!["127.0.0.1:4222".to_owned()];
         kinds.allow(&Allowed { targets, ..Allowed::default() }).expect("valid");
-        let problems = Pipeline::check(&definition(&text), &kinds).err().unwrap_or_default();
-        let place = |it: &disruptor_server::pipeline::Problem| it.pointer.clone().expect("a place");
+        let problems = Pipeline::validate(&definition(&text), &kinds).err().unwrap_or_default();
+        let place = |it: &disruptor_server::api::Problem| it.pointer.clone().expect("a place");
         problems.iter().map(|it| place(it).replace("/stages/notify/nats/", "")).collect::<Vec<_>>()
     };
     assert_eq!(mistakes("{url: 'nats://127.0.0.1', subject: a.b}"), Vec::<String>::new());

@@ -53,7 +53,7 @@ fn events_for_a_missing_pipeline_wait_and_say_so() {
         publish(&orders, ["1".to_owned()]);
         let mut patience = Patience::default();
         let error = loop {
-            if let Some(error) = orders.status().stages[0].last_error.clone() {
+            if let Some(error) = orders.report().stages[0].last_error.clone() {
                 break error;
             }
             patience.check("the stage says what is missing");
@@ -63,7 +63,7 @@ fn events_for_a_missing_pipeline_wait_and_say_so() {
         settle(&orders);
         assert_eq!(events(&audit), ["1"]);
         // If the pipeline is recreated under the same name, it receives the later events.
-        audit.delete().expect("deleted");
+        audit.remove().expect("deleted");
         drop(audit);
         let audit = create(&place("audit"), "{\"name\": \"audit\"}", &kinds);
         publish(&orders, ["2".to_owned()]);
@@ -94,7 +94,7 @@ fn recreated_pipeline_in_the_middle_does_not_repeat_ids() {
             settle(&first);
             settle(&middle);
             middle.stop(LONG);
-            middle.delete().expect("deleted");
+            middle.remove().expect("deleted");
         }
         assert_eq!(events(&last), ["1", "2"]);
     });
@@ -118,7 +118,7 @@ fn target_gets_a_batch_once_while_another_target_fails() {
         assert_eq!(events(&a), ["1"]);
         // Recreate the target, so that it no longer knows the ids that it has received. The same happens once
         // a pipeline has accepted 100,000 other events.
-        a.delete().expect("deleted");
+        a.remove().expect("deleted");
         drop(a);
         let a = create("a", "");
         drop(turn);
@@ -135,18 +135,18 @@ fn pipelines_cannot_publish_to_each_other_in_a_circle() {
     let _a = create(&scratch.path().join("a"), &text("a", "b"), &kinds);
     let _b = create(&scratch.path().join("b"), &text("b", "c"), &kinds);
     for (from, to, way) in [("c", "a", "`c` -> `a` -> `b` -> `c`"), ("d", "d", "`d` -> `d`")] {
-        let problems = Pipeline::check(&definition(&text(from, to)), &kinds).expect_err("a circle");
+        let problems = Pipeline::validate(&definition(&text(from, to)), &kinds).expect_err("a circle");
         assert!(problems[0].text.contains(way), "{problems:?}");
         assert_eq!(problems[0].pointer.as_deref(), Some("/stages/copy/route/to"));
     }
-    Pipeline::check(&definition(&text("d", "a")), &kinds).expect("no circle");
+    Pipeline::validate(&definition(&text("d", "a")), &kinds).expect("no circle");
 }
 
 #[test]
 fn mistakes_in_a_route_have_their_place() {
     let mistake = |route: &str| {
         let text = format!("name: a\nstages: {{copy: {{route: {route}}}}}");
-        let problems = Pipeline::check(&definition(&text), &StageKinds::default()).expect_err(route);
+        let problems = Pipeline::validate(&definition(&text), &StageKinds::default()).expect_err(route);
         assert!(problems[0].help.is_some(), "{problems:?}");
         problems[0].pointer.clone().expect("a place")
     };
@@ -176,7 +176,7 @@ fn a_batch_that_a_missing_target_holds_up_follows_an_edit_of_the_route() {
         let batch = [("eu", 1), ("us", 2), ("eu", 3)].map(event);
         let messages = batch.iter().map(|data| Message::new(data).json());
         orders.stream().publisher().publish_batch(messages).expect("published").wait().expect("committed");
-        testkit::until("the batch to be held up", || orders.status().stages[0].last_error.is_some());
+        testkit::until("the batch to be held up", || orders.report().stages[0].last_error.is_some());
         assert_eq!(events(&eu), [("eu", 1), ("eu", 3)].map(event));
         drop(orders.stop(LONG));
         drop(orders);

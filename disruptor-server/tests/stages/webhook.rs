@@ -12,7 +12,7 @@ use crate::target::Target;
 use crate::{allowing, await_error, create, publish, settle};
 
 fn notify(directory: &Path, target: &Target, more: &str) -> Pipeline {
-    let stage = format!("url: '{}', longest_pause: 1 ms, {more}", target.url());
+    let stage = format!("url: '{}', max_backoff: 1 ms, {more}", target.url());
     create(
         directory,
         &format!("name: orders\nstages: {{notify: {{http: {{{stage}}}}}}}"),
@@ -74,7 +74,7 @@ fn retry_after_outlasts_the_backoff_and_does_not_delay_a_stop() {
             let trying = notify(&scratch.path().join("trying"), &silent, "");
             publish(&trying, numbers(1));
             (0..5).for_each(|_| drop(silent.next()));
-            assert_eq!((asking.rest().len(), waiting.status().stages[0].failed), (1, 0));
+            assert_eq!((asking.rest().len(), waiting.report().stages[0].failed), (1, 0));
             assert_eq!(waiting.stop(LONG), Vec::<String>::new());
         });
     }
@@ -90,7 +90,7 @@ fn event_that_breaks_the_connection_uses_up_its_attempts() {
         settle(&pipeline);
         let bodies: Vec<_> = target.rest().into_iter().map(|request| request.body).collect();
         assert_eq!(bodies, ["0", "1", "1", "1", "2"]);
-        assert_eq!(pipeline.status().stages[0].failed, 1);
+        assert_eq!(pipeline.report().stages[0].failed, 1);
     });
 }
 
@@ -106,7 +106,7 @@ fn connection_that_is_closed_as_it_is_reused_costs_no_attempt() {
         let pipeline = notify(scratch.path(), &target, "attempts: 1");
         publish(&pipeline, numbers(3));
         settle(&pipeline);
-        let status = &pipeline.status().stages[0];
+        let status = &pipeline.report().stages[0];
         assert_eq!((status.handled, status.failed), (3, 0));
     });
 }
@@ -122,13 +122,12 @@ fn target_that_never_completes_a_connection_costs_no_attempt() {
         let mut kinds = StageKinds::default();
         kinds.allow(&Allowed { targets: vec![address.clone()], ..Allowed::default() }).expect("valid");
         // Nobody answers the TLS handshake, so connecting times out.
-        let stage =
-            format!("{{url: 'https://{address}/', timeout: 50 ms, attempts: 1, longest_pause: 1 ms}}");
+        let stage = format!("{{url: 'https://{address}/', timeout: 50 ms, attempts: 1, max_backoff: 1 ms}}");
         let pipeline = create(scratch.path(), &format!("name: a\nstages: {{b: {{http: {stage}}}}}"), &kinds);
         publish(&pipeline, numbers(1));
         let _open: Vec<_> = connections.iter().take(3).collect();
         await_error(&pipeline, "cannot reach the target");
-        assert_eq!(pipeline.status().stages[0].failed, 0);
+        assert_eq!(pipeline.report().stages[0].failed, 0);
     });
 }
 

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use disruptor_client::{Definition, Error, PipelineDetails, api};
+use disruptor_client::{Definition, PipelineDetails};
 use disruptor_engine::config::Document;
 
 use crate::client::Client;
@@ -55,13 +55,8 @@ impl Create {
     pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, CommandError> {
         if let Some(file) = &self.file {
             let (document, text) = read_document(file)?;
-            // Send the file's text unchanged, so that the server's errors have the right line and column. If
-            // an older server rejects a renamed key, send the definition again with the old key names.
-            let created =
-                client.create_from(&text).or_else(|error| match document.get::<api::Definition>() {
-                    Ok(definition) if is_about_new_name(&error) => client.create(&definition.into()),
-                    _ => Err(error),
-                });
+            // Send the file's text unchanged, so that the server's errors have the right line and column.
+            let created = client.create_from(&text);
             return created.map_err(|error| CommandError::from(error).in_document(&document, ""));
         }
         let Settings { size, producers, wait_strategy, retention, max_event, consistency } = self.settings;
@@ -87,12 +82,6 @@ impl Create {
         }
         client.create(&definition).map_err(|error| CommandError::from(error).without_lines())
     }
-}
-
-fn is_about_new_name(error: &Error) -> bool {
-    let Error::Refused(refusal) = error else { return false };
-    let mut keys = refusal.problems.iter().filter_map(|it| it.pointer.as_deref()?.rsplit('/').next());
-    keys.any(|key| api::renamed::old_name(key).is_some())
 }
 
 /// Reads a definition from a file, or from the standard input for `-`.

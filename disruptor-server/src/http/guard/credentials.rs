@@ -2,8 +2,7 @@
 //!
 //! A *ticket* is a short-lived, signed credential, with which a browser reads one pipeline or uses one
 //! service. The holder of a token creates it, and that token is its *issuer*. A *user's ticket* also names an
-//! end user. A `Grant` is what a credential may do. `policy.grants` has one for each configured token, so it
-//! is empty on a server without tokens.
+//! end user.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -12,7 +11,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 
 use crate::app::Policy;
-use crate::auth::{Grant, digest};
+use crate::auth::{Token, digest};
 use crate::http::problem::ApiError;
 use crate::tickets::{Rejection, names_user};
 
@@ -64,7 +63,7 @@ pub(super) fn credential(headers: &HeaderMap) -> &str {
 /// Whether the credential must be verified. On a server with tokens, it always must. A server without tokens
 /// verifies only a ticket that names a user, because a service trusts that name to identify its caller.
 pub(super) fn needs_check(policy: &Policy, credential: &str) -> bool {
-    let server_has_tokens = !policy.grants.is_empty();
+    let server_has_tokens = !policy.tokens.is_empty();
     if server_has_tokens {
         return true;
     }
@@ -87,7 +86,7 @@ pub(super) fn identify(
     policy: &Policy,
     credential: &str,
     tickets: Tickets<'_>,
-) -> Result<Arc<Grant>, ApiError> {
+) -> Result<Arc<Token>, ApiError> {
     let (scheme, secret) = credential.split_once(' ').unwrap_or_default();
     let secret = secret.trim();
     if scheme.eq_ignore_ascii_case("bearer") {
@@ -106,7 +105,7 @@ pub(super) fn identify(
 }
 
 /// Returns what the holder of a bearer token may do.
-fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, ApiError> {
+fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result<Arc<Token>, ApiError> {
     if let Some(grant) = policy.grant(&digest(token.as_bytes())) {
         return Ok(Arc::clone(grant));
     }
@@ -119,7 +118,7 @@ fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result
 }
 
 /// Returns what the holder of `ticket` may do. `tickets` says which tickets this route accepts.
-fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Grant>, ApiError> {
+fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Token>, ApiError> {
     if names_user(ticket) {
         return identify_user(policy, ticket, tickets.user_service);
     }
@@ -129,23 +128,23 @@ fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Resul
         return Err(unauthorized(detail, SEND_TOKEN));
     };
     let help = "create a new ticket, and reconnect with `last_event_id`";
-    // One of the server's tokens, `policy.grants`, must have issued the ticket. A server without tokens never
+    // One of the server's tokens, `policy.tokens`, must have issued the ticket. A server without tokens never
     // gets here, because `needs_check` lets such a ticket through unchecked.
-    verify(policy, ticket, &policy.grants, purpose, help)
+    verify(policy, ticket, &policy.tokens, purpose, help)
 }
 
 /// Returns what the holder of a ticket that names a user may do. The ticket must be signed for `service`,
 /// which is `None` if the route accepts no such ticket.
-fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result<Arc<Grant>, ApiError> {
+fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result<Arc<Token>, ApiError> {
     let Some(service) = service else {
         return Err(unauthorized("a user's ticket allows only calling and querying its service", SEND_TOKEN));
     };
     let help = "get a new ticket from your backend";
-    if policy.grants.is_empty() {
-        // The server has no tokens, so every caller has `Grant::open()`. That includes the ticket's issuer.
-        return verify(policy, ticket, &[Arc::new(Grant::open())], service, help);
+    if policy.tokens.is_empty() {
+        // The server has no tokens, so every caller has `Token::open()`. That includes the ticket's issuer.
+        return verify(policy, ticket, &[Arc::new(Token::open())], service, help);
     }
-    verify(policy, ticket, &policy.grants, service, help)
+    verify(policy, ticket, &policy.tokens, service, help)
 }
 
 /// Checks that a ticket was issued by one of `issuers` for this purpose, and hasn't expired. Returns what its
@@ -153,10 +152,10 @@ fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result
 fn verify(
     policy: &Policy,
     ticket: &str,
-    issuers: &[Arc<Grant>],
+    issuers: &[Arc<Token>],
     purpose: &str,
     help: &str,
-) -> Result<Arc<Grant>, ApiError> {
+) -> Result<Arc<Token>, ApiError> {
     policy.ticket_keys.verify(ticket, issuers, purpose, SystemTime::now()).map_err(|rejection| {
         let detail = match rejection {
             Rejection::Expired => "the ticket has expired",

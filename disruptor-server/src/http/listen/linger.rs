@@ -141,8 +141,7 @@ pub(super) async fn discard_input(mut socket: Socket, app: &App) {
     // An error means that the client has already disconnected, which the first read reports too.
     let _ = socket.shutdown().await;
     let mut stops = app.stops();
-    // The setting `read_timeout` is stored in the field `pause`.
-    let read_timeout = app.settings().limits.pause.0;
+    let read_timeout = app.settings().limits.read_timeout.0;
     tokio::select! {
         _ = timeout(read_timeout, read_until_silent(&mut socket, IDLE_TIMEOUT)) => return,
         _ = stops.wait_for(|is_stopping| *is_stopping) => {}

@@ -113,8 +113,7 @@ fn http_builder(app: &App) -> http1::Builder {
     let mut http = http1::Builder::new();
     // A client that closes its sending side still gets its response.
     http.half_close(true);
-    // `limits.pause` is the setting `read_timeout`.
-    http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.pause.0);
+    http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.read_timeout.0);
     http.max_header_size(MAX_HEAD_BYTES);
     http
 }
@@ -217,8 +216,8 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
     fn start_send_timeout_if_needed(&self, response: &Response) {
         // Only a response that holds reserved memory has the extension `Unsent`.
         if let Some(unsent) = response.extensions().get::<body::Unsent>() {
-            // `limits.pause` is the setting `read_timeout`, which limits sending too.
-            let client_is_too_slow = unsent.clone().stalled(self.app.settings().limits.pause.0);
+            // `read_timeout` limits sending too.
+            let client_is_too_slow = unsent.clone().stalled(self.app.settings().limits.read_timeout.0);
             *lock(&self.send_timeout) = Some(Box::pin(client_is_too_slow));
         }
     }

@@ -139,7 +139,7 @@ async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, A
 fn is_small(body: &[u8], policy: &Policy) -> bool {
     // The server holds `COPIES` copies of a body. The connection's own reservation covers `FREE_BYTES`.
     let needs_no_reservation = COPIES * body.len() <= FREE_BYTES;
-    needs_no_reservation && body.len() as u64 <= policy.limits.request.0
+    needs_no_reservation && body.len() as u64 <= policy.limits.max_request.0
 }
 
 /// Whether a body begins like JSON in UTF-8, which reaches the service unchanged whatever its media type is.

@@ -112,7 +112,7 @@ impl<'a> Exchange<'a> {
         credit: usize,
         silence: Silence,
     ) -> Self {
-        let read_timeout = peer.app.settings().limits.pause.0;
+        let read_timeout = peer.app.settings().limits.read_timeout.0;
         // The timer `ticks` must be fast enough for the read timeout, and for heartbeats if there are any.
         let shortest_timeout = match silence.for_heartbeats() {
             Some(allowed_silence) => allowed_silence.min(read_timeout),
@@ -569,7 +569,7 @@ impl<'a> Exchange<'a> {
 
     /// Returns for how long the client may fail to read, or to send.
     fn client_timeout(&self) -> Duration {
-        let read_timeout = self.peer.app.settings().limits.pause.0;
+        let read_timeout = self.peer.app.settings().limits.read_timeout.0;
         // Only a client with a session has an allowed silence.
         let usual = self.silence.of_client.unwrap_or(read_timeout);
         let is_urgent = self.peer.app.is_stopping() || self.socket.holds_contended_memory();

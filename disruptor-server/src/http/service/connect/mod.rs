@@ -1,8 +1,7 @@
 //! Many calls and queries in flight on one WebSocket. `docs/reference/protocol.md` describes the protocol.
 //!
 //! The client's first frame is the *hello*, and the server responds with the *welcome*. The client numbers
-//! its calls, so that it can send them again after a reconnect. The setting `read_timeout` is `limits.pause`
-//! here.
+//! its calls, so that it can send them again after a reconnect.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -190,7 +189,7 @@ pub(in crate::http) async fn connect(
 
 /// Returns the size of the largest request that both the settings and the memory budget allow.
 fn max_request_bytes(app: &Shared, pipeline: &str, caller: Caller) -> usize {
-    let configured_bytes = usize::try_from(app.settings().limits.request.0).unwrap_or(usize::MAX);
+    let configured_bytes = usize::try_from(app.settings().limits.max_request.0).unwrap_or(usize::MAX);
     // A body is in memory `COPIES` times, and all the copies must fit into the budget.
     let affordable_bytes = BodyMemory::new(app, pipeline, caller).max_bytes() / COPIES;
     configured_bytes.min(affordable_bytes)
@@ -234,7 +233,7 @@ async fn accept_hello(
     may_call: Result<(), ApiError>,
 ) -> Result<CallsOrForbidden, End> {
     let first_message = poll_fn(|context| socket.poll_message(peer, context));
-    let waited = tokio::time::timeout(peer.app.settings().limits.pause.0, first_message).await;
+    let waited = tokio::time::timeout(peer.app.settings().limits.read_timeout.0, first_message).await;
     let Ok(received) = waited else { return Err(End::Idle) };
     let hello = peer.bind_to_identity(inbox.take_hello(received?)?);
     if let Err(forbidden) = may_call {
@@ -274,7 +273,7 @@ fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &
     match calls.session() {
         SessionState::None => {}
         SessionState::Open(session, grace_period) => {
-            let read_timeout = peer.app.settings().limits.pause.0;
+            let read_timeout = peer.app.settings().limits.read_timeout.0;
             let client_limit = silence.set_client_limit(grace_period, read_timeout);
             let silence_millis = u32::try_from(client_limit.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
