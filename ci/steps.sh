@@ -37,7 +37,6 @@ step_lint() {
     printf '%s\n' "${python[@]}" | grep -x "${directory//./\\.}/[^/]*" |
       xargs mypy --strict --scripts-are-modules --cache-dir "${target:?}/mypy/$directory"
   done
-  python3 -m unittest discover --verbose --start-directory ci/promises
 }
 
 step_clippy() {
@@ -82,7 +81,7 @@ build_programs() {
 
 step_promises() {
   build_programs
-  python3 ci/promises "$PROGRAMS" "$(ci/nats)"
+  python3 ci/reopen "$PROGRAMS"
 }
 
 # The examples of the documentation, most of which `cargo test` leaves out.
@@ -137,4 +136,3 @@ step_page() { build_programs && ci/page; }
 step_clients() { build_programs && ci/clients; }
 step_sessions() { build_programs && ci/sessions; }
 step_cluster() { build_programs && ci/cluster; }
-step_upgrade() { build_programs && ci/upgrade; }

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from responses import Responses
-from server import API, SOON_SECONDS, BrokenPromiseError, Programs, Server
+from server import API, SOON_SECONDS, Programs, Server
 
 WAREHOUSE = f"{API}/warehouse"
 ITEMS = ["bolt", "nut", "washer", "screw", "nail", "rivet", "größe"]
@@ -49,7 +49,7 @@ def call_again(server: Server) -> int:
     status = server.get_when(f"{WAREHOUSE}/service", lambda it: it["processed"] > last + 1)
     if status["timers"] != STORED_OUTPUTS:
         message = f"a timer has fired before the data was complete: record again on a quiet machine: {status}"
-        raise BrokenPromiseError(message)
+        raise AssertionError(message)
     return last
 
 
@@ -77,7 +77,7 @@ def resume(server: Server, seen: Responses) -> None:
 
 def write(programs: Programs, directory: Path) -> None:
     """Fill an empty directory."""
-    with programs.serve(directory, service=True) as server:
+    with programs.serve_warehouse(directory) as server:
         fill(server)
         # A shutdown would take another snapshot, and leave nothing to replay.
         server.kill()
@@ -85,7 +85,7 @@ def write(programs: Programs, directory: Path) -> None:
 
 def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     """Recover the service, and resume work in it."""
-    with programs.serve(directory, service=True) as server:
+    with programs.serve_warehouse(directory) as server:
         read(server, seen)
         resume(server, seen)
         seen["what the effect has printed"] = server.await_output(f"3 of {ITEMS[-1]}\n")

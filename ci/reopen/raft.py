@@ -2,17 +2,15 @@
 
 import json
 import signal
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
 from http import HTTPStatus
 from pathlib import Path
 
 import groups
 import raft_files
 import sessions
-from cluster import NODES, await_voters
+from replicas import NODES, await_voters, restart, running
 from responses import Responses
-from server import API, Programs, Server, files_with, free_address, testkit
+from server import API, Programs, Server, files_with, testkit
 
 ORDERS = f"{API}/orders"
 LIST = "cluster.raft/list"
@@ -23,20 +21,6 @@ MAJORITY = len(NODES) // 2 + 1
 LARGE_EVENT_BYTES = 300_000
 NEVER_COMMITTED, ONLY_IN_LOGS = "never committed", "only in the logs"
 ALL_ORDERS = 5
-
-
-@contextmanager
-def running(programs: Programs, directory: Path) -> Iterator[dict[str, Server]]:
-    """Run the servers on new ports. They end without a handover, a snapshot or a checkpoint."""
-    peers = ",".join(f"{name}={free_address()}" for name in NODES)
-    servers = {}
-    with ExitStack() as stack:
-        for name in NODES:
-            (directory / name).mkdir(exist_ok=True)
-            server = programs.serve_mailroom(directory / name, f"--node={name}", f"--peers={peers}")
-            server.stop_signal = signal.SIGKILL
-            servers[name] = stack.enter_context(server)
-        yield servers
 
 
 def raft_directories(directory: Path, stream: str) -> list[Path]:
@@ -77,12 +61,6 @@ def leads_orders(server: Server) -> bool:
     return any(it["name"] == "orders" and it["role"] == "leader" for it in pipelines)
 
 
-def restart(server: Server) -> None:
-    """Start a server that was killed."""
-    server.start()
-    server.await_ready()
-
-
 def truncate(servers: list[Server]) -> None:
     """Let the leader of `orders` log an event alone, which the next leader then overwrites."""
     leader = testkit.until("`orders` has a leader", lambda: next(filter(leads_orders, servers), None))
@@ -118,7 +96,7 @@ def change_orders(server: Server) -> None:
 def write(programs: Programs, directory: Path) -> None:
     """Fill an empty directory."""
     clients = sessions.Clients()
-    with running(programs, directory) as servers:
+    with running(programs.serve_mailroom, directory) as servers:
         first, second, last = servers.values()
         await_voters(first, 1)
         create(first, "orders", stages={"double": {"map": ".price = .price * 2"}})
@@ -179,7 +157,7 @@ def logs_by_replica(directory: Path, stream: str) -> list[set[Path]]:
 def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     """Read the data on each server, and resume work."""
     stored_logs = {stream: logs_by_replica(directory, stream) for stream in STREAMS}
-    with running(programs, directory) as servers:
+    with running(programs.serve_mailroom, directory) as servers:
         last = servers[NODES[-1]]
         for server in servers.values():
             # The pipeline `deleted` must disappear on the last server, too.
@@ -197,7 +175,6 @@ def observe(programs: Programs, directory: Path, seen: Responses) -> None:
         seen.note(last, "POST /orders/events", '{"price": 2}', key="instead")
         groups.resume(last, seen)
         sessions.resume(last, sessions.Clients.load(directory), seen)
-        seen["the metrics"] = {name: "exists" for it in servers.values() for name in sorted(it.metrics())}
     # A replica that can't read its files takes a new id, and catches up without a trace in the responses.
     # One may do so anyway: unpacked directories are copies, and the others can be faster to elect a leader.
     for stream, before in stored_logs.items():

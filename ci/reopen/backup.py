@@ -16,7 +16,7 @@ def back_up(programs: Programs, directory: Path, server: Server) -> None:
 
 def write(programs: Programs, directory: Path) -> None:
     """Fill an empty directory."""
-    with programs.serve(directory, service=True) as server:
+    with programs.serve_warehouse(directory) as server:
         groups.fill(server)
         back_up(programs, directory, server)
         service.fill(server)
@@ -28,7 +28,7 @@ def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     """Restore the newer backup, resume work, and add a third backup to the old ones."""
     programs.run(directory, "verify", "backups")
     programs.run(directory, "restore", "backups", "--data", "data")
-    with programs.serve(directory, service=True) as server:
+    with programs.serve_warehouse(directory) as server:
         for kind in (groups, service):
             kind.read(server, seen)
             kind.resume(server, seen)

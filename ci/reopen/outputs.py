@@ -6,9 +6,8 @@ from functools import partial
 from pathlib import Path
 
 import mailroom
-import raft
-from cluster import NODES, await_voters
 from mailroom import MAILROOM, OUTPUTS, STATUS, tell
+from replicas import NODES, await_voters, running
 from responses import Responses
 from server import Programs, Server, files_with, testkit
 from sessions import SNAPSHOTS
@@ -64,7 +63,7 @@ def forget_progress(directory: Path) -> None:
 
 def write(programs: Programs, directory: Path) -> None:
     """Fill an empty directory."""
-    with raft.running(programs, directory) as servers:
+    with running(programs.serve_mailroom, directory) as servers:
         leader = servers[AGREEING[0]]
         await_voters(leader, 1)
         for name in AGREEING:
@@ -89,7 +88,7 @@ def write(programs: Programs, directory: Path) -> None:
 
 def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     """Resume the stage and the group, and read the diverged server's outputs, which it must replace."""
-    with raft.running(programs, directory) as servers:
+    with running(programs.serve_mailroom, directory) as servers:
         first = servers[AGREEING[0]]
         first.call("POST", PROMOTE)
         first.call("POST", f"{MAILROOM}/query", "null")

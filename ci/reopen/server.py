@@ -1,8 +1,6 @@
 """Runs the servers of the programs under test on free ports of the loopback interface."""
 
 import hashlib
-import os
-import re
 import signal
 import subprocess
 import sys
@@ -17,8 +15,6 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/python"))
 import testkit as testkit  # noqa: PLC0414
 
 ROOT = Path(__file__).resolve().parents[2]
-# Where ci/setup has installed the packages of Node.js.
-TOOLS = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve() / "tools"
 API = "/api/v1/disruptor"
 # A release finishes writing its data within this time, so timers and leases end while the data is at rest.
 SOON_SECONDS = 20
@@ -26,10 +22,6 @@ SOON_SECONDS = 20
 TOKEN = "only-for-these-checks"  # noqa: S105
 # A recovery or an election is under way.
 TRANSIENT_STATUSES = {HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT}
-
-
-class BrokenPromiseError(AssertionError):
-    """The binary behaves differently from the release."""
 
 
 def poll(
@@ -47,7 +39,7 @@ def poll(
 
 
 class Server(testkit.Server):
-    """A server whose responses are kept as text. A lost connection breaks a promise, so it isn't retried."""
+    """A server whose responses are kept as text. A lost connection is a failure, so it isn't retried."""
 
     def call(
         self, method: str, path: str, body: str | None = None, key: str | None = None, ticket: str = ""
@@ -80,19 +72,15 @@ class Server(testkit.Server):
             lambda it: it["next"] >= count and all(stage["lag"] == 0 for stage in it["status"]["stages"]),
         )
 
-    def metrics(self) -> set[str]:
-        """Return the names of the metrics."""
-        return set(re.findall(r"^# TYPE (\S+)", self.call("GET", "/metrics"), re.MULTILINE))
-
 
 @dataclass
 class Programs:
-    """The binaries of one version, and a nats-server."""
+    """The binaries of one version."""
 
     disruptor: Path
     warehouse: Path
     mailroom: Path
-    nats: Path
+    shop: Path
 
     def run(self, directory: Path, *arguments: str) -> None:
         """Run a command of `disruptor`, which must succeed."""
@@ -100,16 +88,21 @@ class Programs:
         ran = subprocess.run(command, cwd=directory, env={}, capture_output=True, text=True, check=False)
         if ran.returncode != 0:
             message = f"`disruptor {' '.join(arguments)}` fails: {ran.stdout}{ran.stderr}"
-            raise BrokenPromiseError(message)
+            raise AssertionError(message)
 
-    def serve(self, directory: Path, *more: str, service: bool = False) -> Server:
-        """Return `disruptor serve` or the service, to run in `directory` with its data in `data` there."""
-        program = [str(self.warehouse)] if service else [str(self.disruptor), "serve"]
-        return Server([*program, *more], cwd=directory, env={}, stop_signal=signal.SIGTERM)
+    def serve(self, directory: Path, *more: str) -> Server:
+        """Return `disruptor serve`, to run in `directory` with its data in `data` there."""
+        return Server([self.disruptor, "serve", *more], cwd=directory, env={}, stop_signal=signal.SIGTERM)
 
-    def serve_mailroom(
-        self, directory: Path, *more: str, edition: str = "second", read_timeout: str = "10 min"
-    ) -> Server:
+    def serve_warehouse(self, directory: Path, *more: str) -> Server:
+        """Return the warehouse, like `serve`."""
+        return Server([self.warehouse, *more], cwd=directory, env={}, stop_signal=signal.SIGTERM)
+
+    def serve_shop(self, directory: Path) -> Server:
+        """Return the shop, like `serve`."""
+        return Server([self.shop], cwd=directory, env={}, stop_signal=signal.SIGTERM)
+
+    def serve_mailroom(self, directory: Path, *more: str, edition: str = "second") -> Server:
         """Return an edition of the mailroom, like `serve`. It requires `TOKEN`."""
         token = {"name": "backend", "role": "admin", "sha256": hashlib.sha256(TOKEN.encode()).hexdigest()}
         return Server(
@@ -117,18 +110,9 @@ class Programs:
             cwd=directory,
             env={"EDITION": edition},
             stop_signal=signal.SIGTERM,
-            config={"server": {"tokens": [token], "limits": {"read_timeout": read_timeout}}},
+            config={"server": {"tokens": [token], "limits": {"read_timeout": "10 min"}}},
             token=TOKEN,
         )
-
-    def serve_nats(self, directory: Path) -> testkit.Nats:
-        """Return a nats-server, to run in `directory` with its store in `data` there."""
-        return testkit.Nats([self.nats], cwd=directory, env={}, stop_signal=signal.SIGTERM)
-
-
-def free_address() -> str:
-    """Return an address for gossip."""
-    return f"{testkit.HOST}:{testkit.free_port()}"
 
 
 def files_with(text: str, directory: Path, pattern: str) -> list[Path]:

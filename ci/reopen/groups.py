@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from responses import Responses
-from server import API, SOON_SECONDS, BrokenPromiseError, Programs, Server
+from server import API, SOON_SECONDS, Programs, Server
 
 ACCOUNTS = f"{API}/accounts"
 BILLING = f"{ACCOUNTS}/groups/billing"
@@ -75,7 +75,7 @@ def write(programs: Programs, directory: Path) -> None:
         server.call("GET", f"{API}/ticks/events?key=symbol-0")
     if not list(directory.glob("**/index/*.run")):
         message = "the server has written no index"
-        raise BrokenPromiseError(message)
+        raise AssertionError(message)
 
 
 def observe(programs: Programs, directory: Path, seen: Responses) -> None:

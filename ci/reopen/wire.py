@@ -1,4 +1,4 @@
-"""Speaks version 1 of docs/reference/protocol.md frame by frame, so that a client can stop at any point."""
+"""Speaks docs/reference/protocol.md frame by frame, so that a client can stop at any point."""
 
 import json
 import struct
@@ -10,10 +10,13 @@ from typing import Any
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import ClientConnection, connect
 
-from server import TRANSIENT_STATUSES, BrokenPromiseError, testkit
+from server import TRANSIENT_STATUSES, testkit
 
-VERSION = 1
-NEVER_SENT = -(2**63)
+VERSION = 2
+# Stands for no call, and for no reply.
+NO_SEQUENCE = -(2**63)
+# A busy machine must not end a connection.
+SILENCE_MILLISECONDS = 60_000
 NO_SESSION = 2**64 - 1
 # The length of the rest, and the kind.
 HEAD = struct.Struct("<IB")
@@ -90,12 +93,11 @@ def decode(kind: int, fields: bytes) -> Fields | None:
     return decoded
 
 
-def open_socket(url: str, authorization: str | None) -> ClientConnection:
+def open_socket(url: str, authorization: str) -> ClientConnection:
     """Open a WebSocket that has no deadlines of its own."""
-    headers = {"Authorization": authorization} if authorization else {}
     return connect(
         url.replace("http", "ws", 1),
-        additional_headers=headers,
+        additional_headers={"Authorization": authorization},
         proxy=None,
         compression=None,
         open_timeout=testkit.PATIENCE_SECONDS,
@@ -125,7 +127,8 @@ class Client:
 
     def attempt(self, url: str, token: str, frames: list[bytes], count: int) -> list[Fields] | None:
         """Return what `exchange` returns, or nothing if another attempt may succeed."""
-        hello = struct.pack("<H16sq", VERSION, self.id.to_bytes(16, "little"), NEVER_SENT)
+        client = self.id.to_bytes(16, "little")
+        hello = struct.pack("<H16sqIQq", VERSION, client, NO_SEQUENCE, SILENCE_MILLISECONDS, 0, NO_SEQUENCE)
         resume = struct.pack("<QQQ", self.session, self.received, self.received_time)
         try:
             with open_socket(url, f"Bearer {token}") as socket:
@@ -136,7 +139,7 @@ class Client:
         except InvalidStatus as error:
             if error.response.status_code in TRANSIENT_STATUSES:
                 return None
-            raise BrokenPromiseError(error) from error
+            raise AssertionError(error) from error
 
 
 def read(socket: ClientConnection, count: int) -> list[Fields] | None:
@@ -147,7 +150,7 @@ def read(socket: ClientConnection, count: int) -> list[Fields] | None:
             message = socket.recv(testkit.PATIENCE_SECONDS, decode=False)
         except TimeoutError as error:
             failure = f"expected {count} frames, and got only {got}"
-            raise BrokenPromiseError(failure) from error
+            raise AssertionError(failure) from error
         for kind, fields in split(message):
             if kind == Kind.ERROR and len(got) < count:
                 problem = json.loads(fields)
