@@ -114,8 +114,8 @@ impl Cluster {
 
     pub(super) fn damage_all(&self, file: &str, is_live: bool) -> Result<(), Skipped> {
         let members = self.members();
-        if !self.heals_itself() || members.iter().any(|server| server.is_impaired()) {
-            return Err("it is no intact cluster of this build");
+        if !self.is_replicated.get() || members.iter().any(|server| server.is_impaired()) {
+            return Err("it is no intact cluster");
         }
         if members.len() < 3 {
             return Err("the loss of one vote would leave no majority");
@@ -190,15 +190,11 @@ impl Cluster {
             Some(Checkpoint::Pipeline) => format!("{raft}checkpoint"),
         };
         let target = Target::choose(&server.image(), Choice { file: &file, ..Choice::default() });
-        if let Some(target) = target.filter(|_| self.heals_itself() && server.has_stopped_cleanly()) {
+        if let Some(target) = target.filter(|_| server.has_stopped_cleanly()) {
             self.corrupt(server, &target, Harm::Bit);
         }
         server.is_held.set(false);
         self.start(server);
-    }
-
-    fn heals_itself(&self) -> bool {
-        self.is_replicated.get() && !self.setup.release
     }
 
     fn corrupt(&self, server: &Server, target: &Target, harm: Harm) {
@@ -213,7 +209,7 @@ impl Cluster {
             Some(Defect::Damage(earlier)) => earlier,
             _ => Damaged {
                 first_start: server.starts() - usize::from(server.process().is_some()),
-                heals: self.heals_itself(),
+                heals: self.is_replicated.get(),
                 ..Damaged::default()
             },
         };
@@ -369,14 +365,10 @@ impl Cluster {
     }
 
     /// Moves all servers but one to other disks. The `staying` server may still claim to lead when they return.
-    pub(super) async fn move_other_disks(&'static self, staying: &Server) -> Result<(), Skipped> {
-        if self.has_release || self.is_on_nats() {
-            return Err("only this build's Raft keeps the votes of these copies");
-        }
+    pub(super) async fn move_other_disks(&'static self, staying: &Server) {
         let mut others = self.members();
         others.retain(|server| *server != staying);
         self.move_disks(&others).await;
-        Ok(())
     }
 
     /// Moves servers to other disks at once, which loses nothing.
@@ -394,8 +386,8 @@ impl Cluster {
     /// Moves all servers to copies in which the main pipeline's Raft log is older than its journal. The
     /// journals have every event, so none may be lost.
     pub(super) async fn copy_slowly(&'static self) -> Result<(), Skipped> {
-        if !self.heals_itself() || self.is_on_nats() {
-            return Err("only this build's Raft notices such copies");
+        if !self.is_replicated.get() {
+            return Err("a single server has no Raft log");
         }
         let members = self.members();
         if members.iter().any(|server| server.is_impaired()) {

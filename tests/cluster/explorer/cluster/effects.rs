@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     /// Returns how often the other servers have begun to lead the service in a later epoch than this server, or
-    /// 0 if the service's effect isn't checked. On NATS, a former leader may announce its own epoch again.
+    /// 0 if the service's effect isn't checked.
     fn takeovers_beside(&self, server: &Server) -> usize {
         let Some(service) = self.service.as_ref().filter(|it| !it.effect_lines.is_empty()) else { return 0 };
         let epochs_of = |server: &Server| epochs_led(&server.output(0), &service.name);

@@ -25,12 +25,7 @@ impl Cluster {
         match fault {
             Fault::Kill(span) => self.during(&span, Part::Process, Server::kill),
             Fault::Stop(span) => self.during(&span, Part::Process, Server::terminate),
-            Fault::Power(span) => {
-                if self.choose(&span.servers).iter().any(|server| self.nats_servers().contains(server)) {
-                    self.update_unsettled(|it| it.nats_data = true);
-                }
-                self.during(&span, Part::Process, cut_power);
-            }
+            Fault::Power(span) => self.during(&span, Part::Process, cut_power),
             Fault::Pause(span) => self.during(&span, Part::Threads, |server| self.pause_server(server)),
             Fault::Reload { servers } => self.choose(&servers).into_iter().for_each(Server::reload),
             Fault::Disk { state, span } => self.during(&span, Part::Disk, |server| server.set_disk(state)),
@@ -93,7 +88,7 @@ impl Cluster {
         effect: Effect,
     ) {
         let end = span.time.map_or(Duration::MAX, |time| now() + time);
-        let others = others.unwrap_or_else(|| [self.servers.borrow().clone(), self.nats_servers()].concat());
+        let others = others.unwrap_or_else(|| self.servers.borrow().clone());
         let servers = self.announce(span);
         // A part of the cluster keeps its own links, and the whole cluster loses all.
         let keeps_own_links = servers.len() < self.members().len();
@@ -131,8 +126,7 @@ impl Cluster {
 
     /// Whether all members run, and no fault is under way. Their data may still be damaged.
     pub(super) fn is_calm(&self) -> bool {
-        let has_nats = self.nats_servers().iter().all(|nats| nats.is_up());
-        self.has_good_links() && has_nats && self.members().iter().all(|server| self.works(server))
+        self.has_good_links() && self.members().iter().all(|server| self.works(server))
     }
 
     pub(super) fn works(&self, server: &Server) -> bool {
@@ -151,18 +145,12 @@ impl Cluster {
             self.report.borrow_mut().skipped += 1;
         }
         self.machines.network.conditions.take();
-        for server in self.members().into_iter().chain(self.nats_servers()).chain([self.operator]) {
+        for server in self.members().into_iter().chain([self.operator]) {
             server.host.has_power.set(true);
             server.set_disk(DiskState::Healthy);
             self.resume_server(server);
         }
         self.write_host_names();
-        for nats in self.nats_servers() {
-            if nats.is_ending.get() {
-                nats.kill();
-            }
-            self.start(nats);
-        }
     }
 }
 

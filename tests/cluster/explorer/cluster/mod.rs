@@ -3,7 +3,6 @@
 //! | module | job |
 //! |---|---|
 //! | `server`, `http` | starts servers and commands, and sends requests |
-//! | `nats` | the nats-servers of a cluster that doesn't use Raft |
 //! | `load` | the clients |
 //! | `faults`, `damage`, `operator` | the steps |
 //! | `corruption` | chooses the bytes that `damage` changes |
@@ -23,7 +22,6 @@ mod finding;
 mod http;
 mod load;
 mod model;
-mod nats;
 mod operator;
 mod server;
 mod service;
@@ -45,7 +43,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use serde::{Deserialize, Serialize};
 
-use crate::scenario::{Action, Place, Scenario, Setup, Step, Who};
+use crate::scenario::{Action, Scenario, Setup, Step, Who};
 use crate::tracer::tasks::{self, TaskId, now, sleep};
 use crate::tracer::{Host, Machines, Settings, trace};
 use effects::LateWaking;
@@ -53,15 +51,12 @@ use finding::Checked;
 pub(crate) use finding::{Check, Finding};
 use model::{Existence, Kind, Log, Model, ORDERS, TARGETS};
 use operator::Backup;
-use server::{Build, Server};
+use server::Server;
 pub(crate) use service::Service;
 
 /// What a run needs from the real machine.
 pub(crate) struct Programs {
-    pub(crate) tested: PathBuf,
-    pub(crate) release: Option<PathBuf>,
-    /// The directory with `nats-server`.
-    pub(crate) nats: Option<PathBuf>,
+    pub(crate) directory: PathBuf,
     pub(crate) service: Option<Service>,
 }
 
@@ -86,7 +81,6 @@ type Skipped = &'static str;
 struct Cluster {
     setup: Setup,
     service: Option<Service>,
-    has_release: bool,
     machines: &'static Machines,
     /// Where the clients run. No fault affects their links.
     clients: &'static Host,
@@ -96,7 +90,6 @@ struct Cluster {
     servers: RefCell<Vec<&'static Server>>,
     /// In the order of the letters by which steps name them.
     members: RefCell<Vec<&'static Server>>,
-    nats_servers: RefCell<Vec<&'static Server>>,
     /// The last server that was seen to lead the [main pipeline](Self::main_pipeline).
     leader: Cell<Option<&'static Server>>,
     is_replicated: Cell<bool>,
@@ -130,8 +123,6 @@ struct Unsettled {
     /// A change has got no clear response, and may still take effect.
     request: bool,
     stopped_stages: bool,
-    /// A nats-server has lost writes, from which JetStream may not recover by itself.
-    nats_data: bool,
     /// A majority may lose its votes: by a slow copy, or because one server's identity file is damaged while
     /// the others have damage, too.
     lost_votes: bool,
@@ -150,19 +141,19 @@ pub(crate) fn run(scenario: Scenario, programs: Programs) -> io::Result<Report> 
     let servers = cluster.servers.take();
     servers.iter().for_each(|server| cluster.note(server.check_output()));
     cluster.note(cluster.check_late_effects());
-    let all = servers.into_iter().chain(cluster.nats_servers());
-    let logs = all.map(|server| format!("== {}\n{}", server.host.name, server.output(0))).collect();
+    let logs =
+        servers.iter().map(|server| format!("== {}\n{}", server.host.name, server.output(0))).collect();
     Ok(Report { logs, trace: trace::summary(), virtual_time: now(), ..cluster.report.take() })
 }
 
 impl Cluster {
     fn new(setup: Setup, programs: Programs) -> io::Result<Self> {
-        let mut builds = vec![(Build::Tested.directory(), programs.tested)];
-        builds.extend(programs.release.map(|release| (Build::Release.directory(), release)));
-        let has_release = builds.len() > 1;
-        builds.extend(programs.nats.map(|nats| (Build::Nats.directory(), nats)));
-        let settings =
-            Settings { builds, cores: setup.cores, sync_time: setup.sync, has_stalls: setup.stalls };
+        let settings = Settings {
+            programs: Some(programs.directory),
+            cores: setup.cores,
+            sync_time: setup.sync,
+            has_stalls: setup.stalls,
+        };
         let machines = Machines::new(settings)?;
         for directory in ["config", "archive", "input"] {
             std::fs::create_dir(machines.shared.root.join(directory))?;
@@ -180,13 +171,11 @@ impl Cluster {
         let forgets_keys = logs.values().any(|log| !log.keeps_all());
         Ok(Self {
             service: programs.service,
-            has_release,
             machines,
             clients: machines.add_host("clients")?,
-            operator: Server::new(machines.add_host("operator")?, Build::Tested),
+            operator: Server::new(machines.add_host("operator")?),
             servers: RefCell::default(),
             members: RefCell::default(),
-            nats_servers: RefCell::default(),
             leader: Cell::new(None),
             is_replicated: Cell::new(setup.servers > 1),
             has_next_version: Cell::new(false),
@@ -199,8 +188,7 @@ impl Cluster {
             late_wakings: RefCell::default(),
             is_whole: Cell::new(false),
             has_healed: Cell::new(false),
-            // The last release has faults that cost votes.
-            are_disks_intact: Cell::new(!has_release),
+            are_disks_intact: Cell::new(true),
             unsettled: Cell::default(),
             report: RefCell::default(),
             setup,
@@ -211,7 +199,6 @@ impl Cluster {
         for _ in 0..self.setup.servers {
             self.add_member();
         }
-        self.add_nats_servers();
         tasks::spawn(self.watch_status());
         self.settle().await;
         self.start_load();
@@ -333,8 +320,7 @@ impl Cluster {
             Who::Leader => vec![self.leader.get().filter(|it| members.contains(it)).unwrap_or(members[0])],
             Who::All => members,
             Who::Operator => vec![self.operator],
-            Who::Nats => self.nats_servers(),
-            Who::Places(places) => places.iter().filter_map(|place| self.server_at(*place)).collect(),
+            Who::Places(places) => places.iter().map(|place| members[place % members.len()]).collect(),
         };
         let mut chosen = Vec::new();
         for server in named {
@@ -343,11 +329,6 @@ impl Cluster {
             }
         }
         chosen
-    }
-
-    fn server_at(&self, place: Place) -> Option<&'static Server> {
-        let servers = if place.is_nats { self.nats_servers() } else { self.members() };
-        Some(servers[place.index.checked_rem(servers.len())?])
     }
 
     fn one(&self, who: &Who) -> Result<&'static Server, Skipped> {

@@ -28,7 +28,7 @@ pub(super) const INPUT: &str = "/shared/input/orders.ndjson";
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HTTP_PORT: u16 = 8_080;
-pub(super) const PEER_PORT: u16 = 7_946;
+const PEER_PORT: u16 = 7_946;
 
 /// The manual promises an exit within 35 s of SIGTERM.
 const STOP_TIME: Duration = Duration::from_secs(40);
@@ -39,28 +39,10 @@ pub(super) const HANDLER_TIME: Duration = Duration::from_secs(1);
 /// After this time, the operator gives up on a command.
 const COMMAND_TIME: Duration = Duration::from_secs(90);
 
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Build {
-    Tested,
-    Release,
-    Nats,
-}
-
-impl Build {
-    pub(super) fn directory(self) -> &'static str {
-        match self {
-            Self::Tested => "tested",
-            Self::Release => "release",
-            Self::Nats => "nats",
-        }
-    }
-}
-
 pub(super) struct Server {
     pub(super) host: &'static Host,
     pub(super) name: RefCell<String>,
     pub(super) former_names: RefCell<Vec<String>>,
-    pub(super) build: Cell<Build>,
     /// Whether it starts the service with the variable that gives other results.
     pub(super) has_other_build: Cell<bool>,
     /// All that it has run, the latest last.
@@ -123,12 +105,11 @@ impl fmt::Display for Server {
 }
 
 impl Server {
-    pub(super) fn new(host: &'static Host, build: Build) -> &'static Self {
+    pub(super) fn new(host: &'static Host) -> &'static Self {
         Box::leak(Box::new(Self {
             host,
             name: RefCell::new(host.name.clone()),
             former_names: RefCell::default(),
-            build: Cell::new(build),
             has_other_build: Cell::new(false),
             processes: RefCell::default(),
             is_ending: Cell::new(false),
@@ -196,7 +177,7 @@ impl Server {
 
     pub(super) fn launch(&self, program: &str, line: &str, variables: &[&str]) -> Rc<Process> {
         assert!(self.process().is_none(), "{self} runs one program at a time");
-        let path = format!("/programs/{}/{program}", self.build.get().directory());
+        let path = format!("/programs/{program}");
         let arguments: Vec<_> = line.split_whitespace().map(str::to_owned).collect();
         let mut environment = vec![("DISRUPTOR_TOKEN", TOKEN)];
         environment.extend(variables.iter().map(|name| (*name, "1")));
@@ -273,10 +254,7 @@ impl Cluster {
         let name = format!("n{}", self.servers.borrow().len() + 1);
         let host = self.machines.add_host(&name).unwrap_or_else(|error| panic!("{error}"));
         host.lookup_time.set(self.setup.lookups);
-        let members = self.members();
-        let is_upgraded = !members.is_empty() && members.iter().all(|it| it.build.get() == Build::Tested);
-        let build = if self.setup.release && !is_upgraded { Build::Release } else { Build::Tested };
-        let server = Server::new(host, build);
+        let server = Server::new(host);
         server.has_other_build.set(self.members().first().is_some_and(|it| it.has_other_build.get()));
         if self.setup.names == Names::OwnLoopback && self.servers.borrow().len() < self.setup.servers {
             server.defect.replace(Some(Defect::OwnLoopback));
@@ -327,7 +305,7 @@ impl Cluster {
 
     pub(super) fn configuration(&self, server: &Server, peers: &[&Server]) -> Value {
         let mut config = common_configuration();
-        if let Some(interval) = self.setup.scrub.filter(|_| server.build.get() == Build::Tested) {
+        if let Some(interval) = self.setup.scrub {
             config["server"]["scrub"]["interval"] = format!("{interval:?}").into();
         }
         if self.is_replicated.get() {
@@ -335,11 +313,7 @@ impl Cluster {
                 Names::Addresses => format!("{}:{PEER_PORT}", peer.host.address.get()),
                 Names::Hosts | Names::OwnLoopback => format!("{}.test:{PEER_PORT}", peer.host.name),
             };
-            let mut cluster = if self.is_on_nats() {
-                self.nats_settings(server, peers.iter().map(|peer| address(peer)).collect())
-            } else {
-                json!({"peers": peers.iter().map(|peer| (peer.to_string(), address(peer))).collect::<Value>()})
-            };
+            let mut cluster = json!({"peers": peers.iter().map(|peer| (peer.to_string(), address(peer))).collect::<Value>()});
             cluster["node"] = server.to_string().into();
             cluster["secrets"] = json!(*self.secrets.borrow());
             cluster["balance"] = (!self.setup.no_balance).into();
@@ -363,7 +337,7 @@ impl Cluster {
     /// Starts a server that is no member, and has no cluster, service or pipeline.
     pub(super) fn start_spare(&self) -> &'static Server {
         let host = self.machines.add_host(&format!("spare{}", self.next_number()));
-        let spare = Server::new(host.unwrap_or_else(|error| panic!("{error}")), Build::Tested);
+        let spare = Server::new(host.unwrap_or_else(|error| panic!("{error}")));
         spare.is_apart.set(true);
         let config = self.write_configuration(spare, &common_configuration());
         let line = format!("serve --config {config} --data {DATA} --bind {}", spare.http_address());
@@ -387,11 +361,8 @@ impl Cluster {
         self.start(server);
     }
 
-    /// Starts a nats-server that is down, or such a member with the present members as its peers.
+    /// Starts a member that is down, with the present members as its peers.
     pub(super) fn start(&self, server: &Server) {
-        if self.nats_servers().contains(&server) && server.process().is_none() {
-            return self.start_nats(server);
-        }
         self.start_among(server, &self.members());
     }
 
@@ -403,9 +374,7 @@ impl Cluster {
         self.note(server.check_output());
         let config = self.write_configuration(server, &self.configuration(server, peers));
         let (program, command) = self.service.as_ref().map_or(("disruptor", "serve"), |it| (&it.name, ""));
-        let cluster = if self.is_on_nats() && self.is_replicated.get() { "--cluster" } else { "" };
-        let line =
-            format!("{command} {cluster} --config {config} --data {DATA} --bind {}", server.http_address());
+        let line = format!("{command} --config {config} --data {DATA} --bind {}", server.http_address());
         server.launch(program, &line, &self.build_variables(server));
         server.is_ending.set(false);
         server.may_exit.set(server.host.disk.state() != DiskState::Healthy || !self.resolves_names(server));

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::finding::{Checked, check, ensure};
 use super::http::API;
 use super::model::{Existence, Kind};
-use super::server::{Build, Server, excerpt};
+use super::server::{Server, excerpt};
 use super::{Cluster, Unsettled};
 use crate::tracer::tasks::{announce, now, sleep, up_to};
 
@@ -24,9 +24,6 @@ const HEALING_TIME: Duration = Duration::from_secs(10);
 
 /// By this time after the faults, a request that was held up has been handled.
 const DRAIN_TIME: Duration = Duration::from_secs(12);
-
-/// The last release shows a new disk in `voters` too early, so its operator waits this long.
-const REJOIN_TIME: Duration = Duration::from_secs(3);
 
 const MAX_START_GAP: Duration = Duration::from_secs(3);
 const MIN_POLL_TIME: Duration = Duration::from_millis(50);
@@ -57,9 +54,6 @@ impl Cluster {
             sleep(DRAIN_TIME).await;
         }
         while self.become_whole().await.is_err() {}
-        if self.has_release && self.members().iter().any(|server| server.forgotten.borrow().is_some()) {
-            sleep(REJOIN_TIME).await;
-        }
 
         for server in self.members() {
             server.forgotten.take();
@@ -71,9 +65,7 @@ impl Cluster {
         // Damage that no scrub has met yet takes effect only at a later start.
         let has_damage = self.members().iter().any(|server| server.is_impaired());
         let lost_votes = self.unsettled.get().lost_votes && has_damage;
-        // JetStream may serve the logs that it has, and yet be unable to create one.
-        let nats_data = self.unsettled.get().nats_data;
-        self.unsettled.set(Unsettled { lost_votes, nats_data, ..Unsettled::default() });
+        self.unsettled.set(Unsettled { lost_votes, ..Unsettled::default() });
         self.is_whole.set(true);
         self.load.is_resting.set(false);
         announce();
@@ -132,7 +124,7 @@ impl Cluster {
                 return Err(Mended);
             }
             if waited > RECOVERY_TIME {
-                if self.mend_jetstream(&finding.text).await || self.mend_votes().await {
+                if self.mend_votes().await {
                     return Err(Mended);
                 }
                 return self.fail(finding).await;
@@ -141,7 +133,7 @@ impl Cluster {
         }
     }
 
-    /// Has no result if a fault begins meanwhile, or if JetStream needs an operator.
+    /// Has no result if a fault begins meanwhile.
     pub(super) async fn check_majority_works(&self, when: &str) {
         let start = now();
         let faults = self.disturbances();
@@ -150,8 +142,7 @@ impl Cluster {
                 return;
             }
             if now() > start + FAILOVER_TIME {
-                let has_cause = self.is_jetstream_broken(&response).await;
-                return self.note(check!(has_cause, MajorityStalls, "{when}, no event is taken: {response}"));
+                return self.note(check!(false, MajorityStalls, "{when}, no event is taken: {response}"));
             }
             sleep(MIN_POLL_TIME).await;
         }
@@ -191,10 +182,7 @@ impl Cluster {
             let names: Vec<_> = members.iter().map(|server| server.to_string()).collect();
             let text = format_args!("{pipeline} had {end} events, and {names:?} have {ends:?}");
             ensure!(ends.iter().any(|next| *next >= end), Lost, "{text}");
-            // A standby of the last release may hear of a commit only with the next event.
-            let has_all =
-                |(next, server): (&u64, &&Server)| *next >= end || server.build.get() == Build::Release;
-            ensure!(ends.iter().zip(&members).all(has_all), Behind, "{text}");
+            ensure!(ends.iter().all(|next| *next >= end), Behind, "{text}");
         }
         Ok(())
     }

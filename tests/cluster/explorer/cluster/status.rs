@@ -151,10 +151,6 @@ impl Cluster {
         let is_hung =
             server.host.disk.state() == DiskState::Hung && now() > server.disturbed_at.get() + HUNG_DISK_TIME;
         ensure!(!is_hung, FalseHealth, "{server} is healthy, although its disk hangs");
-        if self.is_on_nats() {
-            // Its replicas need no link to each other.
-            return Ok(());
-        }
         if self.unsettled.get().definitions && view.votes_alone() {
             // A restored or converted pipeline begins with one voter, which takes events by itself.
             return Ok(());

@@ -45,11 +45,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The last release lets each replica apply the retention by itself.
     async fn check_same_first(&self, pipeline: &str) -> Checked {
-        if self.setup.release {
-            return Ok(());
-        }
         let mut firsts = BTreeMap::new();
         for server in self.members() {
             let first = self.get(server, &format!("{API}/{pipeline}")).await.json()["first"].as_u64();
@@ -168,9 +164,7 @@ impl Cluster {
                 ensure!(sequence.is_some(), Changed, "the archive has a line that is no event");
                 let name = name_of(&event["data"]);
                 let earlier = names.insert(sequence.unwrap_or_default(), name.clone());
-                // On NATS, a server can take over during the leader's lease, so both may write an event.
-                let is_allowed = earlier.is_none_or(|earlier| self.setup.nats.is_some() && earlier == name);
-                ensure!(is_allowed, Doubled, "the archive has two lines for {}", event["sequence"]);
+                ensure!(earlier.is_none(), Doubled, "the archive has two lines for {}", event["sequence"]);
             }
         }
         for (sequence, name) in &self.model.borrow().logs[ORDERS].events {

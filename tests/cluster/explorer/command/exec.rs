@@ -45,7 +45,7 @@ pub(super) fn exec(Options { mut share, program, arguments }: Options) -> Result
     tracer::isolate(runner::any_lane())?;
     fastrand::seed(testkit::seed(0));
     let sync_time = Duration::from_millis(1);
-    let settings = Settings { builds: Vec::new(), cores: 2, sync_time, has_stalls: false };
+    let settings = Settings { programs: None, cores: 2, sync_time, has_stalls: false };
     let host = Machines::new(settings)?.add_host("localhost")?;
     for directory in share {
         let shared = absolute(&directory).and_then(|directory| host.share(&directory));

@@ -95,15 +95,12 @@ fn has_words(line: &str, text: &str) -> bool {
     })
 }
 
-/// Runs the scenarios that begin with the last release if there is one, and otherwise all others.
 pub(super) fn run_all(runner: &Runner) -> Result<bool> {
     let unmended = Unmended::read(runner)?;
     let mut scenarios = Vec::new();
     for name in names_in(&runner.scenarios, EXTENSION)? {
         let scenario = read_scenario(&path_of(runner, &name))?;
-        if scenario.setup().release == runner.has_release() {
-            scenarios.push((name, scenario));
-        }
+        scenarios.push((name, scenario));
     }
     if scenarios.is_empty() {
         return Err(format!("{} has no scenario to run", runner.scenarios.display()).into());

@@ -10,7 +10,7 @@ use std::thread;
 use super::kept::Unmended;
 use super::{Result, names_in};
 use crate::cluster::{self, Finding, Programs, Report, Service};
-use crate::scenario::{self, Builds, Scenario};
+use crate::scenario::{self, Scenario};
 use crate::tracer::{self, trace};
 
 #[derive(clap::Args)]
@@ -18,15 +18,6 @@ pub(super) struct Runner {
     /// The directory with `disruptor` and the services' programs
     #[arg(long, global = true, env = "PROGRAMS", default_value = "target/debug")]
     programs: PathBuf,
-    /// The directory with the programs of the last release. Seeds then mix both builds
-    #[arg(long, global = true)]
-    release: Option<PathBuf>,
-    /// Let only every Nth seed use the last release, for a rolling upgrade before its other steps
-    #[arg(long, global = true, value_name = "N", requires = "release")]
-    upgrade_every: Option<NonZero<u64>>,
-    /// The program `nats-server`, for clusters on NATS
-    #[arg(long, global = true, env = "NATS_SERVER")]
-    nats_server: Option<PathBuf>,
     /// The directory with a file NAME.toml for each service that seeds may run
     #[arg(long, global = true, env = "SERVICES", default_value = "tests/cluster/services")]
     services: PathBuf,
@@ -44,26 +35,8 @@ pub(super) fn any_lane() -> usize {
 }
 
 impl Runner {
-    pub(super) fn has_release(&self) -> bool {
-        self.release.is_some()
-    }
-
     pub(super) fn generate(&self, seed: u64) -> Result<Scenario> {
-        let mut services = names_in(&self.services, ".toml")?;
-        let builds = self.builds_of(seed);
-        if let Some(release) = self.release.as_ref().filter(|_| builds != Builds::Tested) {
-            // A service may be newer than the release.
-            services.retain(|name| release.join(name).exists());
-        }
-        Ok(scenario::generate(seed, &services, builds))
-    }
-
-    fn builds_of(&self, seed: u64) -> Builds {
-        match self.upgrade_every {
-            Some(interval) if seed % interval == 0 => Builds::Upgraded,
-            None if self.has_release() => Builds::Mixed,
-            _ => Builds::Tested,
-        }
+        Ok(scenario::generate(seed, &names_in(&self.services, ".toml")?))
     }
 
     /// Calls `work` on a thread for each job, with the job's lane.
@@ -89,17 +62,9 @@ impl Runner {
         // This path still works after a build has replaced the explorer.
         let mut command = Command::new("/proc/self/exe");
         command.args(["child", &lane.to_string()]);
-        let paths = [
-            ("--programs", Some(self.programs.as_path())),
-            ("--services", Some(self.services.as_path())),
-            ("--release", self.release.as_deref()),
-            ("--nats-server", self.nats_server.as_deref()),
-            ("--trace", trace),
-        ];
-        for (flag, path) in paths {
-            if let Some(path) = path {
-                command.arg(flag).arg(path);
-            }
+        command.arg("--programs").arg(&self.programs).arg("--services").arg(&self.services);
+        if let Some(path) = trace {
+            command.arg("--trace").arg(path);
         }
         let mut child =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
@@ -116,35 +81,19 @@ impl Runner {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    fn nats_directory(&self) -> Result<PathBuf> {
-        let program = self.nats_server.as_ref().and_then(|path| path.canonicalize().ok());
-        let program = program.filter(|path| path.is_file() && path.ends_with("nats-server"));
-        let program =
-            program.ok_or("the scenario runs on NATS: name a file `nats-server` with --nats-server")?;
-        Ok(program.parent().expect("it is a file").to_owned())
-    }
-
     pub(super) fn be_child(&self, lane: usize, trace: Option<&Path>) -> Result<()> {
         let scenario = Scenario::parse(&io::read_to_string(io::stdin())?)?;
         let setup = scenario.setup();
-        if setup.release && !self.has_release() {
-            return Err("the scenario begins with the last release: name its programs with --release".into());
-        }
-        let checked = |directory: &Path| -> Result<PathBuf> {
-            for program in ["disruptor"].into_iter().chain(setup.service.as_deref()) {
-                if !directory.join(program).is_file() {
-                    return Err(
-                        format!("{} has no program `{program}`: build it", directory.display()).into()
-                    );
-                }
+        for program in ["disruptor"].into_iter().chain(setup.service.as_deref()) {
+            if !self.programs.join(program).is_file() {
+                return Err(
+                    format!("{} has no program `{program}`: build it", self.programs.display()).into()
+                );
             }
-            Ok(directory.canonicalize()?)
-        };
+        }
         let programs = Programs {
             service: setup.service.as_ref().map(|name| Service::read(&self.services, name)).transpose()?,
-            tested: checked(&self.programs)?,
-            release: self.release.as_deref().filter(|_| setup.release).map(checked).transpose()?,
-            nats: setup.nats.map(|_| self.nats_directory()).transpose()?,
+            directory: self.programs.canonicalize()?,
         };
         if let Some(path) = trace {
             trace::list_in(File::create(path).map_err(|error| format!("{}: {error}", path.display()))?);

@@ -27,8 +27,6 @@ enum Needs {
     Names,
     /// Pipelines that the API may change.
     Api,
-    Release,
-    Nats,
 }
 
 const fn kind(weight: u32, needs: Needs, lines: &'static [&'static str]) -> Kind {
@@ -47,7 +45,6 @@ const FAULTS: &[Kind] = &[
     kind(4, Needs::Cluster, &["throttle {50000|200000|1000000} {one} {span}"]),
     kind(4, Needs::Cluster, &["resets {1|5|20|100} {some} {span}"]),
     kind(2, Needs::Names, &["no-names {some} {span}"]),
-    kind(12, Needs::Nats, &["{kill|stop|power|cut} {nats} {span}", "pause {nats} --for {time}"]),
     kind(1, Needs::Nothing, &["clock {some} {-86400|-60|-2|2|60|86400}"]),
 ];
 
@@ -111,9 +108,6 @@ const ACTIONS: &[Kind] = &[
         ],
     ),
     kind(1, Needs::Cluster, &["rotate-secret"]),
-    kind(20, Needs::Nats, &["wipe-nats {nats|nats|x|y}"]),
-    kind(20, Needs::Nats, &["migrate {one} {migration}"]),
-    kind(0, Needs::Release, &["upgrade {one}", "upgrade {one}", "roll-back {one}"]),
 ];
 
 /// Every scenario may have these.
@@ -123,35 +117,18 @@ const COMMON: Kind = kind(0, Needs::Nothing, &["start {some}", "burst {1|3|20}",
 /// faults, because a full disk, damage or a deletion may cost a target its ids.
 const RESEND: &str = "wait {10s|20s|30s}\nstop {all|leader} --for {time}\nresend {one}";
 
-/// The steps of a rolling upgrade, until the operator upgrades the remaining servers.
-const ROLLING_UPGRADE: Kind =
-    kind(0, Needs::Nothing, &["upgrade {one}", "upgrade {one}\nsettle\nroll-back {one}", "burst {1|3|20}"]);
-
-/// Which programs the servers of a seed run.
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Builds {
-    /// Only those under test.
-    Tested,
-    /// Those of the last release at first. Any step may upgrade a server, or roll it back.
-    Mixed,
-    /// Those of the last release, until a rolling upgrade that precedes all other actions and faults. Such
-    /// a seed doesn't meet the faults of that release.
-    Upgraded,
-}
-
 struct Draw {
     random: Rng,
-    builds: Builds,
     servers: usize,
     options: Vec<String>,
 }
 
 /// `services` are the names of the services that may run.
-pub(crate) fn generate(seed: u64, services: &[String], builds: Builds) -> Scenario {
+pub(crate) fn generate(seed: u64, services: &[String]) -> Scenario {
     let mut random = Rng::with_seed(seed);
     let servers = random.choice([1, 1, 1, 3, 3, 3, 3, 3, 3, 5]).expect("there are choices");
     let options = vec![format!("seed {seed}"), format!("servers {servers}")];
-    let mut draw = Draw { random, builds, servers, options };
+    let mut draw = Draw { random, servers, options };
     draw.cluster(services);
     let steps = draw.steps();
     let text = format!("cluster --{}\n{steps}", draw.options.join(" --"));
@@ -175,35 +152,21 @@ impl Draw {
     }
 
     fn cluster(&mut self, services: &[String]) {
-        let has_release = self.builds != Builds::Tested;
         if !services.is_empty() {
             self.option(35, &format!("service {{{}}}", services.join("|")));
         }
-        if has_release {
-            self.option(100, "release");
-        }
-        self.option(8, "nats {1|1|3}");
-        if self.has("nats") {
-            self.option(50, "keep-mib 2");
-            self.option(30, "hasty");
-        }
         if self.servers > 1 {
-            // The last release neither forms a cluster nor says why, if its own name is a loopback address.
-            let rare = if has_release { "hosts" } else { "own-loopback" };
-            self.option(20, &format!("names {{hosts|hosts|hosts|hosts|hosts|hosts|hosts|{rare}}}"));
+            self.option(20, "names {hosts|hosts|hosts|hosts|hosts|hosts|hosts|own-loopback}");
             self.option(50, "no-balance");
         }
         if self.has("names") {
-            // The last release forms no cluster if a lookup takes 3 s.
-            let slowest = if has_release { "1s" } else { "3s" };
-            self.option(30, &format!("lookups {{20ms|20ms|300ms|300ms|1s|{slowest}}}"));
+            self.option(30, "lookups {20ms|20ms|300ms|300ms|1s|3s}");
         }
         self.option(25, "cores {1|8}");
         self.option(30, "sync {100us|5ms|30ms}");
         self.option(20, "stalls");
         self.option(40, "scrub {1s|5s}");
-        // The last release doesn't sync its new directories.
-        self.option(if has_release { 100 } else { 20 }, "writeback");
+        self.option(20, "writeback");
         self.option(15, "configured");
         self.option(35, "retention {retention}");
         self.option(30, "routes {all|{retention}}");
@@ -228,20 +191,14 @@ impl Draw {
             Needs::Input => self.has("input"),
             Needs::Names => self.has("names"),
             Needs::Api => !self.has("configured"),
-            Needs::Release => self.builds == Builds::Mixed,
-            Needs::Nats => self.has("nats"),
         }
     }
 
-    /// Turns on up to `most` kinds, and all that apply and have no weight.
+    /// Turns on up to `most` kinds.
     fn swarm(&mut self, all: &'static [Kind], most: usize) -> Vec<&'static Kind> {
-        let allowed: Vec<_> = all.iter().filter(|kind| self.allows(kind)).collect();
-        let urn: Vec<_> = allowed.iter().flat_map(|kind| vec![*kind; kind.weight as usize]).collect();
-        let mut kinds: Vec<_> = allowed.into_iter().filter(|kind| kind.weight == 0).collect();
-        for _ in 0..self.random.usize(1..=most) {
-            kinds.push(urn[self.random.usize(..urn.len())]);
-        }
-        kinds
+        let allowed = all.iter().filter(|kind| self.allows(kind));
+        let urn: Vec<_> = allowed.flat_map(|kind| vec![kind; kind.weight as usize]).collect();
+        (0..self.random.usize(1..=most)).map(|_| urn[self.random.usize(..urn.len())]).collect()
     }
 
     fn line(&mut self, kinds: &[&Kind]) -> String {
@@ -256,13 +213,6 @@ impl Draw {
         let mut lines = vec![self.expand("burst {1|3|20}")];
         if self.chance(25) {
             lines.push(self.expand("group a {|--idle}"));
-        }
-        if self.builds == Builds::Upgraded {
-            for _ in 0..self.random.usize(1..=3) {
-                lines.push(self.line(&[&ROLLING_UPGRADE]));
-                lines.push("settle".to_owned());
-            }
-            lines.push("upgrade all\nsettle".to_owned());
         }
         for _ in 0..self.random.usize(STEPS) {
             let line = match self.random.u32(..10) {
@@ -290,8 +240,7 @@ impl Draw {
     }
 
     fn can_resend(&self) -> bool {
-        // The last release saves no ids.
-        self.has("routes") && !self.has("retention") && !self.has("configured") && !self.has("release")
+        self.has("routes") && !self.has("retention") && !self.has("configured")
     }
 
     /// Draws each order of magnitude equally often.
@@ -307,10 +256,6 @@ impl Draw {
             "one" if self.servers == 5 => "{leader|a|b|c|d|e}",
             "one" => "{leader|a|b|c}",
             "some" => "{{one}|{one}|{one}|{one},{one}|all}",
-            "nats" => "{nats|x|y|a,x}",
-            // The last release has faults in all but the plain migration.
-            "migration" if self.has("release") => "",
-            "migration" => "{|--deposed} {||--restart|--halfway|--lost}",
             "start" => "{|\nstart all}",
             "span" => "{|--for {time}|--for {time}}",
             "pipeline" if self.has("routes") => "{orders|even|odd}",

@@ -23,16 +23,6 @@ pub(crate) struct Setup {
     /// Run this service's program instead of `disruptor serve`
     #[arg(long)]
     pub(crate) service: Option<String>,
-    /// Begin with the programs of the last release
-    #[arg(long)]
-    pub(crate) release: bool,
-    /// Replicate through so many nats-servers, instead of by Raft
-    #[arg(long)]
-    #[arg(value_parser = PossibleValuesParser::new(["1", "3"]).try_map(|count| count.parse::<usize>()))]
-    pub(crate) nats: Option<usize>,
-    /// How much of each pipeline NATS retains
-    #[arg(long, default_value_t = 64, requires = "nats", value_parser = value_parser!(u16).range(1..=256))]
-    pub(crate) keep_mib: u16,
     /// How `--peers` names the servers
     #[arg(long, value_enum, default_value_t = Names::Addresses)]
     pub(crate) names: Names,
@@ -56,9 +46,6 @@ pub(crate) struct Setup {
     /// make anything durable
     #[arg(long)]
     pub(crate) writeback: bool,
-    /// On NATS, start the empty servers soon after the converted one, and not seconds later
-    #[arg(long)]
-    pub(crate) hasty: bool,
     /// Define the pipelines in the configuration, instead of through the API
     #[arg(long)]
     pub(crate) configured: bool,
@@ -111,8 +98,7 @@ pub(crate) enum Names {
 }
 
 /// The other lines. SERVERS is `leader`, `all`, `operator` for the machine of the CLI, or letters such as `a`
-/// or `b,c`. `a` led when the cluster was last whole, and the next letters are its standbys. `x`, `y` and `z`
-/// are the nats-servers, and `nats` is all of them
+/// or `b,c`. `a` led when the cluster was last whole, and the next letters are its standbys
 #[derive(Clone, Parser)]
 #[command(name = "", no_binary_name = true, disable_help_subcommand = true)]
 pub(crate) enum Action {
@@ -317,26 +303,8 @@ pub(crate) enum Action {
         #[command(flatten)]
         options: RecoverOptions,
     },
-    /// Restart nats-servers with empty disks
-    WipeNats {
-        servers: Who,
-    },
-    /// Move the cluster from NATS to Raft
-    Migrate {
-        server: Who,
-        #[command(flatten)]
-        options: MigrationOptions,
-    },
     /// Change the secret, in three rolling restarts
     RotateSecret,
-    /// Restart servers with the programs under test, one after the other
-    Upgrade {
-        servers: Who,
-    },
-    /// Restart a server with the programs of the last release
-    RollBack {
-        server: Who,
-    },
 }
 
 /// These return at once, and so can interrupt an action.
@@ -429,13 +397,13 @@ pub(crate) struct RecoverOptions {
     /// That bit is in this checkpoint
     #[arg(long, value_enum, requires = "damaged")]
     pub(crate) checkpoint: Option<Checkpoint>,
-    /// On Raft, a lost server has events that the survivors lack, and comes back with them afterwards
+    /// A lost server has events that the survivors lack, and comes back with them afterwards
     #[arg(long)]
     pub(crate) comeback: bool,
     /// That server has also seen this change of `orders`, which the survivors have missed
     #[arg(long, value_enum, requires = "comeback")]
     pub(crate) missed: Option<MissedChange>,
-    /// On Raft, run the command before the survivors have noticed the loss
+    /// Run the command before the survivors have noticed the loss
     #[arg(long, conflicts_with = "resolve")]
     pub(crate) at_once: bool,
 }
@@ -466,22 +434,6 @@ pub(crate) struct BackupOptions {
     /// Damage a file of the last backup, and copy everything again
     #[arg(long)]
     pub(crate) full: bool,
-}
-
-#[derive(Clone, Copy, Args)]
-pub(crate) struct MigrationOptions {
-    /// First cut the leader off from NATS, so that its last events are never committed
-    #[arg(long)]
-    pub(crate) deposed: bool,
-    /// Restart all servers with peers, instead of running the command
-    #[arg(long, group = "way")]
-    pub(crate) restart: bool,
-    /// First move only this server, and run `cluster recover` against it, which must refuse
-    #[arg(long, group = "way")]
-    pub(crate) halfway: bool,
-    /// Lose this server for good once the others have moved, and run `cluster recover`
-    #[arg(long, group = "way")]
-    pub(crate) lost: bool,
 }
 
 #[derive(Clone, Args)]
@@ -525,15 +477,8 @@ pub(crate) enum Who {
     Leader,
     All,
     Operator,
-    Nats,
-    Places(Vec<Place>),
-}
-
-/// A place among the members or the nats-servers. It wraps around if there are fewer.
-#[derive(Clone, Copy)]
-pub(crate) struct Place {
-    pub(crate) is_nats: bool,
-    pub(crate) index: usize,
+    /// Places among the members. They wrap around if there are fewer.
+    Places(Vec<usize>),
 }
 
 impl FromStr for Who {
@@ -541,18 +486,14 @@ impl FromStr for Who {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let place = |letter: &str| match letter.as_bytes() {
-            [letter @ b'a'..=b'i'] => Ok(Place { is_nats: false, index: usize::from(letter - b'a') }),
-            [letter @ b'x'..=b'z'] => Ok(Place { is_nats: true, index: usize::from(letter - b'x') }),
+            [letter @ b'a'..=b'i'] => Ok(usize::from(letter - b'a')),
             _ => {
-                Err("write `leader`, `all`, `operator`, `nats`, or letters from `a` to `i` and from `x` to \
-                      `z`, such as `b,c`"
-                    .to_owned())
+                Err("write `leader`, `all`, `operator`, or letters from `a` to `i`, such as `b,c`".to_owned())
             }
         };
         match text {
             "leader" => Ok(Self::Leader),
             "all" => Ok(Self::All),
-            "nats" => Ok(Self::Nats),
             "operator" => Ok(Self::Operator),
             _ => text.split(',').map(place).collect::<Result<_, _>>().map(Self::Places),
         }

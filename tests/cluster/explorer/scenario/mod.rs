@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use clap::Parser;
 
-pub(crate) use generate::{Builds, generate};
+pub(crate) use generate::generate;
 pub(crate) use language::{
     Action, BackupOptions, Checkpoint, Damage, Fault, Harm, MAX_BATCH_EVENTS, MAX_PADDING_BYTES,
-    MigrationOptions, MissedChange, Names, Place, RecoverOptions, Setup, Span, Who,
+    MissedChange, Names, RecoverOptions, Setup, Span, Who,
 };
 pub(crate) use shrink::shrink;
 

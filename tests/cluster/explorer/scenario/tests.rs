@@ -2,14 +2,13 @@ use std::collections::BTreeSet;
 
 use clap::CommandFactory;
 
-use super::{Action, Builds, Scenario, Setup, generate, shrink};
+use super::{Action, Scenario, Setup, generate, shrink};
 
 #[test]
 fn seeds_draw_every_step_and_every_option() {
     let mut words = BTreeSet::new();
     for seed in 0..1000 {
-        let builds = if seed % 10 == 0 { Builds::Mixed } else { Builds::Tested };
-        let text = generate(seed, &["ledger".to_owned()], builds).to_string();
+        let text = generate(seed, &["ledger".to_owned()]).to_string();
         words.extend(text.split_whitespace().map(|word| word.trim_start_matches("--").to_owned()));
     }
     let steps = Action::command();
@@ -17,17 +16,6 @@ fn seeds_draw_every_step_and_every_option() {
     let options = steps.get_subcommands().chain([&setup]).flat_map(|it| it.get_arguments());
     let names = steps.get_subcommands().map(|it| it.get_name()).chain(options.filter_map(|it| it.get_long()));
     assert_eq!(names.filter(|name| !words.contains(*name)).collect::<Vec<_>>(), [""; 0]);
-}
-
-#[test]
-fn an_upgraded_cluster_meets_no_fault_before_its_upgrade() {
-    for seed in 0..100 {
-        let text = generate(seed, &[], Builds::Upgraded).to_string();
-        let (before, after) = text.split_once("upgrade all").expect(&text);
-        let harmless = ["cluster", "burst", "group", "settle", "upgrade", "roll-back"];
-        assert!(before.lines().all(|line| harmless.iter().any(|word| line.starts_with(word))), "{text}");
-        assert!(!after.contains("roll-back"), "{text}");
-    }
 }
 
 #[test]

@@ -36,8 +36,8 @@ const FIXED_FILES: [(&str, &str); 5] = [
 
 /// What all hosts of a run have in common.
 pub(crate) struct Settings {
-    /// Directories of programs, by the name under which hosts see them.
-    pub(crate) builds: Vec<(&'static str, PathBuf)>,
+    /// The directory that hosts see as `/programs`.
+    pub(crate) programs: Option<PathBuf>,
     /// The number of cores that a program is told of.
     pub(crate) cores: u8,
     /// The longest that a healthy disk needs for a sync.
@@ -116,8 +116,8 @@ impl Machines {
                 bind_read_only(&real, &root.join(name))?;
             }
         }
-        for (name, directory) in &self.settings.builds {
-            bind_read_only(directory, &root.join("programs").join(name))?;
+        if let Some(directory) = &self.settings.programs {
+            bind_read_only(directory, &root.join("programs"))?;
         }
         for device in ["dev/null", "dev/random", "dev/urandom", "dev/zero"] {
             bind(&Path::new("/").join(device), &root.join(device))?;

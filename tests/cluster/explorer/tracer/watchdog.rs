@@ -1,7 +1,7 @@
 //! Stops a thread that spins without a system call, because what it waits for can't happen while it runs.
 //!
-//! The Go runtime of a nats-server sometimes does that. The moment of the stop doesn't repeat, but that
-//! changes nothing for a thread that only waits. A thread that blocks in the kernel ends the run instead.
+//! The moment of the stop doesn't repeat, but that changes nothing for a thread that only waits. A thread
+//! that blocks in the kernel ends the run instead.
 
 use std::io;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::Relaxed};

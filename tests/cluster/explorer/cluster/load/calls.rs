@@ -49,7 +49,7 @@ impl Cluster {
 
     async fn query_one(&self, service: &Service, server: &Server) -> Checked {
         let Some(query) = fastrand::choice(&service.queries) else { return Ok(()) };
-        let is_linearizable = self.is_replicated.get() && !self.is_on_nats() && fastrand::u8(..4) > 0;
+        let is_linearizable = self.is_replicated.get() && fastrand::u8(..4) > 0;
         let name = query.name.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
         let parameter = if is_linearizable { "?linearizable=true&timeout=0.3" } else { "" };
         let era = self.model.borrow().era;

@@ -253,9 +253,6 @@ impl Cluster {
         self.begin_era();
         self.model.borrow_mut().is_suspended = true;
         members.iter().for_each(|member| self.replace_data(member, &Image::empty_directory()));
-        if self.is_on_nats() {
-            self.wipe_nats(&self.nats_servers())?;
-        }
         self.insist("restore --data", async || self.restore_files(server, &backup).await).await;
         self.rewind_to(&backup, |_| true);
         for member in members {

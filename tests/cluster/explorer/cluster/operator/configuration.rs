@@ -16,9 +16,6 @@ use crate::tracer::tasks::sleep;
 /// By this time after SIGHUP, all servers have applied or refused their configuration.
 const RELOAD_TIME: Duration = Duration::from_secs(3);
 
-/// JetStream places no new log for some seconds after one of its servers has returned.
-const PLACEMENT_SECONDS: u32 = 20;
-
 impl Cluster {
     pub(super) async fn reconfigure(&'static self, is_invalid: bool) {
         let name = format!("configured-{}", self.next_number());
@@ -74,15 +71,7 @@ impl Cluster {
     async fn check_reloaded(&self, pipeline: &str, is_invalid: bool) -> Checked {
         let expected = if is_invalid { 404 } else { 200 };
         for server in self.members() {
-            let path = format!("{API}/{pipeline}");
-            let mut response = self.get(server, &path).await;
-            for _ in 0..PLACEMENT_SECONDS {
-                if !self.is_on_nats() || response.status != 503 {
-                    break;
-                }
-                sleep(Duration::from_secs(1)).await;
-                response = self.get(server, &path).await;
-            }
+            let response = self.get(server, &format!("{API}/{pipeline}")).await;
             ensure!(
                 response.status == expected,
                 Reload,

@@ -67,10 +67,8 @@ impl Cluster {
                 LeaderMoved,
                 "a change has moved the lead of {pipeline}"
             ));
-            // The last release lets another server lead, and then takes the lead back.
-            let may_move = is_interrupted || self.setup.release;
             self.note(check!(
-                self.count_elections_of_others(pipeline, before) == elections || may_move,
+                self.count_elections_of_others(pipeline, before) == elections || is_interrupted,
                 LeaderMoved,
                 "another server has led {pipeline} during a change"
             ));

@@ -19,7 +19,7 @@ impl Cluster {
     fn service_with_other_build(&self) -> Result<&Service, Skipped> {
         let service = self.intact_service()?;
         service.other_build.as_ref().ok_or("the service's description has no `other_build`")?;
-        if self.has_release { Err("the last release may have no other build") } else { Ok(service) }
+        Ok(service)
     }
 
     /// Logs a call and its hash, from which another build diverges.

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use crate::cluster::finding::{Checked, check};
 use crate::cluster::http::API;
 use crate::cluster::model::{Existence, Kind, ORDERS};
-use crate::cluster::server::{Build, Ran, Server, excerpt};
+use crate::cluster::server::{Ran, Server, excerpt};
 use crate::cluster::{Cluster, Skipped};
 use crate::scenario::{MissedChange, RecoverOptions};
 use crate::tracer::tasks::sleep;
@@ -24,13 +24,13 @@ const NOT_FOUND: i32 = 5;
 pub(super) const START_TIME: Duration = Duration::from_secs(1);
 
 /// After this time without a majority, the servers raise their alert.
-pub(super) const ALERT_TIME: Duration = Duration::from_secs(4);
+const ALERT_TIME: Duration = Duration::from_secs(4);
 
 /// In this time, a healthy disk syncs all that a server has queued.
 const SYNC_TIME: Duration = Duration::from_millis(200);
 
 impl Cluster {
-    fn check_replicated(&self) -> Result<(), Skipped> {
+    pub(super) fn check_replicated(&self) -> Result<(), Skipped> {
         if self.is_replicated.get() { Ok(()) } else { Err("it is a single server") }
     }
 
@@ -44,14 +44,6 @@ impl Cluster {
 
     /// Starts a new cluster around the only server that has data, and replicates its pipelines.
     pub(super) async fn start_around(&'static self, first: &Server) {
-        if self.is_on_nats() {
-            self.start(first);
-            sleep(if self.setup.hasty { START_TIME / 2 } else { 5 * START_TIME }).await;
-            // The others must cope with a hasty operator as long as they can ask the first server.
-            if !self.works(first) || !self.has_good_links() || self.awaited_interruptions.get() > 0 {
-                self.replicate_streams(first).await;
-            }
-        }
         self.members().into_iter().for_each(|server| self.start(server));
         self.replicate_streams(first).await;
         self.settle().await;
@@ -112,9 +104,6 @@ impl Cluster {
         if members.len() < 3 || !servers.iter().all(|server| members.contains(server)) {
             return Err("too few servers would remain, or these are no members");
         }
-        if servers.len() > 1 && (self.has_release || self.is_on_nats()) {
-            return Err("only this build's Raft knows of other leaves");
-        }
         let others: Vec<_> = members.iter().filter(|member| !servers.contains(member)).collect();
         if others.len() < 3 && others.iter().any(|other| other.has_latent_damage()) {
             return Err("the others wouldn't be a good majority");
@@ -155,17 +144,13 @@ impl Cluster {
     }
 
     pub(super) async fn remove(&self, server: &'static Server) -> Result<(), Skipped> {
-        if !self.may_impair(server) || !self.has_remove_command() {
-            return Err("the others wouldn't be a good majority, or lack the command");
+        if !self.may_impair(server) {
+            return Err("the others wouldn't be a good majority");
         }
         self.is_whole.set(false);
         self.retire(server);
         self.run_remove(server).await;
         Ok(())
-    }
-
-    fn has_remove_command(&self) -> bool {
-        !self.has_release && !self.is_on_nats()
     }
 
     async fn run_remove(&self, server: &Server) {
@@ -193,7 +178,7 @@ impl Cluster {
         self.add(self.any_member())?;
         // If the new server joins before the leader has noticed the death, the number of voters becomes odd.
         // The dead server then keeps its vote, until an operator removes it.
-        if is_dead && is_even && self.has_remove_command() {
+        if is_dead && is_even {
             self.run_remove(server).await;
         }
         self.settle().await;
@@ -217,20 +202,6 @@ impl Cluster {
             self.write_host_names();
         })
         .await;
-        Ok(())
-    }
-
-    pub(super) async fn switch_build(&self, mut servers: Vec<&Server>, build: Build) -> Result<(), Skipped> {
-        servers.retain(|server| server.build.get() != build);
-        if !self.has_release || servers.is_empty() {
-            return Err("there is no other build to run");
-        }
-        for (index, server) in servers.into_iter().enumerate() {
-            if index > 0 {
-                sleep(START_TIME).await;
-            }
-            self.restart(server, || server.build.set(build)).await;
-        }
         Ok(())
     }
 
@@ -267,17 +238,15 @@ impl Cluster {
         self.model.borrow_mut().is_suspended = true;
         self.update_unsettled(|it| it.members = true);
         let lost: Vec<_> = members.into_iter().filter(|server| !survivors.contains(server)).collect();
-        // Only one comes back, because two could form a majority of their own. The last release would keep
-        // the outputs of dropped calls.
-        let comes_back = options.comeback && !self.is_on_nats() && !self.has_release;
-        if comes_back {
+        // Only one comes back, because two could form a majority of their own.
+        if options.comeback {
             self.write_without(&survivors, lost[0]).await;
             if let Some(change) = options.missed {
                 self.change_on_lost_side(lost[0], change).await;
             }
         }
         for server in &lost {
-            if comes_back && *server == lost[0] {
+            if options.comeback && *server == lost[0] {
                 server.kill();
                 server.is_held.set(true);
             } else {
@@ -285,11 +254,10 @@ impl Cluster {
             }
         }
         let chosen = survivors[0];
-        let resolves = options.resolve || self.is_on_nats();
         let ends = loop {
             let faults = self.disturbances();
             self.start_survivors(&survivors).await;
-            let ends = self.ends_on(if resolves { &survivors[..1] } else { &survivors }).await;
+            let ends = self.ends_on(if options.resolve { &survivors[..1] } else { &survivors }).await;
             // A leader shows an event that two standbys have, even if its own disk doesn't have it yet.
             sleep(SYNC_TIME).await;
             if self.disturbances() == faults {
@@ -300,23 +268,15 @@ impl Cluster {
         if options.damaged {
             self.damage_survivor(chosen, options.checkpoint).await;
         }
-        // The last release takes a leader that hasn't noticed the loss yet for one that works.
-        let is_at_once = options.at_once && !resolves && !self.has_release;
-        if !is_at_once {
+        if !options.at_once {
             sleep(ALERT_TIME).await;
         }
-        for pipeline in ends.keys().filter(|_| resolves) {
+        for pipeline in ends.keys().filter(|_| options.resolve) {
             self.note(self.check_names_no_leader(chosen, pipeline).await);
             // It refuses for a pipeline that has a leader, which then loses nothing.
             self.command(chosen, &format!("cluster resolve {pipeline}")).await;
         }
-        if self.is_on_nats() {
-            for pipeline in ends.keys() {
-                self.insist("cluster resolve", async || self.run_resolve(chosen, pipeline).await).await;
-            }
-        } else {
-            self.insist("cluster recover", async || self.run_recover(chosen, &survivors).await).await;
-        }
+        self.insist("cluster recover", async || self.run_recover(chosen, &survivors).await).await;
         for (pipeline, log) in &mut self.model.borrow_mut().logs {
             log.rewind(ends.get(pipeline).copied().unwrap_or(0));
         }
@@ -328,7 +288,7 @@ impl Cluster {
     }
 
     /// Empties a server's disk, and keeps the server off until the caller releases it.
-    pub(super) fn lose_for_good(&self, server: &Server) {
+    fn lose_for_good(&self, server: &Server) {
         self.replace_data(server, &Image::empty_directory());
         server.forgotten.take();
         server.is_held.set(true);
@@ -361,7 +321,7 @@ impl Cluster {
     }
 
     /// The manual says to start every survivor. A fault that interrupts the recovery may still hold one up.
-    pub(super) async fn start_survivors(&'static self, survivors: &[&'static Server]) {
+    async fn start_survivors(&'static self, survivors: &[&'static Server]) {
         self.machines.network.conditions.take();
         for server in survivors {
             server.set_disk(DiskState::Healthy);
@@ -382,16 +342,6 @@ impl Cluster {
         )
     }
 
-    /// Runs no command for a pipeline that has a leader.
-    async fn run_resolve(&self, server: &Server, pipeline: &str) -> Ran {
-        // A standby that has just found NATS again still names its last leader, so only its health tells.
-        let leads = self.replica(server, pipeline).await["role"] == "leader";
-        if leads || self.get(server, &format!("{API}/{pipeline}/health")).await.is_ok() {
-            return Ran { exit: Exit::Code(0), output: String::new() };
-        }
-        self.command(server, &format!("cluster resolve {pipeline}")).await
-    }
-
     /// Includes former names, which stay in a survivor's `peers` until it restarts.
     fn lost_names(&self, survivors: &[&Server]) -> Vec<String> {
         let mut names = Vec::new();
@@ -403,13 +353,10 @@ impl Cluster {
     }
 
     /// A recovery that has changed nothing counts as failed, whatever its exit code.
-    pub(super) async fn run_recover(&self, server: &Server, survivors: &[&Server]) -> Ran {
+    async fn run_recover(&self, server: &Server, survivors: &[&Server]) -> Ran {
         let disturbed_at = server.disturbed_at.get();
-        let mut line = "cluster recover --yes".to_owned();
         // By default, a survivor that a fault silences for long would count as lost.
-        if !self.has_release {
-            line += &format!(" --lost {}", self.lost_names(survivors).join(","));
-        }
+        let line = format!("cluster recover --yes --lost {}", self.lost_names(survivors).join(","));
         let ran = self.command(server, &line).await;
         if !ran.is_ok() {
             return ran;

@@ -5,7 +5,6 @@ mod configuration;
 mod definitions;
 mod divergence;
 mod members;
-mod migration;
 mod services;
 
 use std::time::Duration;
@@ -15,7 +14,7 @@ use futures_util::future::join_all;
 use super::finding::check;
 use super::http::API;
 use super::model::ORDERS;
-use super::server::{Build, READ_TIMEOUT, Ran, Server};
+use super::server::{READ_TIMEOUT, Ran, Server};
 use super::{Check, Cluster, Finding, Skipped};
 use crate::scenario::{Action, Damage};
 use crate::tracer::DiskState;
@@ -63,8 +62,6 @@ impl Cluster {
             | Action::Add { .. }
             | Action::Remove { .. }
             | Action::Replace { .. }
-            | Action::WipeNats { .. }
-            | Action::Migrate { .. }
             | Action::RotateSecret => true,
             _ => false,
         };
@@ -100,7 +97,7 @@ impl Cluster {
             }
             Action::Copy { from, to } => self.copy(self.one(&from)?, self.one(&to)?).await?,
             Action::CopyAll { except: None } => self.move_disks(&self.members()).await,
-            Action::CopyAll { except: Some(staying) } => self.move_other_disks(self.one(&staying)?).await?,
+            Action::CopyAll { except: Some(staying) } => self.move_other_disks(self.one(&staying)?).await,
             Action::CopySlowly => self.copy_slowly().await?,
             Action::Revert { server, time } => self.revert(self.one(&server)?, time).await?,
 
@@ -147,13 +144,7 @@ impl Cluster {
             Action::Rename { server } => self.rename(self.one(&server)?).await?,
             Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
             Action::Recover { survivors, options } => self.recover(self.choose(&survivors), options).await?,
-            Action::WipeNats { servers } => self.wipe_nats(&self.choose(&servers))?,
-            Action::Migrate { server, options } => self.migrate(self.one(&server)?, options).await?,
             Action::RotateSecret => self.rotate_secret().await?,
-            Action::Upgrade { servers } => self.switch_build(self.choose(&servers), Build::Tested).await?,
-            Action::RollBack { server } => {
-                self.switch_build(vec![self.one(&server)?], Build::Release).await?
-            }
         }
         Ok(())
     }
@@ -181,11 +172,8 @@ impl Cluster {
                 self.end_faults();
                 join_all(self.members().into_iter().map(|server| self.start_after_stop(server))).await;
             } else if number == 2 * ATTEMPTS {
-                if !self.mend_jetstream(&ran.output).await {
-                    let text = format!("`{line}` keeps failing, with {ran}");
-                    return self.fail(Finding { check: Check::Unavailable, text }).await;
-                }
-                number = 0;
+                let text = format!("`{line}` keeps failing, with {ran}");
+                return self.fail(Finding { check: Check::Unavailable, text }).await;
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -207,9 +195,7 @@ impl Cluster {
     }
 
     fn prepare_needless_resolve(&self) -> Result<(), Skipped> {
-        if !self.is_replicated.get() || self.is_on_nats() || self.has_release {
-            return Err("only this build on Raft checks whether there is something to resolve");
-        }
+        self.check_replicated()?;
         // During a fault, the command may rightly drop events.
         self.end_faults();
         Ok(())
@@ -263,8 +249,7 @@ impl Cluster {
         let limit = READ_TIMEOUT * 3 / 2;
         let has_ended = timeout(limit, connection.receive_more()).await.is_some();
         let is_disturbed = !server.is_up() || server.disturbed_at.get() != started_at;
-        // The last release has this fault.
-        let has_cause = is_hung || is_disturbed || server.build.get() == Build::Release;
+        let has_cause = is_hung || is_disturbed;
         self.note(check!(
             has_ended || has_cause,
             Connection,

@@ -102,9 +102,6 @@ impl Cluster {
         let service = self.intact_service()?;
         let version =
             service.next_version.as_ref().ok_or("the service's description has no `next_version`")?;
-        if self.has_release {
-            return Err("the last release may lack that version");
-        }
         self.has_next_version.set(true);
         for member in self.members() {
             self.restart(member, || ()).await;
