@@ -1,80 +1,64 @@
-//! The ledger's failover time, throughput and latency on three nodes. Each run also checks the replies.
+//! The time from the loss of the leader's machine to the next reply.
 
-use std::io;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use super::{Mix, Target, Transfers, begin};
-use crate::chaos::{settle, wait};
-use crate::failover::report;
-use crate::plan::Fault;
+use serde_json::Value;
+
+use crate::client::Client;
+use crate::ledger::{Mix, Target, Transfers, begin};
+use crate::network::Host;
+use crate::progress::wait;
 use crate::servers::Servers;
 
-/// Injects the fault into the current leader `times` times while `clients` call without a pause. Prints the
-/// time from each fault to the first reply to a request that was sent after the fault.
-pub(crate) fn failover(
-    servers: &mut Servers,
-    times: usize,
-    clients: u16,
-    fault: impl Fn(usize) -> Fault,
-) -> io::Result<bool> {
+/// Loses the leader `times` times while `clients` call without a pause. Prints the time from each loss to the
+/// first reply to a call that was sent after it. Returns whether all replies match the model.
+pub(crate) fn run(servers: &mut Servers, times: usize, clients: u16) -> io::Result<bool> {
     let client = begin(servers.access())?;
-    let load = Transfers::start(
-        servers.access(),
-        Mix { clients, pause: Duration::ZERO, target: Target::Connection },
-        0,
-    );
-    let mut faults = Vec::new();
+    let mix = Mix { clients, pause: Duration::ZERO, target: Target::Connection };
+    let load = Transfers::start(servers.access(), mix, 0);
+    let mut losses = Vec::new();
     for _ in 0..times {
-        settle(&client, &load.shared)?;
+        settle(&client)?;
         // A restarted node needs a moment to replay its log.
         thread::sleep(Duration::from_secs(1));
-        let fault = fault(client.leader(0).ok_or_else(|| io::Error::other("there is no leader"))?.0);
+        let leader = [Host::NODES[client.leader(0).ok_or_else(|| io::Error::other("there is no leader"))?]];
         let start = Instant::now();
-        fault.begin(servers)?;
-        faults.push((fault, start, Instant::now()));
+        servers.lose_machines(&leader)?;
+        losses.push((start, Instant::now()));
         // Wait for two more replies per client, because the first may still come from the former leader.
-        let enough = load.shared.acknowledged() + 2 * u64::from(clients);
-        let has_replies = || load.shared.acknowledged() > enough;
+        let enough = load.progress.acknowledged() + 2 * u64::from(clients);
+        let has_replies = || load.progress.acknowledged() > enough;
         wait("the next leader", || if has_replies() { Ok(()) } else { Err("no reply".to_owned()) })?;
-        fault.end(servers)?;
+        servers.start_nodes(&leader)?;
     }
     let (seen, problems) = load.stop(&client);
-    let gap = |(index, (fault, start, injected)): (usize, (Fault, Instant, Instant))| {
-        let later = seen.calls.iter().filter(|call| call.sent > injected);
-        let gap = later.map(|call| call.answered - start).min().unwrap_or(Duration::MAX);
-        println!("{:3}  {fault}: {:.3} s", index + 1, gap.as_secs_f64());
-        gap
+    let gap = |(start, lost): (Instant, Instant)| {
+        let later = seen.calls.iter().filter(|call| call.sent > lost);
+        later.map(|call| call.answered - start).min().unwrap_or(Duration::MAX)
     };
-    let is_fast = report(faults.into_iter().enumerate().map(gap).collect());
-    Ok(is_clean(seen.calls.len(), &problems) && is_fast)
-}
-
-/// Prints the throughput and the latency of `clients` that call the leader without a pause.
-pub(crate) fn calls(servers: &Servers, clients: u16, length: Duration) -> io::Result<bool> {
-    let client = begin(servers.access())?;
-    wait("the first node to lead", || client.promote(0))?;
-    let load =
-        Transfers::start(servers.access(), Mix { clients, pause: Duration::ZERO, target: Target::First }, 0);
-    thread::sleep(length / 5);
-    let start = Instant::now();
-    thread::sleep(length);
-    let (seen, problems) = load.stop(&client);
-    let measured = seen.calls.iter().filter(|call| (start..start + length).contains(&call.answered));
-    let mut latencies: Vec<_> = measured.map(|call| call.answered - call.begun).collect();
-    latencies.sort();
-    let [p50, p99, p999] = [500, 990, 999].map(|permille| {
-        latencies.get(latencies.len() * permille / 1000).map_or(f64::NAN, |it| it.as_secs_f64() * 1e3)
-    });
-    let rate = latencies.len() as f64 / length.as_secs_f64();
+    let mut gaps: Vec<_> = losses.into_iter().map(gap).collect();
+    gaps.sort();
     println!(
-        "{clients} clients: {rate:.0} calls a second; p50 {p50:.2} ms, p99 {p99:.2} ms, p99.9 {p999:.2} ms"
+        "from the loss to the next reply: median {:.3?}, slowest {:.3?}",
+        gaps[times / 2],
+        gaps[times - 1]
     );
-    Ok(is_clean(seen.calls.len(), &problems))
+    problems.iter().take(20).for_each(|problem| println!("{problem}"));
+    println!("{} calls were checked against the model, with {} violations", seen.calls.len(), problems.len());
+    Ok(problems.is_empty())
 }
 
-fn is_clean(calls: usize, problems: &[String]) -> bool {
-    problems.iter().take(20).for_each(|problem| println!("{problem}"));
-    println!("{calls} calls were checked against the model, with {} violations", problems.len());
-    problems.is_empty()
+/// Waits until all nodes vote, and have more calls than any had at first.
+fn settle(client: &Client) -> io::Result<()> {
+    let mut target = None;
+    wait("the cluster to be whole again", || {
+        let replicas: Vec<_> = (0..3).map(|node| client.replica(node).unwrap_or_default()).collect();
+        let ends = replicas.iter().map(|replica| replica["next"].as_u64());
+        let (least, most) = (ends.clone().min().flatten(), ends.max().flatten());
+        let votes = |it: &Value| it["voters"].as_array().is_some_and(|all| all.len() == 3);
+        let is_whole = least > *target.get_or_insert(most)
+            && replicas.iter().all(|it| it["problem"].is_null() && votes(it));
+        if is_whole { Ok(()) } else { Err(format!("{replicas:?}")) }
+    })
 }

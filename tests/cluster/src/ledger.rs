@@ -1,8 +1,5 @@
 //! Clients of the service in `examples/ledger`, and what they check.
 
-pub(crate) mod measure;
-mod model;
-
 use std::io;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -11,15 +8,15 @@ use std::time::{Duration, Instant};
 use disruptor_client::Service;
 use serde_json::{Value, json};
 
-use crate::chaos::{Workload, wait};
 use crate::client::Client;
-use crate::load::{Shared, report_leaders};
+use crate::model::{self, ACCOUNTS, Call, Query, Transfer};
 use crate::network::Host;
-use crate::servers::{Access, Backend};
-use model::{ACCOUNTS, Call, Query, Transfer};
+use crate::progress::{Progress, wait};
+use crate::servers::Access;
 
 /// The name under which the example serves its service.
 pub(crate) const NAME: &str = "ledger";
+const PATH: &str = "/api/v1/disruptor/ledger";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -46,27 +43,25 @@ pub(crate) struct Mix {
 pub(crate) enum Target {
     /// A random node for each call. The clients also query balances and repeat old calls.
     Random,
-    /// The first node, and the next one after each failure.
-    First,
-    /// Like `First`, but through the connection of `disruptor-client`, which finds the next node by itself.
+    /// The leader, through the connection of `disruptor-client`, which finds the next one by itself.
     Connection,
 }
 
 impl Mix {
     /// About 60 requests a second, so that a debug build can run next to other work.
-    pub(crate) const CHAOS: Self =
+    pub(crate) const VARIED: Self =
         Self { clients: 4, pause: Duration::from_millis(200), target: Target::Random };
 }
 
 /// What clients have seen.
 #[derive(Default)]
-struct Seen {
-    calls: Vec<Call>,
+pub(crate) struct Seen {
+    pub(crate) calls: Vec<Call>,
     queries: Vec<Query>,
 }
 
 pub(crate) struct Transfers {
-    shared: Arc<Shared>,
+    pub(crate) progress: Arc<Progress>,
     clients: Vec<JoinHandle<Seen>>,
 }
 
@@ -89,30 +84,23 @@ pub(crate) fn begin(access: &Access) -> io::Result<Client> {
 
 impl Transfers {
     pub(crate) fn start(access: &Access, mix: Mix, seed: u64) -> Self {
-        let shared = Arc::new(Shared::default());
+        let progress = Arc::new(Progress::default());
         let start = |client| {
-            let (access, shared) = (access.clone(), Arc::clone(&shared));
-            thread::spawn(move || transfer(&access, &shared, mix, seed << 16 | u64::from(client)))
+            let (access, progress) = (access.clone(), Arc::clone(&progress));
+            thread::spawn(move || transfer(&access, &progress, mix, seed << 16 | u64::from(client)))
         };
-        Self { clients: (0..mix.clients).map(start).collect(), shared }
-    }
-
-    /// Also logs changes of leader and stalls.
-    pub(crate) fn logged(self, access: &Access, start: Instant) -> Self {
-        let (access, shared) = (access.clone(), Arc::clone(&self.shared));
-        thread::spawn(move || report_leaders(&access, &shared, start));
-        self
+        Self { clients: (0..mix.clients).map(start).collect(), progress }
     }
 
     /// Lets each client finish its call. Returns what the clients have seen, and the violations.
-    fn stop(self, client: &Client) -> (Seen, Vec<String>) {
-        self.shared.stop();
+    pub(crate) fn stop(self, client: &Client) -> (Seen, Vec<String>) {
+        self.progress.stop();
         let mut all = Seen::default();
         for seen in self.clients.into_iter().map(|client| client.join().expect("no panic")) {
             all.calls.extend(seen.calls);
             all.queries.extend(seen.queries);
         }
-        let mut problems = self.shared.take_wrong();
+        let mut problems = self.progress.take_wrong();
         // Query every balance on every node after the last call. Checking these queries against the model
         // shows whether all replicas have the same state.
         let last = all.calls.iter().map(|call| call.sequence).max().unwrap_or(0);
@@ -129,14 +117,9 @@ impl Transfers {
         problems.extend(model::check(&mut all.calls, &all.queries));
         (all, problems)
     }
-}
 
-impl Workload for Transfers {
-    fn shared(&self) -> &Shared {
-        &self.shared
-    }
-
-    fn check(self: Box<Self>, client: &Client) -> io::Result<(String, Vec<String>)> {
+    /// Like [`stop`](Self::stop), but also checks the outputs. Returns what was compared, and the violations.
+    pub(crate) fn check(self, client: &Client) -> (String, Vec<String>) {
         let (Seen { calls, queries }, mut problems) = self.stop(client);
         for (node, host) in Host::NODES.into_iter().enumerate() {
             let compared =
@@ -146,17 +129,17 @@ impl Workload for Transfers {
         let refused = calls.iter().filter(|call| !call.is_booked).count();
         let linearizable = queries.iter().filter(|query| query.span.is_some()).count();
         let (calls, queries) = (calls.len(), queries.len());
-        Ok((
+        (
             format!("{calls} calls ({refused} refused) and {queries} queries ({linearizable} linearizable)"),
             problems,
-        ))
+        )
     }
 }
 
 /// Checks that a node has one output for each booked transfer. `calls` are in order.
 fn compare_outputs(client: &Client, node: usize, calls: &[Call]) -> Result<(), String> {
     let read = |path: &str| {
-        let mut response = client.get(node, &format!("{}-outputs{path}", client.path()))?;
+        let mut response = client.get(node, &format!("{PATH}-outputs{path}"))?;
         response.body_mut().with_config().limit(u64::MAX).read_to_string()
     };
     let parse = |text: &str| serde_json::from_str::<Value>(text).unwrap_or_default();
@@ -172,27 +155,26 @@ fn compare_outputs(client: &Client, node: usize, calls: &[Call]) -> Result<(), S
 }
 
 /// Runs one client. It retries each call until it has the reply, so the model knows every call.
-fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
+fn transfer(access: &Access, progress: &Progress, mix: Mix, seed: u64) -> Seen {
     let (mut random, client) = (fastrand::Rng::with_seed(seed), Client::new(access, REQUEST_TIMEOUT));
     let (mut seen, mut node) = (Seen::default(), 0);
     let key = |number: usize| format!("{seed}-{number}");
     let service = (mix.target == Target::Connection).then(|| connect(access));
     let call = |node: &mut usize, key: &str, transfer| match &service {
-        Some(service) => call_connected(service, shared, transfer),
-        None => call(&client, shared, node, key, transfer),
+        Some(service) => call_connected(service, progress, transfer),
+        None => call(&client, progress, node, key, transfer),
     };
-    while !shared.stops() {
+    while !progress.stops() {
         let from = random.usize(..ACCOUNTS.len());
         let to = (from + random.usize(1..ACCOUNTS.len())) % ACCOUNTS.len();
         let transfer = Transfer { from, to, amount: random.i64(1..100) };
         let Some(new) = call(&mut node, &key(seen.calls.len()), transfer) else { break };
         seen.calls.push(new);
-        shared.count_acknowledged();
+        progress.count_acknowledged();
         if mix.target == Target::Random {
-            let is_linearizable = access.backend == Backend::Raft && random.bool();
-            match query(&client, random.usize(..3), from, is_linearizable) {
+            match query(&client, random.usize(..3), from, random.bool()) {
                 Ok(result) => seen.queries.push(result),
-                Err(wrong) => wrong.into_iter().for_each(|text| shared.add_wrong(text)),
+                Err(wrong) => wrong.into_iter().for_each(|text| progress.add_wrong(text)),
             }
             if random.u32(..10) == 0 {
                 let number =
@@ -200,14 +182,14 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
                 let old = seen.calls[number];
                 let again = call(&mut node, &key(number), old.transfer);
                 if again.is_some_and(|it| (it.sequence, it.is_booked) != (old.sequence, old.is_booked)) {
-                    shared.add_wrong(format!("a retry of {old:?} got another reply: {again:?}"));
+                    progress.add_wrong(format!("a retry of {old:?} got another reply: {again:?}"));
                 }
             }
             node = random.usize(..3);
             if random.u32(..SNAPSHOT_CALLS) == 0 {
                 // Ignore errors. A fault may make this request fail, and a later request will take a snapshot
                 // instead.
-                drop(client.post(node, &format!("{}/service/snapshot", client.path()), None, ""));
+                drop(client.post(node, &format!("{PATH}/service/snapshot"), None, ""));
             }
         }
         thread::sleep(mix.pause.mul_f64(random.f64()));
@@ -216,15 +198,21 @@ fn transfer(access: &Access, shared: &Shared, mix: Mix, seed: u64) -> Seen {
 }
 
 /// Sends a call to each node in turn until it gets a reply. Returns `None` if the run is abandoned.
-fn call(client: &Client, shared: &Shared, node: &mut usize, key: &str, transfer: Transfer) -> Option<Call> {
+fn call(
+    client: &Client,
+    progress: &Progress,
+    node: &mut usize,
+    key: &str,
+    transfer: Transfer,
+) -> Option<Call> {
     let (body, begun) = (transfer.to_json().to_string(), Instant::now());
-    while !shared.is_abandoned() {
+    while !progress.is_abandoned() {
         let sent = Instant::now();
         match request(client, *node, "call", Some(key), &body, |reply| reply["ok"].as_bool()) {
             Ok((sequence, is_booked)) => {
                 return Some(Call { transfer, begun, sent, answered: Instant::now(), sequence, is_booked });
             }
-            Err(wrong) => wrong.into_iter().for_each(|text| shared.add_wrong(text)),
+            Err(wrong) => wrong.into_iter().for_each(|text| progress.add_wrong(text)),
         }
         *node = (*node + 1) % 3;
         thread::sleep(RETRY_DELAY);
@@ -238,10 +226,10 @@ fn connect(access: &Access) -> Service {
 }
 
 /// Returns `None` if the client gives up, which it must not do while two nodes run.
-fn call_connected(service: &Service, shared: &Shared, transfer: Transfer) -> Option<Call> {
+fn call_connected(service: &Service, progress: &Progress, transfer: Transfer) -> Option<Call> {
     let begun = Instant::now();
     let called = service.call::<Value>(&transfer.to_json());
-    let reply = called.map_err(|error| shared.add_wrong(format!("a call has failed: {error}"))).ok()?;
+    let reply = called.map_err(|error| progress.add_wrong(format!("a call has failed: {error}"))).ok()?;
     let (sequence, is_booked) = (reply.sequence, reply.reply["ok"] == true);
     Some(Call { transfer, begun, sent: begun, answered: Instant::now(), sequence, is_booked })
 }
@@ -268,8 +256,7 @@ fn request<T>(
     body: &str,
     read: impl FnOnce(&Value) -> Option<T>,
 ) -> Result<(i64, T), Option<String>> {
-    let mut response =
-        client.post(node, &format!("{}/{route}", client.path()), key, body).map_err(|_| None)?;
+    let mut response = client.post(node, &format!("{PATH}/{route}"), key, body).map_err(|_| None)?;
     let (status, text) = (response.status(), response.body_mut().read_to_string().map_err(|_| None)?);
     if matches!(status.as_u16(), 502..=504) {
         return Err(None);

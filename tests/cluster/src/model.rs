@@ -9,49 +9,49 @@ use std::time::Instant;
 use serde_json::{Value, json};
 
 /// The accounts. Only the first account may overdraw.
-pub(super) const ACCOUNTS: [&str; 6] = ["bank", "anna", "ben", "cleo", "dan", "eve"];
+pub(crate) const ACCOUNTS: [&str; 6] = ["bank", "anna", "ben", "cleo", "dan", "eve"];
 
-pub(super) type Balances = [i64; ACCOUNTS.len()];
+pub(crate) type Balances = [i64; ACCOUNTS.len()];
 
 /// A transfer between two indexes of [`ACCOUNTS`].
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Transfer {
-    pub(super) from: usize,
-    pub(super) to: usize,
-    pub(super) amount: i64,
+pub(crate) struct Transfer {
+    pub(crate) from: usize,
+    pub(crate) to: usize,
+    pub(crate) amount: i64,
 }
 
 impl Transfer {
     /// Returns the call's input, which is also the output if the transfer is booked.
-    pub(super) fn to_json(self) -> Value {
+    pub(crate) fn to_json(self) -> Value {
         json!({"from": ACCOUNTS[self.from], "to": ACCOUNTS[self.to], "amount": self.amount})
     }
 }
 
 /// A call that got its reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
-    pub(super) transfer: Transfer,
+pub(crate) struct Call {
+    pub(crate) transfer: Transfer,
     /// When the first attempt and the successful attempt were sent, and when the reply arrived.
-    pub(super) begun: Instant,
-    pub(super) sent: Instant,
-    pub(super) answered: Instant,
-    pub(super) sequence: i64,
-    pub(super) is_booked: bool,
+    pub(crate) begun: Instant,
+    pub(crate) sent: Instant,
+    pub(crate) answered: Instant,
+    pub(crate) sequence: i64,
+    pub(crate) is_booked: bool,
 }
 
 /// The result of a query: a balance after the input with this sequence.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Query {
-    pub(super) account: usize,
-    pub(super) sequence: i64,
-    pub(super) balance: i64,
+pub(crate) struct Query {
+    pub(crate) account: usize,
+    pub(crate) sequence: i64,
+    pub(crate) balance: i64,
     /// When the query was sent and answered, if it is linearizable.
-    pub(super) span: Option<(Instant, Instant)>,
+    pub(crate) span: Option<(Instant, Instant)>,
 }
 
 /// Returns the violations. `calls` must contain every call that may have taken effect.
-pub(super) fn check(calls: &mut [Call], queries: &[Query]) -> Vec<String> {
+pub(crate) fn check(calls: &mut [Call], queries: &[Query]) -> Vec<String> {
     calls.sort_by_key(|call| call.sequence);
     let mut problems = Vec::new();
     // `states[n]` holds the balances after `n` calls.
