@@ -1,17 +1,10 @@
-import com.lmax.disruptor.RingBuffer;
-import java.io.File;
-
 /**
  * Runs rounds in one JVM, as LMAX's own tests do. The first ones warm up the JVM, and the best of the others
  * counts.
  */
 final class Rounds {
-    /**
-     * The numbers of rounds. Properties can change them: memory is measured in a single round, because the
-     * rings of earlier rounds may still be there.
-     */
-    private static final int WARM_UP = Integer.getInteger("warm-up", 3);
-    private static final int COUNTED = Integer.getInteger("counted", 4);
+    private static final int WARM_UP = 3;
+    private static final int COUNTED = 4;
     /** The warm-up and the counted rounds each stop after this many nanoseconds. */
     private static final long LIMIT = 3_000_000_000L;
 
@@ -58,24 +51,6 @@ final class Rounds {
     static void usage(final String usage) {
         System.err.println(usage);
         System.exit(2);
-    }
-
-    /**
-     * Returns the versions of Java and of the library. Debian's jar has its version only in a link beside it.
-     */
-    static String version() throws Exception {
-        final File jar =
-            new File(RingBuffer.class.getProtectionDomain().getCodeSource().getLocation().toURI());
-        String version = "of unknown version";
-        final File[] beside = jar.getAbsoluteFile().getParentFile().listFiles();
-        for (final File file : beside == null ? new File[0] : beside) {
-            final String name = file.getName();
-            if (name.matches("disruptor-[0-9].*\\.jar")
-                && file.getCanonicalFile().equals(jar.getCanonicalFile())) {
-                version = name.substring("disruptor-".length(), name.length() - ".jar".length());
-            }
-        }
-        return "LMAX Disruptor " + version + " on Java " + System.getProperty("java.version");
     }
 
     /** Returns the sum of all numbers from 0 to events - 1, modulo 2^64. */

@@ -1,7 +1,3 @@
-import static com.lmax.disruptor.RingBuffer.createSingleProducer;
-
-import com.lmax.disruptor.EventPoller;
-import com.lmax.disruptor.EventTranslatorOneArg;
 import com.lmax.disruptor.RingBuffer;
 import com.lmax.disruptor.Sequence;
 import com.lmax.disruptor.SequenceBarrier;
@@ -11,7 +7,6 @@ import com.lmax.disruptor.YieldingWaitStrategy;
 import com.lmax.disruptor.dsl.Disruptor;
 import com.lmax.disruptor.dsl.ProducerType;
 import com.lmax.disruptor.util.DaemonThreadFactory;
-import java.util.concurrent.atomic.AtomicInteger;
 
 /**
  * Runs LMAX's Disruptor in the shapes of the comparison: Throughput SHAPE EVENTS. The rings, events, work,
@@ -19,14 +14,9 @@ import java.util.concurrent.atomic.AtomicInteger;
  * YieldingWaitStrategy.
  */
 public final class Throughput {
-    private static final String USAGE = "usage: Throughput SHAPE EVENTS | --list | --version";
-    private static final String[] SHAPES = {
-        "unicast", "unicast-batch", "unicast-poller", "translator", "long-array", "raw", "raw-batch",
-        "pipeline", "diamond", "multicast", "sequencer", "sequencer-batch", "three-to-three"};
+    private static final String USAGE = "usage: Throughput SHAPE EVENTS";
     private static final int BATCH = 10;
     private static final int PRODUCERS = 3;
-    private static final int LONGS = 2048;
-    private static final int FEW = 1024;
     private static final long START = 777;
 
     private static final class Function {
@@ -45,18 +35,8 @@ public final class Throughput {
     private Throughput() {
     }
 
-    /** Measures one shape, or lists all shapes. */
+    /** Measures one shape. */
     public static void main(final String[] arguments) throws Exception {
-        if (arguments.length == 1 && arguments[0].equals("--list")) {
-            for (final String shape : SHAPES) {
-                System.out.println("lmax " + shape);
-            }
-            return;
-        }
-        if (arguments.length == 1 && arguments[0].equals("--version")) {
-            System.out.println(Rounds.version());
-            return;
-        }
         if (arguments.length != 2) {
             Rounds.usage(USAGE);
         }
@@ -70,14 +50,6 @@ public final class Throughput {
                 return () -> unicast(events, ring -> Stages.publish(ring, 0, events));
             case "unicast-batch":
                 return () -> unicast(events, ring -> Stages.publishBatches(ring, 0, events, BATCH));
-            case "translator":
-                final EventTranslatorOneArg<Stages.Value, Long> boxed =
-                    (event, sequence, value) -> event.value = value;
-                return () -> unicast(events, ring -> translate(ring, boxed, events));
-            case "unicast-poller":
-                return () -> poller(events);
-            case "long-array":
-                return () -> longArray(events);
             case "raw":
                 return () -> raw(events, 1);
             case "raw-batch":
@@ -92,8 +64,6 @@ public final class Throughput {
                 return () -> sequencer(events, 1);
             case "sequencer-batch":
                 return () -> sequencer(events, BATCH);
-            case "three-to-three":
-                return () -> threeToThree(events);
             default:
                 Rounds.usage("there is no shape `" + shape + "`\n" + USAGE);
                 return null;
@@ -114,90 +84,6 @@ public final class Throughput {
         final long took = add.ended() - begun;
         disruptor.shutdown();
         Rounds.check("sum", add.sum, Rounds.sumBelow(events));
-        return took;
-    }
-
-    /** Passes each value to the translator as an object, because LMAX's interface has no other way. */
-    private static void translate(
-        final RingBuffer<Stages.Value> ring,
-        final EventTranslatorOneArg<Stages.Value, Long> boxed,
-        final long events) {
-        for (long value = 0; value < events; value++) {
-            ring.publishEvent(boxed, value);
-        }
-    }
-
-    private static final class PollingSum implements EventPoller.Handler<Stages.Value> {
-        long sum;
-        long left;
-
-        @Override
-        public boolean onEvent(final Stages.Value event, final long sequence, final boolean endOfBatch) {
-            sum += event.value;
-            left--;
-            return true;
-        }
-    }
-
-    private static long poller(final long events) throws Exception {
-        final RingBuffer<Stages.Value> ring =
-            createSingleProducer(Stages.Value::new, Stages.LARGE, new YieldingWaitStrategy());
-        final EventPoller<Stages.Value> poller = ring.newPoller();
-        ring.addGatingSequences(poller.getSequence());
-        final PollingSum handler = new PollingSum();
-        handler.left = events;
-        final long[] ended = new long[1];
-        final Thread thread = new Thread(() -> {
-            try {
-                while (handler.left > 0) {
-                    if (poller.poll(handler) != EventPoller.PollState.PROCESSING) {
-                        Thread.yield();
-                    }
-                }
-            } catch (final Exception exception) {
-                throw new IllegalStateException(exception);
-            }
-            ended[0] = System.nanoTime();
-        });
-        thread.start();
-        final long begun = System.nanoTime();
-        Stages.publish(ring, 0, events);
-        thread.join();
-        Rounds.check("sum", handler.sum, Rounds.sumBelow(events));
-        return ended[0] - begun;
-    }
-
-    private static final class LongsAdder extends Stages.Stage<long[]> {
-        long sum;
-
-        LongsAdder(final long events) {
-            super(events);
-        }
-
-        @Override
-        void handle(final long[] event) {
-            for (final long value : event) {
-                sum += value;
-            }
-        }
-    }
-
-    private static long longArray(final long events) throws Exception {
-        final Disruptor<long[]> disruptor = new Disruptor<>(
-            () -> new long[LONGS], FEW, DaemonThreadFactory.INSTANCE,
-            ProducerType.SINGLE, new YieldingWaitStrategy());
-        final LongsAdder add = new LongsAdder(events);
-        disruptor.handleEventsWith(add);
-        final RingBuffer<long[]> ring = disruptor.start();
-        final long begun = System.nanoTime();
-        for (long value = 0; value < events; value++) {
-            final long sequence = ring.next();
-            java.util.Arrays.fill(ring.get(sequence), value);
-            ring.publish(sequence);
-        }
-        final long took = add.ended() - begun;
-        disruptor.shutdown();
-        Rounds.check("sum", add.sum, Rounds.sumBelow(events) * LONGS);
         return took;
     }
 
@@ -344,66 +230,5 @@ public final class Throughput {
         disruptor.shutdown();
         Rounds.check("sum", add.sum, Rounds.sumBelow(events));
         return took;
-    }
-
-    /**
-     * Each producer has its own ring, and one thread reads all rings, as LMAX's multi-buffer processor does.
-     */
-    private static long threeToThree(final long events) throws Exception {
-        final RingBuffer<?>[] rings = new RingBuffer<?>[PRODUCERS];
-        final Sequence[] released = new Sequence[PRODUCERS];
-        for (int place = 0; place < PRODUCERS; place++) {
-            rings[place] =
-                createSingleProducer(() -> new long[PRODUCERS], Stages.LARGE, new YieldingWaitStrategy());
-            released[place] = new Sequence(-1);
-            rings[place].addGatingSequences(released[place]);
-        }
-        final long[] result = new long[2];
-        final Thread thread = new Thread(() -> takeAll(rings, released, events, result));
-        thread.start();
-        final long begun = System.nanoTime();
-        final AtomicInteger place = new AtomicInteger();
-        Stages.sharedOut(
-            events, PRODUCERS, (from, to) -> publishThrees(rings[place.getAndIncrement()], from, to));
-        thread.join();
-        Rounds.check("sum", result[0], 3 * Rounds.sumBelow(events) + 3 * events);
-        return result[1] - begun;
-    }
-
-    private static void publishThrees(final RingBuffer<?> ring, final long from, final long to) {
-        for (long value = from; value < to; value++) {
-            final long sequence = ring.next();
-            final long[] event = (long[]) ring.get(sequence);
-            event[0] = value;
-            event[1] = value + 1;
-            event[2] = value + 2;
-            ring.publish(sequence);
-        }
-    }
-
-    private static void takeAll(
-        final RingBuffer<?>[] rings, final Sequence[] released, final long events, final long[] result) {
-        long sum = 0;
-        long left = events;
-        final long[] next = new long[rings.length];
-        while (left > 0) {
-            final long before = left;
-            for (int place = 0; place < rings.length; place++) {
-                final long available = rings[place].getCursor();
-                for (long sequence = next[place]; sequence <= available; sequence++) {
-                    for (final long value : (long[]) rings[place].get(sequence)) {
-                        sum += value;
-                    }
-                }
-                left -= available + 1 - next[place];
-                next[place] = available + 1;
-                released[place].set(available);
-            }
-            if (left == before) {
-                Thread.yield();
-            }
-        }
-        result[0] = sum;
-        result[1] = System.nanoTime();
     }
 }

@@ -11,7 +11,6 @@
 //! contender, and is the median over all rounds.
 
 mod contenders;
-mod latency;
 
 use std::error::Error;
 
@@ -27,7 +26,6 @@ const RUN_SECONDS: f64 = 0.5;
 const LOADS: &[(&str, Load)] = &[
     ("one publisher to one agent", Load { publishers: 1, agents: 1, batch: 1 }),
     ("one publisher to one agent, batches of 64", Load { publishers: 1, agents: 1, batch: 64 }),
-    ("one publisher to three agents, batches of 64", Load { publishers: 1, agents: 3, batch: 64 }),
     ("four publishers to four agents, batches of 64", Load { publishers: 4, agents: 4, batch: 64 }),
 ];
 
@@ -62,9 +60,6 @@ fn main() -> Result<(), Box<dyn Error>> {
             let ratios = own.iter().zip(&rates[0]).map(|(own, first)| own / first).collect();
             println!("  {contender:24} {:7.1} M/s {:6.2}", median(own.clone()), median(ratios));
         }
-    }
-    if "latency".contains(&only) {
-        latency::measure(rounds)?;
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Round trips over two rings, with all contenders in one group: `cargo bench --bench latency`.
 //!
 //! Criterion chooses the number of round trips. The benchmark reports the median round-trip time as the time
-//! per iteration. The binary `latency` prints full distributions.
+//! per iteration.
 
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ use criterion::{Criterion, SamplingMode, Throughput, criterion_group, criterion_
 
 fn topologies(criterion: &mut Criterion) {
     for shape in Shape::ALL {
-        let events: i64 = if shape == Shape::LongArray { 2_000 } else { 300_000 };
+        let events: i64 = 300_000;
         let mut group = criterion.benchmark_group(shape.name());
         group
             .throughput(Throughput::Elements(events as u64))

@@ -2,7 +2,7 @@
 //!
 //! Handlers in disruptor-rs can't modify events, so the fields that stages write are relaxed atomics here.
 //! These compile to the same machine code as plain fields. The crate has no yielding wait strategy, so this
-//! module adds one. It has no translators either, so a closure is used instead.
+//! module adds one.
 
 mod chains;
 mod multi;
@@ -19,7 +19,7 @@ use disruptor::wait_strategies::WaitStrategy;
 use disruptor::{BusySpinWithSpinLoopHint, Producer, Sequence};
 
 use crate::Outcome;
-use crate::shape::{Hint, Pause, Shape, Waiting, Yield, YieldLater};
+use crate::shape::{Pause, Shape, Waiting, YieldLater};
 use crate::work::{BATCH, Value};
 
 /// A wait strategy that spins briefly, and then yields.
@@ -54,20 +54,15 @@ impl WaitStrategy for YieldingLater {
 
 pub(crate) fn run(shape: Shape, events: i64, wait: Waiting) -> Outcome {
     match wait {
-        Waiting::Yielding => with(shape, events, Yielding, Yield),
-        Waiting::SpinHint => with(shape, events, BusySpinWithSpinLoopHint, Hint),
+        Waiting::Yielding => with(shape, events, Yielding),
+        Waiting::SpinHint => with(shape, events, BusySpinWithSpinLoopHint),
     }
 }
 
-/// `pause` is how pollers wait.
-fn with<W: WaitStrategy + 'static, P: Pause>(shape: Shape, events: i64, wait: W, pause: P) -> Outcome {
+fn with<W: WaitStrategy + 'static>(shape: Shape, events: i64, wait: W) -> Outcome {
     match shape {
-        Shape::Unicast | Shape::Translator => single::unicast::<1, W>(events, wait),
+        Shape::Unicast => single::unicast::<1, W>(events, wait),
         Shape::UnicastBatch => single::unicast::<BATCH, W>(events, wait),
-        Shape::UnicastPinned => single::pinned::<1, W>(events, wait),
-        Shape::UnicastBatchPinned => single::pinned::<BATCH, W>(events, wait),
-        Shape::UnicastPoller => single::poller(events, wait, pause),
-        Shape::LongArray => single::long_array(events, wait),
         Shape::Raw => single::raw::<1, W>(events, wait),
         Shape::RawBatch => single::raw::<BATCH, W>(events, wait),
         Shape::Pipeline => chains::pipeline(events, wait),
@@ -75,7 +70,6 @@ fn with<W: WaitStrategy + 'static, P: Pause>(shape: Shape, events: i64, wait: W,
         Shape::Multicast => chains::multicast(events, wait),
         Shape::Sequencer => multi::sequencer::<1, W>(events, wait),
         Shape::SequencerBatch => multi::sequencer::<BATCH, W>(events, wait),
-        Shape::ThreeToThree => multi::three_to_three(events, wait, pause),
     }
 }
 

@@ -1,13 +1,12 @@
 //! `disruptor!`: the declarations of the example `throughput`, and those that only this comparison needs.
 
-pub(crate) mod apart;
-mod arrays;
+mod apart;
 mod single;
 
 use disruptor_pipeline::wait::{SpinHint, Wait, Yielding};
 
 use crate::shape::{Shape, Waiting};
-use crate::work::{BATCH, PRODUCERS};
+use crate::work::BATCH;
 use crate::{Outcome, topologies};
 
 pub(crate) fn run(shape: Shape, events: i64, wait: Waiting) -> Outcome {
@@ -21,11 +20,6 @@ fn with<W: Wait + Clone>(shape: Shape, events: i64, wait: W) -> Outcome {
     match shape {
         Shape::Unicast => topologies::unicast::<1, W>(events, wait),
         Shape::UnicastBatch => topologies::unicast::<BATCH, W>(events, wait),
-        Shape::UnicastPinned => single::pinned::<1, W>(events, wait),
-        Shape::UnicastBatchPinned => single::pinned::<BATCH, W>(events, wait),
-        Shape::UnicastPoller => single::poller(events, wait),
-        Shape::Translator => single::translator(events, wait),
-        Shape::LongArray => arrays::long_array(events, wait),
         Shape::Raw => single::raw::<1, W>(events, wait),
         Shape::RawBatch => single::raw::<BATCH, W>(events, wait),
         Shape::Pipeline => topologies::pipeline(events, wait),
@@ -33,7 +27,6 @@ fn with<W: Wait + Clone>(shape: Shape, events: i64, wait: W) -> Outcome {
         Shape::Multicast => topologies::multicast(events, wait),
         Shape::Sequencer => topologies::sequencer::<1, W>(events, wait),
         Shape::SequencerBatch => topologies::sequencer::<BATCH, W>(events, wait),
-        Shape::ThreeToThree => apart::three_to_three(events, wait),
     }
 }
 
@@ -48,8 +41,8 @@ pub(crate) fn run_apart(shape: Shape, events: i64, wait: Waiting) -> Outcome {
 
 fn with_rings<W: Wait + Clone>(shape: Shape, events: i64, wait: W) -> Outcome {
     match shape {
-        Shape::Sequencer => apart::sequencer::<1, W>(events, PRODUCERS, wait),
-        Shape::SequencerBatch => apart::sequencer::<BATCH, W>(events, PRODUCERS, wait),
+        Shape::Sequencer => apart::sequencer::<1, W>(events, wait),
+        Shape::SequencerBatch => apart::sequencer::<BATCH, W>(events, wait),
         other => Err(format!("`{other}` has no producers that share a ring")),
     }
 }

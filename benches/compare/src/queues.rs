@@ -16,19 +16,15 @@ use crate::Outcome;
 use crate::shape::{Hint, Pause, Shape, Waiting, Yield};
 use crate::work::BATCH;
 
-/// The shapes that queues support. Queues have no pollers, no translators and no empty events. Large events
-/// are excluded because every queue would copy them.
+/// The shapes that queues support. They have no empty events.
 pub(crate) const SHAPES: &[Shape] = &[
     Shape::Unicast,
     Shape::UnicastBatch,
-    Shape::UnicastPinned,
-    Shape::UnicastBatchPinned,
     Shape::Pipeline,
     Shape::Diamond,
     Shape::Multicast,
     Shape::Sequencer,
     Shape::SequencerBatch,
-    Shape::ThreeToThree,
 ];
 
 /// The two ends of several queues.
@@ -82,14 +78,11 @@ fn with<Q: Queue, P: Pause>(shape: Shape, events: i64, pause: P) -> Outcome {
     match shape {
         Shape::Unicast => shapes::unicast::<Q, 1, P>(events, pause),
         Shape::UnicastBatch => shapes::unicast::<Q, BATCH, P>(events, pause),
-        Shape::UnicastPinned => shapes::pinned::<Q, 1, P>(events, pause),
-        Shape::UnicastBatchPinned => shapes::pinned::<Q, BATCH, P>(events, pause),
         Shape::Pipeline => shapes::pipeline::<Q, P>(events, pause),
         Shape::Diamond => shapes::diamond::<Q, P>(events, pause),
         Shape::Multicast => shapes::multicast::<Q, P>(events, pause),
         Shape::Sequencer => shapes::sequencer::<Q, 1, P>(events, pause),
         Shape::SequencerBatch => shapes::sequencer::<Q, BATCH, P>(events, pause),
-        Shape::ThreeToThree => shapes::three_to_three::<Q, P>(events, pause),
         other => Err(format!("queues cannot do the shape `{other}`")),
     }
 }

@@ -13,17 +13,6 @@ pub enum Shape {
     Unicast,
     /// `Unicast` with ten events in each publication.
     UnicastBatch,
-    /// `Unicast` with both threads pinned, each to its own core.
-    UnicastPinned,
-    /// `UnicastPinned` with ten events in each publication.
-    UnicastBatchPinned,
-    /// `Unicast` with a poller as its stage.
-    UnicastPoller,
-    /// `Unicast` with a function that gets the value and writes the event.
-    Translator,
-    /// `Unicast` with 2,048 numbers in each event. The producer writes all of them, and the stage adds them
-    /// up.
-    LongArray,
     /// One producer and one stage, with events that have no content. It shows the cost of coordination alone.
     Raw,
     /// `Raw` with ten events in each publication.
@@ -38,21 +27,13 @@ pub enum Shape {
     Sequencer,
     /// `Sequencer` with ten events in each publication.
     SequencerBatch,
-    /// Three producers, each with its own ring, and one thread that adds up the events of all three. An event
-    /// has three numbers.
-    ThreeToThree,
 }
 
 impl Shape {
     /// All shapes.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 9] = [
         Self::Unicast,
         Self::UnicastBatch,
-        Self::UnicastPinned,
-        Self::UnicastBatchPinned,
-        Self::UnicastPoller,
-        Self::Translator,
-        Self::LongArray,
         Self::Raw,
         Self::RawBatch,
         Self::Pipeline,
@@ -60,7 +41,6 @@ impl Shape {
         Self::Multicast,
         Self::Sequencer,
         Self::SequencerBatch,
-        Self::ThreeToThree,
     ];
 
     /// Returns the name on the command line and in tables.
@@ -69,11 +49,6 @@ impl Shape {
         match self {
             Self::Unicast => "unicast",
             Self::UnicastBatch => "unicast-batch",
-            Self::UnicastPinned => "unicast-pinned",
-            Self::UnicastBatchPinned => "unicast-batch-pinned",
-            Self::UnicastPoller => "unicast-poller",
-            Self::Translator => "translator",
-            Self::LongArray => "long-array",
             Self::Raw => "raw",
             Self::RawBatch => "raw-batch",
             Self::Pipeline => "pipeline",
@@ -81,7 +56,6 @@ impl Shape {
             Self::Multicast => "multicast",
             Self::Sequencer => "sequencer",
             Self::SequencerBatch => "sequencer-batch",
-            Self::ThreeToThree => "three-to-three",
         }
     }
 }
@@ -105,8 +79,6 @@ impl FromStr for Shape {
 pub(crate) const LARGE: usize = 1 << 16;
 /// The ring size in shapes with several stages.
 pub(crate) const SMALL: usize = 8192;
-/// The ring size in the long-array shape.
-pub(crate) const FEW: usize = 1024;
 
 /// What a thread does while there is nothing to do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,8 +6,6 @@
     reason = "this test uses only a part of each module that it shares with the programs"
 )]
 
-#[path = "../src/arrays.rs"]
-mod arrays;
 #[path = "../../../examples/throughput/checked.rs"]
 mod checked;
 #[path = "../../../examples/throughput/numbers.rs"]
@@ -34,14 +32,6 @@ fn what_is_expected_is_what_the_stages_do() {
         assert_eq!(work::kept_below(events), all.clone().map(third).sum::<i64>());
         let both = |value: &i64| work::is_fizz(*value) && work::is_buzz(*value);
         assert_eq!(work::fizz_buzzes_below(events), all.clone().filter(both).count() as i64);
-        let threes = all.clone().fold(0, |sum, value| arrays::add_all(sum, &arrays::three(value)));
-        assert_eq!(arrays::three_sum(events), threes);
-        let mut long = [0; arrays::LONGS];
-        let longs = all.fold(0, |sum, value| {
-            arrays::fill(&mut long, value);
-            arrays::add_all(sum, &long)
-        });
-        assert_eq!(arrays::long_sum(events), longs);
         let shares: Vec<i64> = numbers::shares(events, work::PRODUCERS).flatten().collect();
         assert!(shares.into_iter().eq(0..events));
     }
@@ -60,21 +50,17 @@ fn a_wrong_result_is_noticed() {
 #[test]
 fn every_shape_is_checked() {
     for (source, shapes) in [
-        // One macro generates two of this file's four shapes.
-        (include_str!("../src/own/single.rs"), 3),
-        // One macro generates both of this file's shapes.
+        (include_str!("../src/own/single.rs"), 1),
         (include_str!("../src/own/apart.rs"), 1),
-        (include_str!("../src/own/arrays.rs"), 1),
         (include_str!("../../../examples/throughput/topologies.rs"), 5),
         // One function implements all of this file's shapes.
         (include_str!("../src/limit/unicast.rs"), 1),
         (include_str!("../src/limit/chains.rs"), 3),
         (include_str!("../src/limit/multi.rs"), 1),
-        (include_str!("../src/limit/rings.rs"), 1),
-        (include_str!("../src/disruptor_rs/single.rs"), 5),
+        (include_str!("../src/disruptor_rs/single.rs"), 2),
         (include_str!("../src/disruptor_rs/chains.rs"), 3),
-        (include_str!("../src/disruptor_rs/multi.rs"), 2),
-        (include_str!("../src/queues/shapes.rs"), 6),
+        (include_str!("../src/disruptor_rs/multi.rs"), 1),
+        (include_str!("../src/queues/shapes.rs"), 5),
     ] {
         let checks = source.lines().filter(|line| line.trim_start().starts_with("checked(")).count();
         assert_eq!(checks, shapes, "{}", &source[..80]);

@@ -155,21 +155,3 @@ pub(crate) fn snapshots(directory: &Path, accounts: usize, rounds: usize) -> Out
     }
     Ok(())
 }
-
-/// Prints the resident memory as the log grows, and after a replay of the whole log.
-pub(crate) fn memory(directory: &Path, calls_per_step: usize) -> Outcome<()> {
-    let print = |when: String| {
-        let status = std::fs::read_to_string("/proc/self/status")?;
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).ok_or("no VmRSS")?;
-        println!("{when:44} {:>12}", resident.trim());
-        Outcome::Ok(())
-    };
-    let bank = start(directory, Accounts::few())?;
-    for step in 1..=6 {
-        send_batches(&bank, calls_per_step, ACCOUNTS)?;
-        print(format!("after {} calls", step * calls_per_step))?;
-    }
-    drop(bank);
-    let _bank = Bank { business: Accounts::few() }.service().ignore_snapshots().start(directory)?;
-    print("after a replay of the whole log".to_owned())
-}

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! cd benches/service && cargo build --release
-//! cargo run --release -- calls|http|snapshots|memory [DIRECTORY [ROUNDS [SCALE]]]
+//! cargo run --release -- calls|snapshots [DIRECTORY [ROUNDS [SCALE]]]
 //! ```
 //!
 //! Both sides use the same handlers, arrows, ring size and wait strategy, sync every batch, and deliver every
@@ -13,7 +13,6 @@
 mod bank;
 mod by_hand;
 mod declared;
-mod http;
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -61,10 +60,8 @@ fn main() -> Outcome<()> {
             compare("one call at a time: µs, p50", sides, scaled(500.0), &|run| run.seconds * 1e6)?;
             compare("recovery without a snapshot: M/s", [by_hand::recovery, declared::recovery], calls, &rate)
         }
-        "http" => http::compare(directory, rounds, scale),
         "snapshots" => declared::snapshots(directory, scaled(1e7), rounds),
-        "memory" => declared::memory(directory, scaled(1e7).next_multiple_of(BATCH)),
-        _ => Err("choose `calls`, `http`, `snapshots` or `memory`".into()),
+        _ => Err("choose `calls` or `snapshots`".into()),
     }
 }
 

@@ -7,12 +7,10 @@
 //! | `unicast` | one producer, one stage |
 //! | `chains` | one producer, several stages |
 //! | `multi` | several producers, one ring |
-//! | `rings` | several producers, each with its own ring |
 
 mod chains;
 mod multi;
 mod ring;
-mod rings;
 mod unicast;
 
 pub(crate) use ring::{Cursor, Slots};
@@ -36,24 +34,10 @@ pub(crate) fn run(shape: Shape, events: i64, wait: Waiting) -> Outcome {
     }
 }
 
-/// Runs the same shape with a producer that is called for each event.
-pub(crate) fn run_by_calls(_: Shape, events: i64, wait: Waiting) -> Outcome {
-    match wait {
-        Waiting::Yielding => unicast::by_calls(events, Resting(Yield)),
-        Waiting::SpinHint => unicast::by_calls(events, Resting(Hint)),
-    }
-}
-
 fn with<P: Pause>(shape: Shape, events: i64, pause: P) -> Outcome {
     match shape {
-        // Pollers and translators make no difference here.
-        Shape::Unicast | Shape::UnicastPoller | Shape::Translator => {
-            unicast::unicast::<1, _>(events, Resting(pause))
-        }
+        Shape::Unicast => unicast::unicast::<1, _>(events, Resting(pause)),
         Shape::UnicastBatch => unicast::unicast::<BATCH, _>(events, Resting(pause)),
-        Shape::UnicastPinned => unicast::pinned::<1, _>(events, Resting(pause)),
-        Shape::UnicastBatchPinned => unicast::pinned::<BATCH, _>(events, Resting(pause)),
-        Shape::LongArray => unicast::long_array(events, pause),
         Shape::Raw => unicast::raw::<1, _>(events, Resting(pause)),
         Shape::RawBatch => unicast::raw::<BATCH, _>(events, Resting(pause)),
         Shape::Pipeline => chains::pipeline(events, pause),
@@ -61,6 +45,5 @@ fn with<P: Pause>(shape: Shape, events: i64, pause: P) -> Outcome {
         Shape::Multicast => chains::multicast(events, pause),
         Shape::Sequencer => multi::sequencer::<1, P>(events, pause),
         Shape::SequencerBatch => multi::sequencer::<BATCH, P>(events, pause),
-        Shape::ThreeToThree => rings::three_to_three(events, pause),
     }
 }

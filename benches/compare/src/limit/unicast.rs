@@ -5,10 +5,8 @@ use std::time::Instant;
 
 use super::ring::{Cursor, Slots};
 use super::{PART, WHOLE};
-use crate::arrays::{LONGS, add_all, fill, long_sum};
 use crate::numbers::sum_below;
-use crate::pinned::{Cores, apart};
-use crate::shape::{FEW, LARGE, Pause};
+use crate::shape::{LARGE, Pause};
 use crate::work::Value;
 use crate::{Outcome, checked};
 
@@ -18,7 +16,7 @@ use crate::{Outcome, checked};
 fn run<E, const N: usize, const BATCH: i64, const CALLS: bool, const MAX_BATCH: i64, P: Pause>(
     slots: &Slots<E, N>,
     events: i64,
-    (pause, cores): (P, Option<Cores>),
+    pause: P,
     write: impl Fn(&mut E, i64),
     fold: impl Fn(i64, &E) -> i64 + Sync,
     expected: i64,
@@ -29,7 +27,6 @@ where
     let (published, folded) = (Cursor::default(), Cursor::default());
     let (begun, (result, ended)) = thread::scope(|scope| {
         let stage = scope.spawn(|| {
-            cores.inspect(|cores| cores.pin_stage());
             // SAFETY: this stage only reads published events, and the producer waits for it.
             unsafe {
                 slots.fold::<MAX_BATCH, 1, _, P>([&published], &folded, events, pause, 0, |sum, event| {
@@ -37,7 +34,6 @@ where
                 })
             }
         });
-        cores.inspect(|cores| cores.pin_producer());
         let begun = Instant::now();
         // SAFETY: there is no other producer, and the stage has finished with every slot that this one
         // writes.
@@ -81,56 +77,22 @@ unsafe fn call<E: Copy, const N: usize, const BATCH: i64, P: Pause>(
 }
 
 /// One stage adds up the events, which come `BATCH` at a time.
-pub(super) fn unicast<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
-    added::<BATCH, P>(events, pause, None)
-}
-
-/// Like `unicast`, with one call for each event.
-pub(super) fn by_calls<P: Pause>(events: i64, pause: P) -> Outcome {
-    added_by::<1, true, P>(events, pause, None)
-}
-
-/// Like `unicast`, with both threads pinned.
-pub(super) fn pinned<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
-    apart(|cores| added::<BATCH, P>(events, pause, Some(cores)))
-}
-
+///
 /// Uses whichever variant is faster for this batch size. With batches, the producer checks for free slots
 /// before every batch. With single events, it checks once and then fills all free slots.
-fn added<const BATCH: i64, P: Pause>(events: i64, pause: P, cores: Option<Cores>) -> Outcome {
-    if BATCH == 1 {
-        added_by::<BATCH, false, P>(events, pause, cores)
-    } else {
-        added_by::<BATCH, true, P>(events, pause, cores)
-    }
+pub(super) fn unicast<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
+    if BATCH == 1 { added::<BATCH, false, P>(events, pause) } else { added::<BATCH, true, P>(events, pause) }
 }
 
-fn added_by<const BATCH: i64, const CALLS: bool, P: Pause>(
-    events: i64,
-    pause: P,
-    cores: Option<Cores>,
-) -> Outcome {
+fn added<const BATCH: i64, const CALLS: bool, P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, LARGE>::new(Value::default());
     let write = |event: &mut Value, value| event.value = value;
     let add = |sum: i64, event: &Value| sum.wrapping_add(event.value);
-    run::<_, LARGE, BATCH, CALLS, PART, P>(&slots, events, (pause, cores), write, add, sum_below(events))
+    run::<_, LARGE, BATCH, CALLS, PART, P>(&slots, events, pause, write, add, sum_below(events))
 }
 
 /// Like `unicast`, with empty events.
 pub(super) fn raw<const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
     let slots = Slots::<_, LARGE>::new(());
-    run::<_, LARGE, BATCH, false, WHOLE, P>(
-        &slots,
-        events,
-        (pause, None),
-        |(), _| (),
-        |count, ()| count + 1,
-        events,
-    )
-}
-
-/// Like `unicast`, with large events. The stage frees each slot as soon as it has handled the event.
-pub(super) fn long_array<P: Pause>(events: i64, pause: P) -> Outcome {
-    let slots = Slots::<_, FEW>::new([0; LONGS]);
-    run::<_, FEW, 1, false, 1, P>(&slots, events, (pause, None), fill, add_all, long_sum(events))
+    run::<_, LARGE, BATCH, false, WHOLE, P>(&slots, events, pause, |(), _| (), |count, ()| count + 1, events)
 }

@@ -5,9 +5,7 @@ use std::thread;
 use std::time::Instant;
 
 use super::Queue;
-use crate::arrays::{add_all, three, three_sum};
 use crate::numbers::{shares, sum_below};
-use crate::pinned::{Cores, apart};
 use crate::shape::{LARGE, Pause, SMALL};
 use crate::work::{
     Function, PRODUCERS, add, add_three, fizz_buzzes_below, folded_below, is_buzz, is_fizz, kept, kept_below,
@@ -85,22 +83,9 @@ fn fold<Q: Queue>(
 }
 
 pub(super) fn unicast<Q: Queue, const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
-    added::<Q, BATCH, P>(events, pause, None)
-}
-
-/// Like `unicast`, with both threads pinned.
-pub(super) fn pinned<Q: Queue, const BATCH: i64, P: Pause>(events: i64, pause: P) -> Outcome {
-    apart(|cores| added::<Q, BATCH, P>(events, pause, Some(cores)))
-}
-
-fn added<Q: Queue, const BATCH: i64, P: Pause>(events: i64, pause: P, cores: Option<Cores>) -> Outcome {
     let (mut sender, receiver) = Q::queue(LARGE);
     let (begun, (sum, ended)) = thread::scope(|scope| {
-        let stage = scope.spawn(move || {
-            cores.inspect(|cores| cores.pin_stage());
-            fold::<Q>(&mut [receiver], pause, events, 0, i64::wrapping_add)
-        });
-        cores.inspect(|cores| cores.pin_producer());
+        let stage = scope.spawn(move || fold::<Q>(&mut [receiver], pause, events, 0, i64::wrapping_add));
         let begun = Instant::now();
         send_share::<Q, BATCH>(&mut sender, pause, 0..events);
         (begun, stage.join().expect("it does not panic"))
@@ -208,21 +193,4 @@ pub(super) fn sequencer<Q: Queue, const BATCH: i64, P: Pause>(events: i64, pause
         (begun, stage.join().expect("it does not panic"))
     });
     checked(sum, sum_below(events), begun, Some(ended))
-}
-
-pub(super) fn three_to_three<Q: Queue, P: Pause>(events: i64, pause: P) -> Outcome {
-    let (senders, mut receivers): (Vec<_>, Vec<_>) = (0..PRODUCERS).map(|_| Q::queue(LARGE)).unzip();
-    let (begun, (sum, ended)) = thread::scope(|scope| {
-        let stage = scope.spawn(move || {
-            let mut sum = 0_i64;
-            receive::<Q, _>(&mut receivers, pause, events, |event| sum = add_all(sum, &event));
-            (sum, Instant::now())
-        });
-        let begun = Instant::now();
-        for (share, mut sender) in shares(events, PRODUCERS).zip(senders) {
-            scope.spawn(move || share.for_each(|value| send::<Q, _>(&mut sender, pause, three(value))));
-        }
-        (begun, stage.join().expect("it does not panic"))
-    });
-    checked(sum, three_sum(events), begun, Some(ended))
 }

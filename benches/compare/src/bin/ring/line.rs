@@ -82,12 +82,3 @@ fn answer(line: &Line, number: u64) -> bool {
     line.0.store(number + 1, Ordering::Release);
     true
 }
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn line_takes_some_time_if_there_are_two_cores() {
-        let two = core_affinity::get_core_ids().is_some_and(|cores| cores.len() > 1);
-        assert_eq!(super::latency().is_some_and(|time| time > 0.1 && time < 1e9), two);
-    }
-}
