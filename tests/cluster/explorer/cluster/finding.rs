@@ -35,6 +35,8 @@ pub(crate) enum Check {
     LateEffect,
     /// A replica gives up its vote, although its disk is intact
     LostVote,
+    /// Servers that were to form one cluster have founded two
+    TwoClusters,
     /// The faults have ended, but a server doesn't work
     Unavailable,
     /// The faults have ended, but the voters aren't the members
@@ -69,7 +71,10 @@ impl Check {
     /// Whether the model is of no use afterwards, so that the run ends.
     pub(super) fn ends_run(self) -> bool {
         use Check::*;
-        matches!(self, Lost | Changed | Doubled | Invented | Unavailable | Voters | Behind | Stuck)
+        matches!(
+            self,
+            Lost | Changed | Doubled | Invented | TwoClusters | Unavailable | Voters | Behind | Stuck
+        )
     }
 }
 

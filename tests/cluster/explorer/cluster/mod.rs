@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `server`, `http` | starts servers and commands, and sends requests |
+//! | `gossip` | chooses seeds, and checks that only one cluster is founded |
 //! | `load` | the clients |
 //! | `faults`, `damage`, `operator` | the steps |
 //! | `corruption` | chooses the bytes that `damage` changes |
@@ -19,6 +20,7 @@ mod damage;
 mod effects;
 mod faults;
 mod finding;
+mod gossip;
 mod http;
 mod load;
 mod model;
@@ -43,7 +45,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use serde::{Deserialize, Serialize};
 
-use crate::scenario::{Action, Scenario, Setup, Step, Who};
+use crate::scenario::{Action, Scenario, Seeds, Setup, Step, Who};
 use crate::tracer::tasks::{self, TaskId, now, sleep};
 use crate::tracer::{Host, Machines, Settings, trace};
 use effects::LateWaking;
@@ -93,6 +95,10 @@ struct Cluster {
     /// The last server that was seen to lead the [main pipeline](Self::main_pipeline).
     leader: Cell<Option<&'static Server>>,
     is_replicated: Cell<bool>,
+    /// Whether the cluster has ever settled.
+    is_founded: Cell<bool>,
+    /// What servers list when they start, unless they have `--peers`.
+    seeds: Cell<Option<Seeds>>,
     /// Whether servers start the service with the variable that gives it its next version.
     has_next_version: Cell<bool>,
     secrets: RefCell<Vec<String>>,
@@ -178,6 +184,8 @@ impl Cluster {
             members: RefCell::default(),
             leader: Cell::new(None),
             is_replicated: Cell::new(setup.servers > 1),
+            is_founded: Cell::new(false),
+            seeds: Cell::new(setup.gossip),
             has_next_version: Cell::new(false),
             secrets: RefCell::new(vec!["the secret of a virtual cluster".to_owned()]),
             model: RefCell::new(Model { logs, forgets_keys, ..Model::default() }),
@@ -200,8 +208,13 @@ impl Cluster {
             self.add_member();
         }
         tasks::spawn(self.watch_status());
-        self.settle().await;
-        self.start_load();
+        // A server that lists only itself begins as the only voter.
+        self.update_unsettled(|it| {
+            it.definitions = self.setup.gossip == Some(Seeds::First) && !self.setup.expect
+        });
+        if !self.setup.unstarted {
+            self.settle().await;
+        }
         for step in scenario.steps() {
             self.take(step).await;
         }

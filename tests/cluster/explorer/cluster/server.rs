@@ -28,7 +28,7 @@ pub(super) const INPUT: &str = "/shared/input/orders.ndjson";
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HTTP_PORT: u16 = 8_080;
-const PEER_PORT: u16 = 7_946;
+pub(super) const PEER_PORT: u16 = 7_946;
 
 /// The manual promises an exit within 35 s of SIGTERM.
 const STOP_TIME: Duration = Duration::from_secs(40);
@@ -303,17 +303,26 @@ impl Cluster {
         definition
     }
 
+    pub(super) fn peer_address(&self, peer: &Server) -> String {
+        match self.setup.names {
+            Names::Addresses => format!("{}:{PEER_PORT}", peer.host.address.get()),
+            Names::Hosts | Names::OwnLoopback => format!("{}.test:{PEER_PORT}", peer.host.name),
+        }
+    }
+
     pub(super) fn configuration(&self, server: &Server, peers: &[&Server]) -> Value {
         let mut config = common_configuration();
         if let Some(interval) = self.setup.scrub {
             config["server"]["scrub"]["interval"] = format!("{interval:?}").into();
         }
         if self.is_replicated.get() {
-            let address = |peer: &Server| match self.setup.names {
-                Names::Addresses => format!("{}:{PEER_PORT}", peer.host.address.get()),
-                Names::Hosts | Names::OwnLoopback => format!("{}.test:{PEER_PORT}", peer.host.name),
-            };
-            let mut cluster = json!({"peers": peers.iter().map(|peer| (peer.to_string(), address(peer))).collect::<Value>()});
+            let mut cluster = json!({});
+            if self.setup.gossip.is_none() {
+                cluster["peers"] =
+                    peers.iter().map(|peer| (peer.to_string(), self.peer_address(peer))).collect();
+            } else if self.setup.expect {
+                cluster["bootstrap_expect"] = self.members().len().into();
+            }
             cluster["node"] = server.to_string().into();
             cluster["secrets"] = json!(*self.secrets.borrow());
             cluster["balance"] = (!self.setup.no_balance).into();
@@ -374,7 +383,9 @@ impl Cluster {
         self.note(server.check_output());
         let config = self.write_configuration(server, &self.configuration(server, peers));
         let (program, command) = self.service.as_ref().map_or(("disruptor", "serve"), |it| (&it.name, ""));
-        let line = format!("{command} --config {config} --data {DATA} --bind {}", server.http_address());
+        let gossip = self.gossip_flags(server, peers);
+        let line =
+            format!("{command} {gossip} --config {config} --data {DATA} --bind {}", server.http_address());
         server.launch(program, &line, &self.build_variables(server));
         server.is_ending.set(false);
         server.may_exit.set(server.host.disk.state() != DiskState::Healthy || !self.resolves_names(server));

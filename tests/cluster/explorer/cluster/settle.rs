@@ -38,7 +38,7 @@ impl Cluster {
         self.end_faults();
         let (up, mut down): (Vec<_>, Vec<_>) = self.members().into_iter().partition(|server| server.is_up());
         let unsettled = self.unsettled.get();
-        let is_unchanged = !unsettled.members && !unsettled.definitions;
+        let is_unchanged = self.is_founded.get() && !unsettled.members && !unsettled.definitions;
         if down.len() == 1 && up.len() >= 2 && is_unchanged && !up.iter().any(|server| server.is_impaired()) {
             self.check_majority_works("with one server down").await;
         }
@@ -69,6 +69,9 @@ impl Cluster {
         self.is_whole.set(true);
         self.load.is_resting.set(false);
         announce();
+        if !self.is_founded.replace(true) {
+            self.start_load();
+        }
     }
 
     async fn become_whole(&'static self) -> Result<(), Mended> {

@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::finding::{Checked, check, ensure};
+use super::gossip::check_one_cluster;
 use super::model::{Existence, Kind};
 use super::server::Server;
 use super::{Check, Cluster};
@@ -111,6 +112,9 @@ impl Cluster {
                 cluster: self.get(server, "/api/v1/cluster").await.json(),
             }))
             .await;
+            if !self.is_founded.get() {
+                self.note(check_one_cluster(&views.iter().map(|view| &view.cluster).collect::<Vec<_>>()));
+            }
             let earlier = std::mem::take(&mut doubts);
             for view in &views {
                 if replica_in(&view.cluster, self.main_pipeline())["role"] == "leader" {

@@ -113,6 +113,18 @@ const ACTIONS: &[Kind] = &[
 /// Every scenario may have these.
 const COMMON: Kind = kind(0, Needs::Nothing, &["start {some}", "burst {1|3|20}", "burst {1|3|20}", "settle"]);
 
+/// The steps while an `--unstarted` cluster is founded.
+const FOUNDING: Kind = kind(
+    0,
+    Needs::Nothing,
+    &[
+        "start {some}\nwait {time}",
+        "start {one}\nwait {time}",
+        "cut {some} {|--one-way} {span}",
+        "{kill|power|pause} {one} --for {time}",
+    ],
+);
+
 /// The route's targets must recognise events that they have removed before a restart. These steps precede all
 /// faults, because a full disk, damage or a deletion may cost a target its ids.
 const RESEND: &str = "wait {10s|20s|30s}\nstop {all|leader} --for {time}\nresend {one}";
@@ -155,7 +167,12 @@ impl Draw {
         if !services.is_empty() {
             self.option(35, &format!("service {{{}}}", services.join("|")));
         }
+        self.option(12, "gossip {all|first|ring}");
+        if self.has("gossip") {
+            self.option(40, "expect");
+        }
         if self.servers > 1 {
+            self.option(if self.has("gossip") { 60 } else { 3 }, "unstarted");
             self.option(20, "names {hosts|hosts|hosts|hosts|hosts|hosts|hosts|own-loopback}");
             self.option(50, "no-balance");
         }
@@ -235,6 +252,11 @@ impl Draw {
         }
         if self.can_resend() && self.chance(40) {
             lines.insert(1, self.expand(RESEND));
+        }
+        if self.has("unstarted") {
+            for _ in 0..self.random.usize(3..=8) {
+                lines.insert(0, self.line(&[&FOUNDING]));
+            }
         }
         lines.join("\n")
     }

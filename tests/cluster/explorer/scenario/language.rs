@@ -23,7 +23,17 @@ pub(crate) struct Setup {
     /// Run this service's program instead of `disruptor serve`
     #[arg(long)]
     pub(crate) service: Option<String>,
-    /// How `--peers` names the servers
+    /// Start with `--cluster` and these seeds, instead of `--peers`
+    #[arg(long, value_enum, value_name = "SEEDS")]
+    pub(crate) gossip: Option<Seeds>,
+    /// Tell the servers how many they are, with `bootstrap_expect`
+    #[arg(long, requires = "gossip")]
+    pub(crate) expect: bool,
+    /// Take the first steps before any server has started. The cluster first settles, and the load begins,
+    /// before a step other than a fault, `start` or `wait`
+    #[arg(long)]
+    pub(crate) unstarted: bool,
+    /// How `--peers` or `--seed` names the servers
     #[arg(long, value_enum, default_value_t = Names::Addresses)]
     pub(crate) names: Names,
     /// How long each lookup of a name takes
@@ -88,6 +98,16 @@ pub(crate) const MAX_PADDING_BYTES: i64 = 1_000_000;
 /// A request with more padding than one event may have consists of this many events.
 pub(crate) const MAX_BATCH_EVENTS: usize = 12;
 const MAX_BURST_PADDING_BYTES: i64 = MAX_PADDING_BYTES * MAX_BATCH_EVENTS as i64;
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+pub(crate) enum Seeds {
+    /// Each server lists all
+    All,
+    /// Each server lists the first. Once the cluster has settled, the first lists the second
+    First,
+    /// Each server lists the next
+    Ring,
+}
 
 #[derive(Clone, Copy, PartialEq, ValueEnum)]
 pub(crate) enum Names {
@@ -270,7 +290,7 @@ pub(crate) enum Action {
     },
     /// Turn a single server into a cluster of three
     Convert,
-    /// Add a server, whose `--peers` has only itself and this one
+    /// Add a server, which is told only of this one
     Add {
         peer: Who,
     },

@@ -22,7 +22,7 @@ use clap::Parser;
 pub(crate) use generate::generate;
 pub(crate) use language::{
     Action, BackupOptions, Checkpoint, Damage, Fault, Harm, MAX_BATCH_EVENTS, MAX_PADDING_BYTES,
-    MissedChange, Names, RecoverOptions, Setup, Span, Who,
+    MissedChange, Names, RecoverOptions, Seeds, Setup, Span, Who,
 };
 pub(crate) use shrink::shrink;
 

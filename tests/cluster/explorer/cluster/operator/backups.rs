@@ -252,6 +252,7 @@ impl Cluster {
         self.hold_and_stop(&members).await;
         self.begin_era();
         self.model.borrow_mut().is_suspended = true;
+        self.list_all_as_seeds();
         members.iter().for_each(|member| self.replace_data(member, &Image::empty_directory()));
         self.insist("restore --data", async || self.restore_files(server, &backup).await).await;
         self.rewind_to(&backup, |_| true);

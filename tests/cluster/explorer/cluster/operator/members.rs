@@ -68,6 +68,7 @@ impl Cluster {
         if self.is_replicated.get() || first.defect.borrow().is_some() {
             return Err("it is no intact single server");
         }
+        self.list_all_as_seeds();
         self.restart(first, || {
             self.is_replicated.set(true);
             self.add_member();
@@ -237,6 +238,7 @@ impl Cluster {
         self.begin_era();
         self.model.borrow_mut().is_suspended = true;
         self.update_unsettled(|it| it.members = true);
+        self.list_all_as_seeds();
         let lost: Vec<_> = members.into_iter().filter(|server| !survivors.contains(server)).collect();
         // Only one comes back, because two could form a majority of their own.
         if options.comeback {

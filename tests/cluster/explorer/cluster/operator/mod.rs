@@ -28,6 +28,12 @@ const RETRY_PAUSE: Duration = Duration::from_secs(3);
 impl Cluster {
     /// Whether the manual asks for a cluster that is whole, or the model needs one.
     pub(super) fn must_settle_before(&self, action: &Action) -> bool {
+        if !self.is_founded.get() {
+            return !matches!(
+                action,
+                Action::Fault(_) | Action::Start { .. } | Action::Wait { .. } | Action::Settle
+            );
+        }
         let unsettled = self.unsettled.get();
         let is_too_much =
             |who| self.is_replicated.get() && self.one(who).is_ok_and(|it| !self.may_impair(it));
