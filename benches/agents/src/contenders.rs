@@ -13,12 +13,11 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 /// A message of 32 bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Trade {
-    pub(crate) price: u64,
-    pub(crate) sent: u64,
+struct Trade {
+    price: u64,
     /// Stands in for a trade's other fields.
     #[expect(dead_code, reason = "it gives the message its size")]
-    pub(crate) other: [u64; 2],
+    other: [u64; 3],
 }
 
 pub(crate) struct Load {
@@ -35,7 +34,7 @@ const SLOTS: usize = 1 << 13;
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn trade(number: u64) -> Trade {
-    Trade { price: number, other: [number; 2], ..Trade::default() }
+    Trade { price: number, other: [number; 3] }
 }
 
 /// Runs `publish` on one thread per publisher, with that publisher's numbers. Then waits for `end`, which

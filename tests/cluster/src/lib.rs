@@ -1,5 +1,5 @@
-//! Kills the servers of `examples/ledger` in real time, and checks that no answered call is lost. `ci/cluster`
-//! runs this crate. It needs Linux namespaces.
+//! Kills the servers of `examples/ledger` in real time, and checks that no answered call is lost.
+//! `ci/cluster` runs this crate. It needs Linux namespaces.
 //!
 //! It covers what `../explorer` can't: real disks, real TCP, threads in parallel, and the time of a failover.
 #![cfg(target_os = "linux")]

@@ -41,8 +41,8 @@ fn seeds(shape: Seeds, own: usize, count: usize, is_founded: bool) -> Vec<usize>
     }
 }
 
-/// Checks that all replicas of a pipeline that know voters have one in common. That holds during the founding,
-/// in which voters are only added. Later, settling notices a second cluster by its voters.
+/// Checks that all replicas of a pipeline that know voters have one in common. That holds during the
+/// founding, in which voters are only added. Later, settling notices a second cluster by its voters.
 pub(super) fn check_one_cluster(statuses: &[&Value]) -> Checked {
     let replicas = statuses.iter().flat_map(|status| status["pipelines"].as_array().into_iter().flatten());
     let voters: Vec<_> = replicas.filter_map(|it| Some((&it["name"], it["voters"].as_array()?))).collect();
