@@ -736,7 +736,6 @@ export class Connection {
   #connectMillis; #silenceMillis;
   #silentMillis = 0;
   /** The longest wait for a message on this socket, if it exceeded the usual silence. */ #slowestMillis = 0;
-  /** False once a welcome shows that the server speaks only version 1. */ #hasVersion2 = true;
   #wasWelcomed = false;
   #hasOutcomes = false;
   #failures = 0;
@@ -864,7 +863,7 @@ export class Connection {
     const { resolve, reject } = request;
     const isRunning = () => !request.isCall && request.isSent;
     const abort = () => {
-      if (isRunning() && this.#hasVersion2) this.#link?.cancelled.push(request.number);
+      if (isRunning()) this.#link?.cancelled.push(request.number);
       this.#requests.remove(request);
       request.reject(signal.reason);
       this.#schedule();
@@ -969,7 +968,6 @@ export class Connection {
     const onOpen = () => {
       this.#connectMillis = this.#options.silenceMillis;
       this.#silentMillis = 0;
-      this.#hasVersion2 = true;
       attempt.send([this.#hello(), this.#session.resume()]);
     };
     const onMessage = (/** @type {ArrayBuffer} */ message) => this.#read(attempt, message);
@@ -1000,7 +998,7 @@ export class Connection {
   /** @param {Attempt} attempt @param {number} tickMillis */
   #tick(attempt, tickMillis) {
     this.#silentMillis = attempt.hasNewBytes() ? 0 : this.#silentMillis + tickMillis;
-    const limitMillis = attempt.step === "open" ? this.#silenceLimitMillis() : this.#connectMillis;
+    const limitMillis = attempt.step === "open" ? this.#silenceMillis : this.#connectMillis;
     if (this.#silentMillis + tickMillis < limitMillis) {
       if (this.#failure && !this.#link) this.#giveUpOverdue(this.#failure);
       return this.#flush();
@@ -1013,11 +1011,6 @@ export class Connection {
     this.#connectMillis = Math.max(Math.min(2 * limitMillis, MAX_TIMEOUT_MILLIS), limitMillis);
     if (attempt.step === "token") attempt.fail(`the function for the token hasn't returned within ${time}`);
     else attempt.fail(`it doesn't respond within ${time}`);
-  }
-
-  #silenceLimitMillis() {
-    if (this.#hasVersion2) return this.#silenceMillis;
-    return Math.max(this.#session.silenceMillis ?? MAX_TIMEOUT_MILLIS, this.#silenceMillis);
   }
 
   /** Notes that an attempt has ended, and fails what no later one can help. @param {ServiceError} [error] */
@@ -1095,7 +1088,6 @@ export class Connection {
     const credit = fields.getUint32(2, true), maxBytes = fields.getUint32(6, true);
     this.#link = { credit, maxBytes, unsent: 0, acknowledged: 0, cancelled: [] };
     this.#requests.seen = fields.getBigInt64(10, true);
-    this.#hasVersion2 = fields.getUint16(0, true) >= VERSION;
     this.#wasWelcomed = true;
     this.#refusedTokens = 0;
     for (const query of this.#requests.queries.values()) query.isSent = false;

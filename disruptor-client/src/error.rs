@@ -108,8 +108,7 @@ impl Error {
     /// Returns why the server is unreachable, if it is.
     #[must_use]
     pub fn connection_fault(&self) -> Option<ConnectionFault> {
-        // This variant is part of the released API, and carries only the message from ureq or rustls. The
-        // cause is therefore derived from that message.
+        // ureq reports most failures of TLS as I/O errors, so only the message tells them apart.
         let Self::Unreachable { reason, .. } = self else { return None };
         Some(match reason {
             _ if reason.contains("certificate") => ConnectionFault::Certificate,

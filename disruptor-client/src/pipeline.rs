@@ -85,7 +85,7 @@ impl Pipeline {
                 }
             }
             is_retry = true;
-            let query = [("revision", revision.clone())];
+            let query = [("revision", Some(revision.clone()))];
             let call = self.call("PUT /api/v1/disruptor/{pipeline}").query(&query).body("text/plain", &body);
             http.text(&mut http.attempt(&call)?)
         };
@@ -93,12 +93,11 @@ impl Pipeline {
         http.parse(http.repeat(attempt, is_idempotent)?.as_bytes())
     }
 
-    /// Reads the definition and its revision. An older server reports no revision.
-    fn definition_and_revision(&self) -> Result<(Definition, Option<String>), Error> {
+    /// Reads the definition and its revision.
+    fn definition_and_revision(&self) -> Result<(Definition, String), Error> {
         let PipelineDetails { definition, revision, .. } = self.get()?;
         let definition = serde_json::from_value(definition);
         let definition = definition.map_err(|error| self.client.http.wrong(error.to_string()))?;
-        let revision = if revision.is_empty() { None } else { Some(revision) };
         Ok((definition, revision))
     }
 

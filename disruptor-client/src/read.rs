@@ -166,8 +166,7 @@ pub struct Lines {
     /// The last event read, as `SEQUENCE@TIME`. This value lets the server detect that the pipeline was
     /// replaced.
     last_id: Vec<u8>,
-    /// Distinguishes this pipeline from earlier pipelines with the same name. Older servers send no instance,
-    /// and reject an id that includes one.
+    /// Distinguishes this pipeline from earlier pipelines with the same name. The first response sets it.
     instance: Option<String>,
     has_ended: bool,
 }

@@ -94,7 +94,7 @@ engine.yaml:2:11: there is no real-time priority 100
 help: choose 1 to 99
 engine.yaml:5:13: a message needs at least one attempt
 help: choose 1 or more
-engine.yaml:7:18: `max_backoff` (1 ms) is shorter than `min_backoff` (1 s)
+engine.yaml:7:16: `max_backoff` (1 ms) is shorter than `min_backoff` (1 s)
 help: swap them
 engine.yaml:3:24: the segment size can't be 5 KiB
 help: choose a multiple of 4 KiB, up to 1 GiB";

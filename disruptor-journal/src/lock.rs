@@ -1,6 +1,6 @@
 //! The lock that keeps a second writer out of a journal.
 //!
-//! A writer locks both the file `lock` and the directory. The file is all that older releases and other hosts
+//! A writer locks both the file `lock` and the directory. The file is all that other hosts
 //! on NFS see. The directory's lock holds even if the file is removed or replaced. A suspended journal has
 //! only the file's descriptor, so the file gets a hidden second name, under which other writers still find
 //! its lock.

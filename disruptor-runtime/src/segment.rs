@@ -60,7 +60,7 @@ pub unsafe trait Segment: fmt::Debug + Send + Sync {
     fn marks(&self) -> *const AtomicU64;
 
     /// Returns the words for [`Notes`](crate::processes::Notes), which are zero in a new segment. A segment
-    /// from an older version may have no such words.
+    /// of format 1 has no such words.
     fn notes(&self) -> &[Tally];
 
     /// Notifies the other processes.

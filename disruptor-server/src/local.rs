@@ -71,7 +71,7 @@ impl Local {
         for pipeline in &self.pipelines {
             let status = pipeline.report();
             let is_final = |state| matches!(state, InputState::Ended | InputState::Failed);
-            let have_inputs_ended = status.inputs.iter().all(|input| is_final(input.state()));
+            let have_inputs_ended = status.inputs.iter().all(|input| is_final(input.state));
             let have_stages_caught_up = status.stages.iter().all(|stage| stage.lag == 0);
             is_quiet &= have_inputs_ended && have_stages_caught_up;
             events += status.events;

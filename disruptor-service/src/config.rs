@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ type HandleSession = dyn Fn(&mut dyn Any, SessionEvent, &mut Context) + Send + S
 
 /// A panic in the closure ends the run, which discards the state.
 #[derive(Clone)]
-pub(crate) struct SessionHandler(pub(crate) Arc<AssertUnwindSafe<Box<HandleSession>>>);
+pub(crate) struct SessionHandler(pub(crate) Arc<HandleSession>);
 
 impl fmt::Debug for SessionHandler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +33,7 @@ type Convert = dyn Fn(&dyn Any, &[Vec<u8>]) -> Result<Vec<Vec<u8>>, String> + Se
 
 /// A panic in the closure fails the start, so nothing sees what it has left half done.
 #[derive(Clone)]
-pub(crate) struct Reshard(pub(crate) Arc<AssertUnwindSafe<Box<Convert>>>);
+pub(crate) struct Reshard(pub(crate) Arc<Convert>);
 
 impl fmt::Debug for Reshard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -3,9 +3,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quote::ToTokens;
-use syn::Attribute;
-
 /// Returns the directories of all crates: the root, and every directory up to two levels below it that has a
 /// manifest.
 pub(crate) fn crates(root: &Path) -> Vec<PathBuf> {
@@ -29,11 +26,4 @@ pub(crate) fn sources(folder: &Path) -> Vec<PathBuf> {
     let below = |path: PathBuf| if path.is_dir() { sources(&path) } else { vec![path] };
     let all = paths.into_iter().flat_map(below);
     all.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
-}
-
-/// Returns whether these attributes restrict an item to tests.
-pub(crate) fn is_test(attributes: &[Attribute]) -> bool {
-    attributes.iter().any(|attribute| {
-        attribute.path().is_ident("cfg") && attribute.meta.to_token_stream().to_string().contains("test")
-    })
 }

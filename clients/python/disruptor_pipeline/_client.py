@@ -64,8 +64,6 @@ class Client:
         self.state = State("idle")
         # Present from a welcome until its socket ends.
         self.link: Link | None = None
-        # False once a welcome shows that the server speaks only version 1.
-        self.expects_heartbeats = True
         # Set by each frame that proves that nothing large is stuck on the way.
         self.has_progressed = False
         self._was_welcomed = False
@@ -121,7 +119,6 @@ class Client:
 
     def hello(self) -> bytes:
         """Return the first message of a socket."""
-        self.expects_heartbeats = True
         silence_millis = int(min(self.settings.silence_seconds * 1000, 2**32 - 1))
         common = (wire.VERSION, self._id, self.requests.since())
         added = (silence_millis, self._last_reply_number, self._last_reply_sequence)
@@ -130,7 +127,7 @@ class Client:
     def withdraw(self, request: Request) -> None:
         """Note that nobody waits for a request any more."""
         is_running = request.is_sent and self.requests.queries.get(request.number) is request
-        if is_running and self.link and self.link.can_cancel:
+        if is_running and self.link:
             self.link.cancelled.append(request.number)
         self.requests.remove(request)
         self.has_work.set()
@@ -160,9 +157,8 @@ class Client:
         kind, fields = frames[0]
         if kind == wire.ERROR:
             raise errors.problem(fields)
-        version, credit, max_bytes, self.requests.seen = struct.unpack_from("<HIIq", fields)
-        self.link = Link(credit, max_bytes, can_cancel=version >= wire.VERSION)
-        self.expects_heartbeats = version >= wire.VERSION
+        _version, credit, max_bytes, self.requests.seen = struct.unpack_from("<HIIq", fields)
+        self.link = Link(credit, max_bytes)
         self._was_welcomed = True
         self._refused_tokens = 0
         for query in self.requests.queries.values():

@@ -222,11 +222,7 @@ class Driver:
             client.has_work.set()
 
     def _timeout_seconds(self) -> float:
-        if not self._socket:
-            return self._connect_seconds
-        if self._client.expects_heartbeats:
-            return self._silence_seconds
-        return max(self._client.session.silence_seconds or MAX_TIMEOUT_SECONDS, self._silence_seconds)
+        return self._silence_seconds if self._socket else self._connect_seconds
 
     def _time_out(self, url: str) -> ServiceError:
         seconds = self._timeout_seconds()

@@ -52,7 +52,6 @@ class Link:
 
     credit: int
     max_bytes: int
-    can_cancel: bool
     unsent: int = 0
     acknowledged: int = 0
     # The queries that were sent, and that no caller waits for.

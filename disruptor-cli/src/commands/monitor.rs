@@ -28,7 +28,7 @@ pub(crate) struct Monitor {
     #[command(subcommand)]
     what: What,
     /// The time between samples, in seconds
-    #[arg(long, visible_alias = "every", global = true, value_name = "SECONDS", default_value_t = 1.0)]
+    #[arg(long, global = true, value_name = "SECONDS", default_value_t = 1.0)]
     interval: f64,
     /// Stop after this many samples
     #[arg(long, short = 'n', global = true)]
@@ -113,8 +113,8 @@ impl Monitor {
             match &self.what {
                 What::System => {
                     let now = count_requests(&client.metrics()?);
-                    // Subtract the monitor's own requests from the request rate.
-                    let rates = [(0, f64::from(self.limits.requests() + 1)), (1, 0.0)]
+                    // Subtract the monitor's own two requests from the request rate.
+                    let rates = [(0, 2.0), (1, 0.0)]
                         .map(|(index, own)| (now[index] - requests[index] - own).max(0.0) / self.interval);
                     requests = now;
                     printer.print(SYSTEM, system(&metrics, rates))?;

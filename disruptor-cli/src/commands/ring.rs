@@ -19,7 +19,7 @@ use crate::output::{Format, confirm, count, show};
   disruptor ring clean                 remove the rings that no process uses any more")]
 pub(crate) struct Ring {
     /// The directory that holds the rings
-    #[arg(long, visible_alias = "folder", global = true, value_name = "DIR", default_value = "/dev/shm")]
+    #[arg(long, global = true, value_name = "DIR", default_value = "/dev/shm")]
     dir: std::path::PathBuf,
     #[command(subcommand)]
     command: Command,

@@ -72,7 +72,7 @@ impl Run {
         for input in inputs.iter().filter(|input| input.skipped > 0) {
             anstream::eprintln!("the input `{}` has skipped {}", input.name, count(input.skipped, "item"));
         }
-        if let Some(failed) = inputs.into_iter().find(|input| input.state() == InputState::Failed) {
+        if let Some(failed) = inputs.into_iter().find(|input| input.state == InputState::Failed) {
             let text = failed.last_error.unwrap_or_else(|| format!("the input `{}` has failed", failed.name));
             return Err(CommandError::usage(text));
         }
@@ -102,7 +102,7 @@ fn warn(pipelines: &[Pipeline], shown: &mut BTreeMap<String, String>) {
     for pipeline in pipelines {
         let status = pipeline.report();
         let stages = status.stages.into_iter().map(|stage| (stage.name, stage.last_error));
-        let inputs = status.inputs.into_iter().filter(|input| input.state() != InputState::Failed);
+        let inputs = status.inputs.into_iter().filter(|input| input.state != InputState::Failed);
         for (name, error) in stages.chain(inputs.map(|input| (input.name, input.last_error))) {
             let Some(error) = error else { continue };
             let place = format!("{}/{name}", status.name);

@@ -22,8 +22,8 @@ fn check_top_and_monitor_agree_with_the_alerts() {
     let check = server.command(&["check", "sums"]).output().expect("the program");
     let text = String::from_utf8_lossy(&check.stdout);
     assert!(check.status.code() == Some(1) && text.contains(alert), "{check:?}");
-    assert!(server.run(&["top", "--once", "--every", "0.1", "-o", "json"]).contains(alert));
-    assert!(server.run(&["monitor", "watch", "-n", "1", "--every", "0.1"]).contains(alert));
+    assert!(server.run(&["top", "--once", "--interval", "0.1", "-o", "json"]).contains(alert));
+    assert!(server.run(&["monitor", "watch", "-n", "1", "--interval", "0.1"]).contains(alert));
     server.run(&["event", "dismiss", "sums", "0"]);
     assert_is_ok(&server, "sums");
 }

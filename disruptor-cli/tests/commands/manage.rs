@@ -144,16 +144,16 @@ fn monitors_print_a_line_for_each_look() {
     let definition = br#"{"name": "sums", "stages": {"check": {"filter": ".n > 0"}}}"#;
     assert!(server.feed(&["pipeline", "create", "--file", "-"], definition).status.success());
     server.run(&["event", "publish", "sums", r#"{"n":1}"#, "--until", "check"]);
-    let system = server.run(&["monitor", "system", "-n", "2", "--every", "0.1"]);
+    let system = server.run(&["monitor", "system", "-n", "2", "--interval", "0.1"]);
     assert!(
         system.starts_with("TIME ") && system.contains("EVENTS/S") && system.lines().count() == 3,
         "{system}"
     );
-    let stages = server.run(&["monitor", "pipeline", "sums", "-n", "1", "--every", "0.1", "-o", "json"]);
+    let stages = server.run(&["monitor", "pipeline", "sums", "-n", "1", "--interval", "0.1", "-o", "json"]);
     let stages: Vec<Value> = stages.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!((stages.len(), &stages[1]["stage"], &stages[1]["backlog"]), (2, &"check".into(), &0.into()));
     server.run(&["pipeline", "stop", "sums"]);
-    let changes = server.run(&["monitor", "watch", "-n", "2", "--every", "0.1"]);
+    let changes = server.run(&["monitor", "watch", "-n", "2", "--interval", "0.1"]);
     assert!(changes.lines().count() == 2 && changes.contains("stopped      sums"), "{changes}");
     assert!(server.fail(&["monitor", "pipeline", "sms"], 5).contains("`sums`"));
 

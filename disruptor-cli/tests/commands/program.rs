@@ -121,7 +121,7 @@ fn an_event_that_a_stage_gave_up_on_is_listed_corrected_and_sent_again() {
 fn pipelines_are_drawn_checked_and_measured() {
     let server = Server::start();
     for (form, part) in [("text", "journal"), ("mermaid", "flowchart"), ("dot", "digraph"), ("svg", "<svg")] {
-        let drawing = server.run(&["pipeline", "graph", "orders", "--as", form]);
+        let drawing = server.run(&["pipeline", "graph", "orders", "--format", form]);
         assert!(drawing.contains(part), "{form}: {drawing}");
     }
     crate::check::assert_is_ok(&server, "orders");

@@ -11,7 +11,7 @@ use disruptor_pipeline::disruptor;
 /// Returns the command's exit code, standard output and standard error.
 fn finish(folder: &Path, arguments: &[&str]) -> (Option<i32>, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_disruptor"));
-    let output = command.arg("ring").args(arguments).arg("--folder").arg(folder).output().expect("it runs");
+    let output = command.arg("ring").args(arguments).arg("--dir").arg(folder).output().expect("it runs");
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");
     (output.status.code(), text(output.stdout), text(output.stderr))
 }

@@ -133,7 +133,7 @@ impl BackedUpPipeline {
     /// Whether the pipeline still has the oldest events of an earlier copy, or retention has removed them.
     pub(super) fn accounts_for_start_of(&self, earlier: &Self) -> bool {
         let missing = earlier.bounds.first..self.bounds.first.min(earlier.bounds.next);
-        // Earlier servers don't say what retention has removed.
+        // Stored manifests from before the field `expired` don't say what retention has removed.
         let may_have_expired = (earlier.has_retention || self.has_retention)
             && earlier.bounds.expired.and(self.bounds.expired).is_none();
         missing.is_empty() || self.bounds.expired >= Some(missing.end) || may_have_expired

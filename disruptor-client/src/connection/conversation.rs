@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_api::Code;
-use disruptor_api::wire::{EXTENDED_VERSION, Frame, Frames, MIN_MESSAGE_BYTES, OK, Outcome, VERSION};
+use disruptor_api::wire::{Frame, Frames, MIN_MESSAGE_BYTES, OK, Outcome, VERSION};
 use mio::{Events, Poll};
 use tungstenite::WebSocket;
 
@@ -97,8 +97,6 @@ pub(super) struct Conversation<'a> {
     patience: &'a mut Patience,
     pub(super) is_welcomed: bool,
     pub(super) has_replies: bool,
-    /// False once a welcome shows that the server speaks only version 1.
-    expects_heartbeats: bool,
     news: News,
     /// The callers to wake. It takes turns with the table's list, so that neither is allocated again.
     woken: Vec<Waker>,
@@ -130,7 +128,6 @@ impl<'a> Conversation<'a> {
             patience,
             is_welcomed: false,
             has_replies: false,
-            expects_heartbeats: true,
             news: News::default(),
             woken: Vec::new(),
         }
@@ -215,8 +212,8 @@ impl<'a> Conversation<'a> {
         let tick = (shortest / 8).clamp(MIN_TICK, if has_others { PONG_INTERVAL } else { MAX_TICK });
         let passed = (now - std::mem::replace(&mut clock.looked_at, now)).min(2 * tick);
         clock.silent_for = if has_bytes { Duration::ZERO } else { clock.silent_for + passed };
-        let silence = if self.expects_heartbeats { Some(self.patience.silence) } else { session_silence };
-        if let Some(silence) = silence.filter(|silence| clock.silent_for + tick >= *silence) {
+        let silence = self.patience.silence;
+        if clock.silent_for + tick >= silence {
             return Err(Error::unreachable(self.server, format!("it has been silent for {silence:?}")));
         }
         clock.waiting_since = if has_requests { clock.waiting_since.or(Some(now)) } else { None };
@@ -279,19 +276,15 @@ impl<'a> Conversation<'a> {
         let http = &self.connection.http;
         match frames.next() {
             Some(Ok(Frame::Welcome {
-                version: version @ (VERSION | EXTENDED_VERSION),
+                version: VERSION,
                 credit: credit @ 1..,
                 max_message_bytes,
                 sequence,
             })) => {
                 let max_message_bytes = (max_message_bytes as usize).max(MIN_MESSAGE_BYTES);
-                let is_extended = version == EXTENDED_VERSION;
-                state
-                    .table
-                    .begin(Terms { credit: credit as usize, max_message_bytes, is_extended }, sequence);
+                state.table.begin(Terms { credit: credit as usize, max_message_bytes }, sequence);
                 state.was_welcomed = true;
                 self.is_welcomed = true;
-                self.expects_heartbeats = version == EXTENDED_VERSION;
             }
             Some(Ok(Frame::Error { problem })) => {
                 let error = parse_problem(http, problem);
@@ -301,7 +294,7 @@ impl<'a> Conversation<'a> {
                 }
                 return Err(error);
             }
-            _ => return Err(http.wrong("its first frame isn't a welcome of a known version".to_owned())),
+            _ => return Err(http.wrong(format!("its first frame isn't a welcome of version {VERSION}"))),
         }
         if !matches!(frames.next(), Some(Ok(Frame::Session { .. } | Frame::Closed { .. }))) {
             state.session.iter_mut().for_each(|session| session.go_without());

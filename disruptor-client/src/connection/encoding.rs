@@ -48,9 +48,8 @@ pub(super) fn needs_json() -> Error {
     build!(Refusal {
         status: 415,
         title: "Unsupported Media Type".to_owned(),
-        detail: "a binary call needs a WebSocket to a server that speaks version 2 of the protocol"
-            .to_owned(),
-        help: Some("call without `binary()` through a proxy, and until all servers are upgraded".to_owned()),
+        detail: "a binary call needs a WebSocket".to_owned(),
+        help: Some("call without `binary()` through a proxy that refuses WebSockets".to_owned()),
     })
     .into()
 }

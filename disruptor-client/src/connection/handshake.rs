@@ -172,8 +172,8 @@ fn refusal(
         let reason = format!("a proxy or another program responds with `{}`", response.status());
         return Err(Error::unreachable(server, reason));
     }
-    // An earlier release lacks the route, and a request from which a proxy has removed `Upgrade` is bad.
-    let concerns_socket = matches!(code, None | Some(Code::Unknown | Code::RouteNotFound | Code::BadRequest));
+    // A proxy may refuse the upgrade itself, or remove `Upgrade`, which makes the request bad.
+    let concerns_socket = matches!(code, None | Some(Code::Unknown | Code::BadRequest));
     if error.is_temporary() || !concerns_socket { Err(error) } else { Ok(Handshake::HttpOnly(error)) }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_api::wire::Extension;
+use disruptor_api::wire::{Frame, VERSION};
 
 use super::client_session::ClientSession;
 use super::encoding::Encoding;
@@ -93,8 +93,9 @@ impl<L> State<L> {
         }
         let mut message = Vec::new();
         let silence_millis = u32::try_from(silence.as_millis()).unwrap_or(u32::MAX);
-        let extension = Extension::new(silence_millis, self.table.last_reply);
-        extension.encode_hello(self.client, self.table.since(), &mut message);
+        let (since, last_reply) = (self.table.since(), self.table.last_reply);
+        Frame::Hello { version: VERSION, client: self.client, since, silence_millis, last_reply }
+            .encode(&mut message);
         if let Some(session) = &mut self.session {
             session.resume().encode(&mut message);
         }

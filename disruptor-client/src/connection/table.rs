@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::wire::{Frame, LastReply, MAX_QUERIES, MIN_MESSAGE_BYTES};
 use disruptor_api::{Code, Refusal, build};
 
-use super::encoding::{Encoding, needs_json};
+use super::encoding::Encoding;
 use super::requests::QueryOptions;
 use super::wait_queues::{WaitQueue, WaitQueues};
 use crate::error::Error;
@@ -30,13 +30,11 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) struct Terms {
     pub(super) credit: usize,
     pub(super) max_message_bytes: usize,
-    /// True if the server speaks version 2.
-    pub(super) is_extended: bool,
 }
 
 impl Default for Terms {
     fn default() -> Self {
-        Self { credit: FIRST_CREDIT, max_message_bytes: MIN_MESSAGE_BYTES, is_extended: false }
+        Self { credit: FIRST_CREDIT, max_message_bytes: MIN_MESSAGE_BYTES }
     }
 }
 
@@ -231,7 +229,7 @@ impl Table {
     pub(super) fn cancel(&mut self, index: usize) -> bool {
         let Some((id, _)) = self.unanswered().find(|(_, slot)| *slot == index) else { return false };
         let sent = self.queries.iter().find(|query| query.slot == index && query.is_sent);
-        if let Some(query) = sent.filter(|_| self.terms.is_extended) {
+        if let Some(query) = sent {
             self.cancelled.push(query.number);
         }
         let is_unseen = self.slots[index].since.is_none();
@@ -293,10 +291,9 @@ impl Table {
             if let Some(index) = entry {
                 let slot = &self.slots[index];
                 let bytes = slot.bytes.len();
-                let is_unknown = self.encoding == Encoding::Binary && !self.terms.is_extended;
-                if bytes > max_bytes || is_unknown {
-                    let error = if is_unknown { needs_json() } else { too_large(bytes, max_bytes) };
-                    // An earlier server may have taken the call.
+                if bytes > max_bytes {
+                    let error = too_large(bytes, max_bytes);
+                    // A server with a higher limit may have taken the call before.
                     let error = if slot.since.is_some() { in_doubt(error) } else { error };
                     self.settle(Id::Call(number), Err(error));
                 } else if fits(message, bytes) {
@@ -340,7 +337,7 @@ impl Table {
         if let (Id::Call(number), Ok((sequence, _))) = (id, &outcome) {
             self.see(*sequence);
             if self.last_reply.is_none_or(|last| last.number < number) {
-                self.last_reply = Some(LastReply::new(number, *sequence));
+                self.last_reply = Some(LastReply { number, sequence: *sequence });
             }
         }
         let Some(index) = self.remove(id) else { return false };

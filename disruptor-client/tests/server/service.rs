@@ -419,9 +419,9 @@ fn a_call_that_was_sent_and_never_answered_is_reported_as_in_doubt() {
 }
 
 #[test]
-fn without_the_route_or_the_upgrade_calls_go_over_http_for_good() {
-    let released = r#"{"status": 404, "code": "route_not_found", "detail": "no such route"}"#;
-    for (status, body) in [("404 Not Found", released), ("403 Forbidden", "<p>No WebSockets</p>")] {
+fn without_the_upgrade_calls_go_over_http_for_good() {
+    let stripped = r#"{"status": 400, "code": "bad_request", "detail": "no upgrade"}"#;
+    for (status, body) in [("400 Bad Request", stripped), ("403 Forbidden", "<p>No WebSockets</p>")] {
         let scratch = tempfile::tempdir().expect("a directory");
         let server = start(scratch.path());
         let (address, upgrades) = (server.address(), Arc::new(AtomicUsize::new(0)));

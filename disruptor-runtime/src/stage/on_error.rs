@@ -16,16 +16,8 @@ pub enum Decision {
     Skip,
     /// Rewind the batch, and retry it from its first event after this delay.
     Retry(Duration),
-}
-
-impl Decision {
     /// Continue with the next event, and count this one as withheld. Downstream stages don't see it.
-    ///
-    /// This is a constant rather than a variant, because a new variant would break existing exhaustive
-    /// `match` expressions. In such a `match`, it appears as a [`Retry`](Self::Retry) with a delay of more
-    /// than 500 billion years.
-    #[expect(non_upper_case_globals, reason = "it is written where a variant is")]
-    pub const Withhold: Self = Self::Retry(Duration::new(u64::MAX, 1));
+    Withhold,
 }
 
 /// Decides what happens when a handler returns an error: [`Stop`], [`Skip`], [`Withhold`], [`Retry`], or a
@@ -242,18 +234,6 @@ mod tests {
                 .iter()
                 .all(|tries| retry.decide(&fault(&error, *tries)) == Decision::Retry(pause))
         );
-    }
-
-    /// Programs written before `Withhold` existed match on the three variants only, and must still compile.
-    #[test]
-    fn withhold_matches_as_a_retry() {
-        let name = |decision| match decision {
-            Decision::Stop => "stop",
-            Decision::Skip => "skip",
-            Decision::Retry(_) => "retry",
-        };
-        assert_eq!(name(Decision::Withhold), "retry");
-        assert_ne!(Decision::Withhold, Decision::Retry(Duration::MAX));
     }
 
     #[test]

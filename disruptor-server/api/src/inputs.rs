@@ -195,15 +195,13 @@ pub struct InputStatus {
     /// The kind of the input, such as `tcp`.
     pub kind: String,
     /// Whether it is reading events.
-    #[cfg_attr(feature = "utoipa", schema(value_type = InputState))]
-    pub state: String,
+    pub state: InputState,
     /// The number of events that the input has published since the pipeline started.
     pub events: u64,
     /// The address on which the input listens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// The number of lines, rows and files that the input has skipped or lost since the pipeline started.
-    #[serde(default)]
     pub skipped: u64,
     /// The files that the input can't read now, with the cause for each file. The input keeps reading its
     /// other files.
@@ -212,14 +210,6 @@ pub struct InputStatus {
     /// The last error, with its location.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
-}
-
-impl InputStatus {
-    /// Returns the field `state` as an enum.
-    #[must_use]
-    pub fn state(&self) -> InputState {
-        serde_json::from_value(json!(self.state)).unwrap_or(InputState::Unknown)
-    }
 }
 
 /// Whether an input is reading events.

@@ -36,7 +36,6 @@ pub struct Health {
     pub problems: BTreeMap<String, String>,
     /// The level of the worst alert. It doesn't affect the HTTP status: a failing stage is no reason to send
     /// events elsewhere.
-    #[serde(default)]
     pub status: HealthStatus,
 }
 
@@ -159,7 +158,6 @@ pub struct PipelineDetails {
     pub next: i64,
     /// Identifies this version of the definition. Send it with a change, so that the change doesn't overwrite
     /// a newer definition.
-    #[serde(default)]
     pub revision: String,
     /// In the response to a change, whether the definition differs from the previous one. Unlike `revision`,
     /// this covers the values of secrets.
@@ -242,7 +240,6 @@ pub struct StageStatus {
     /// The number of committed events that the stage hasn't handled yet.
     pub lag: u64,
     /// The number of events that are ready for this stage, because all upstream stages have handled them.
-    #[serde(default)]
     pub waiting: u64,
     /// The number of events that the stage has handled since the pipeline started.
     pub handled: u64,
@@ -251,7 +248,6 @@ pub struct StageStatus {
     /// The number of events that the stage has dead-lettered since the pipeline started.
     pub failed: u64,
     /// The outcomes of all events before `position`.
-    #[serde(default)]
     pub counts: StageCounts,
     /// The reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]

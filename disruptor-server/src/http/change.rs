@@ -20,7 +20,7 @@ use crate::util::lock;
 
 /// The condition of a change.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
-// Released clients may send unknown parameters, so these get a warning instead of an error.
+// As `docs/reference/http.md` says, an unknown parameter gets a warning instead of an error.
 #[serde(default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ChangeQuery {

@@ -194,11 +194,8 @@ impl From<disruptor_decode::Error> for ApiError {
 }
 
 impl From<Refusal> for ApiError {
-    /// Converts an error response from another server. Earlier releases send no code.
-    fn from(mut refusal: Refusal) -> Self {
-        if refusal.code == Code::Unknown {
-            refusal.code = Code::of_status(refusal.status);
-        }
+    /// Converts an error response from another server.
+    fn from(refusal: Refusal) -> Self {
         Self(Box::new(refusal))
     }
 }

@@ -146,7 +146,7 @@ impl Progress {
         build!(InputStatus {
             name: name.to_owned(),
             kind: kind.to_owned(),
-            state: shown.state.to_string(),
+            state: shown.state,
             events: self.events.load(Ordering::Relaxed),
             address: shown.address.clone(),
             last_error: shown.last_error.clone(),

@@ -243,7 +243,7 @@ mod tests {
         let progress = Progress::default();
         run_to_end(|| panic!("a bug"), &progress);
         let status = progress.status("log", "file");
-        assert_eq!(status.state(), InputState::Failed);
+        assert_eq!(status.state, InputState::Failed);
         assert_eq!(status.last_error.as_deref(), Some("panic: a bug"));
         assert!(progress.has_finished());
     }

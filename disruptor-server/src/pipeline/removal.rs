@@ -98,13 +98,6 @@ fn try_to_remove(directory: &Path) -> io::Result<()> {
     // Make the renaming durable first. Otherwise a power failure could bring the pipeline back with only some
     // of its files. A failed sync doesn't stop the removal, which may be what frees the disk.
     let _ = files::sync_parent(directory);
-    // Remove the definition durably before the other files. If the server is downgraded, an earlier release
-    // opens any directory that has a definition, and it must not open a half-removed pipeline.
-    let definition = directory.join(DEFINITION);
-    if fs::remove_file(&definition).is_ok() {
-        // Ignore an error: at the limit of open files, the removal works, but this sync fails.
-        let _ = files::sync_parent(&definition);
-    }
     ignore_not_found(fs::remove_dir_all(directory))
 }
 

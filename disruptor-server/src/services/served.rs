@@ -493,8 +493,8 @@ impl<D: Declaration> Backend for Served<D> {
         limits: QueryLimits,
     ) -> Result<Responding, RequestError> {
         let mut reasons = Vec::new();
-        // If `name` is `None`, several queries may be able to parse the body. For compatibility with earlier
-        // releases, the one that was added last must answer. So try them in reverse.
+        // If `name` is `None`, several queries may be able to parse the body. The one that was added last
+        // answers, so try them in reverse.
         for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
             match (added.start)(self.service.clone(), body, caller, limits) {
                 // Fail immediately during a recovery, instead of letting the query block until its timeout.

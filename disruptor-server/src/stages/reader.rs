@@ -5,7 +5,6 @@
 //! `View::mapped` then returns the event with the output of the maps.
 
 use std::io;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -60,10 +59,6 @@ enum Verdict {
     /// A filter was interrupted or must wait for memory, so the event has to be tried again.
     Undecided,
 }
-
-// Released programs may rely on these. The `StopCheck` lacks them, but only reads whether to stop.
-impl UnwindSafe for Reader {}
-impl RefUnwindSafe for Reader {}
 
 /// The result of [`Reader::poll`].
 pub(crate) enum Polled<'a> {

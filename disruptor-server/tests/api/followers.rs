@@ -155,7 +155,6 @@ fn quiet_followers_get_heartbeats_that_their_parsers_skip() {
         let scratch = tempfile::tempdir().expect("a directory");
         let server = start(scratch.path());
         let address = server.address();
-        let mut released = follow(address, "&bare=true", &["User-Agent: disruptor-client/0.1.0"]);
         let (mut lines, mut browser) = (follow(address, "", &[]), follow(address, "", &[SERVER_SENT]));
         let mut socket = socket(address, "");
         assert!(
@@ -164,8 +163,6 @@ fn quiet_followers_get_heartbeats_that_their_parsers_skip() {
         assert_eq!(lines.lines(), [" "]);
         assert_eq!([browser.lines(), browser.lines()], [["id: -1", ""], [":", ""]]);
         assert!(socket.read().expect("a message").is_ping());
-        curl(address, EVENTS, "1").expect(200);
-        assert_eq!(released.lines(), ["1"]);
     });
 }
 

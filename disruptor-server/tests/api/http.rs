@@ -473,7 +473,7 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     std::fs::remove_dir_all(scratch.path().join("orders/stream")).expect("removed");
     std::fs::write(scratch.path().join("orders/stream"), "").expect("written");
 
-    let orders = Definition { name: "orders".to_owned(), ..Definition::default() };
+    let orders = disruptor_api::build!(Definition { name: "orders".to_owned(), ..Definition::default() });
     let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path()).definition(orders);
     let server = builder.start().expect("started");
     curl(server.address(), "/api/v1/disruptor/audit/events", "1").expect(200);

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use disruptor_server::api::InputStatus;
+use disruptor_server::api::{InputState, InputStatus};
 use disruptor_server::pipeline::Pipeline;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -108,7 +108,7 @@ fn files_that_cannot_be_read_are_reported_and_block_no_other() {
         rig.expect(&["1", "2"]);
         rig.shell("rm -r a.fifo a.dir a.loop a.xz a.csv a.bad; echo 3 | gzip > a.gz");
         rig.expect(&["1", "2", "3"]);
-        rig.status(|status| status.problems.is_empty() && status.state == "running");
+        rig.status(|status| status.problems.is_empty() && status.state == InputState::Running);
     });
 }
 
@@ -130,14 +130,14 @@ fn file_with_an_error_resumes_when_it_is_corrected_and_restarts_when_it_is_empti
         rig.append("a.log", "1\nx\n3\ny\n");
         rig.start("a*", "");
         let is_waiting_at =
-            |line| move |it: &InputStatus| it.state == "waiting" && it.problems[0].contains(line);
+            |line| move |it: &InputStatus| it.state == InputState::Waiting && it.problems[0].contains(line);
         rig.status(is_waiting_at("line 2"));
         // The editor keeps a backup, and changes every line ending.
         rig.shell(r"printf '1\r\n2\r\n3\r\ny\r\n' > new; ln a.log a.log.bak; mv new a.log");
         rig.status(is_waiting_at("line 4"));
         rig.shell("seq 5 9 > a.log");
         rig.expect(&["1", "2", "3", "5", "6", "7", "8", "9"]);
-        assert_eq!(rig.status(|status| status.skipped > 0 && status.state == "running").skipped, 1);
+        assert_eq!(rig.status(|status| status.skipped > 0 && status.state == InputState::Running).skipped, 1);
     });
 }
 

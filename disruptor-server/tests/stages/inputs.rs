@@ -187,14 +187,14 @@ fn file_with_a_mistake_waits_for_its_correction() {
         fs::write(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n").expect("written");
         let text = format!("name: a\ninputs: {{orders: {{file: {{path: '{}'}}}}}}", path.display());
         let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
-        let input = wait(&pipeline, "the mistake is shown", |input| input.state() == InputState::Waiting);
+        let input = wait(&pipeline, "the mistake is shown", |input| input.state == InputState::Waiting);
         let error = input.last_error.expect("one");
         assert!(error.contains("orders.ndjson: line 2, column 6: this isn't JSON"), "{error}");
         // Editors save by writing a new file.
         fs::write(files.join("new"), "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n").expect("written");
         fs::rename(files.join("new"), &path).expect("renamed");
         assert_eq!(events(&pipeline, 3), ["{\"a\":1}", "{\"a\":2}", "{\"a\":3}"]);
-        wait(&pipeline, "the input goes on", |input| input.state() == InputState::Running);
+        wait(&pipeline, "the input goes on", |input| input.state == InputState::Running);
 
         let text = text.replace("ndjson'", "ndjson', skip_errors: true");
         fs::write(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n").expect("written");
@@ -214,7 +214,7 @@ fn link_that_leads_out_of_the_allowed_directory_is_not_followed() {
         let path = files.canonicalize().expect("there").join("orders.log");
         let text = format!("name: a\ninputs: {{log: {{file: {{path: '{}'}}}}}}", path.display());
         let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
-        let input = wait(&pipeline, "the link is refused", |input| input.state() == InputState::Waiting);
+        let input = wait(&pipeline, "the link is refused", |input| input.state == InputState::Waiting);
         assert!(input.last_error.expect("one").contains("orders.log: it is a link"));
         assert_eq!(pipeline.stream().committed(), 0);
     });
@@ -261,7 +261,7 @@ fn file_input_continues_once_its_positions_can_be_read() {
         fs::rename(&stored, &aside).expect("moved");
         append(&log, "2\n");
         let pipeline = Pipeline::open(&place, &kinds).expect("opened");
-        let input = wait(&pipeline, "the input waits", |input| input.state() == InputState::Waiting);
+        let input = wait(&pipeline, "the input waits", |input| input.state == InputState::Waiting);
         assert!(input.last_error.is_some_and(|error| error.contains("log.json")));
 
         fs::rename(&aside, &stored).expect("moved");

@@ -238,7 +238,7 @@ fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
         assert_eq!((status.handled, status.failed), (2, 2));
         assert!(status.last_error.as_ref().expect("one").contains("500 Internal Server Error: words"));
         let shown = serde_json::to_string(pipeline.spec()).expect("JSON") + &format!("{:?}", pipeline.spec());
-        assert!(!shown.contains("secret"), "{shown}");
+        assert!(!shown.replace("secret: None", "").contains("secret"), "{shown}");
         drop(pipeline);
         let stored = Pipeline::open(scratch.path(), &allowing(&[&target])).expect("opened");
         assert_eq!(stored.spec(), &definition(&text));

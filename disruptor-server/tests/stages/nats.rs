@@ -2,14 +2,15 @@
 //! -- --ignored`.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use async_nats::{Client, ConnectOptions, jetstream};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
-use futures_util::StreamExt;
+use serde_json::{Value, json};
 use testkit::{LONG, Nats, Patience, within};
-use tokio::runtime::Runtime;
 
 use crate::{await_error, create, definition, publish, settle};
 
@@ -29,9 +30,32 @@ impl Server {
         Self { port: nats.port(), nats }
     }
 
-    async fn connect(&self) -> Client {
-        let options = ConnectOptions::new().user_and_password("gateway".to_owned(), "secret".to_owned());
-        options.connect(format!("127.0.0.1:{}", self.port)).await.expect("connected")
+    /// Returns once the server has the subscription.
+    fn subscribe(&self, subject: &str) -> Client {
+        let mut socket = TcpStream::connect(("127.0.0.1", self.port)).expect("connected");
+        socket.set_read_timeout(Some(LONG)).expect("set");
+        let login = json!({"user": "gateway", "pass": "secret", "headers": true, "verbose": false});
+        write!(socket, "CONNECT {login}\r\nSUB {subject} 1\r\nPING\r\n").expect("sent");
+        let mut client = Client(BufReader::new(socket));
+        client.await_line("PONG");
+        client
+    }
+
+    /// Calls a method of JetStream's API on the stream `ORDERS`.
+    fn jetstream(&self, method: &str, request: &Value) -> Value {
+        let (mut client, request) = (self.subscribe("reply"), request.to_string());
+        let head = format!("PUB $JS.API.STREAM.{method}.ORDERS reply {}", request.len());
+        write!(client.0.get_mut(), "{head}\r\n{request}\r\n").expect("sent");
+        let response: Value = serde_json::from_str(&client.next().payload).expect("JSON");
+        assert!(response["error"].is_null(), "{response}");
+        response
+    }
+
+    /// Returns the payload that the stream `ORDERS` has at this sequence.
+    fn stored(&self, sequence: u64) -> String {
+        let response = self.jetstream("MSG.GET", &json!({"seq": sequence}));
+        let payload = BASE64_STANDARD.decode(response["message"]["data"].as_str().expect("a payload"));
+        String::from_utf8(payload.expect("base64")).expect("UTF-8")
     }
 
     fn kinds(&self) -> StageKinds {
@@ -48,8 +72,42 @@ impl Server {
     }
 }
 
-fn runtime() -> Runtime {
-    Runtime::new().expect("a runtime")
+/// A connection that speaks the text protocol of NATS.
+struct Client(BufReader<TcpStream>);
+
+struct Message {
+    subject: String,
+    headers: String,
+    payload: String,
+}
+
+impl Client {
+    /// Returns the next line whose first word ends with `operation`.
+    fn await_line(&mut self, operation: &str) -> String {
+        loop {
+            let mut line = String::new();
+            self.0.read_line(&mut line).expect("a line");
+            match line.split_whitespace().next().expect("the connection is open") {
+                "-ERR" => panic!("{line}"),
+                "PING" => self.0.get_mut().write_all(b"PONG\r\n").expect("sent"),
+                word if word.ends_with(operation) => return line,
+                _ => {}
+            }
+        }
+    }
+
+    /// Reads `MSG SUBJECT … BYTES` or `HMSG SUBJECT … HEADER_BYTES BYTES`, and the bytes that follow.
+    fn next(&mut self) -> Message {
+        let line = self.await_line("MSG");
+        let mut words: Vec<_> = line.split_whitespace().collect();
+        let mut last_number = || words.pop().and_then(|it| it.parse::<usize>().ok()).expect("a size");
+        let mut bytes = vec![0; last_number()];
+        let header_bytes = if line.starts_with('H') { last_number() } else { 0 };
+        self.0.read_exact(&mut bytes).and_then(|()| self.0.read_exact(&mut [0; 2])).expect("a message");
+        let mut headers = String::from_utf8(bytes).expect("UTF-8");
+        let payload = headers.split_off(header_bytes);
+        Message { subject: words[1].to_owned(), headers, payload }
+    }
 }
 
 #[test]
@@ -58,23 +116,14 @@ fn nats_gets_events_in_order() {
     within("NATS gets events in order", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let server = Server::start(scratch.path());
-        let runtime = runtime();
-        let client = runtime.block_on(server.connect());
-        let mut subscriber = runtime.block_on(client.subscribe("orders.>")).expect("subscribed");
-        // A flush only empties the socket's buffer. The server has the subscription once it delivers to it.
-        runtime.block_on(client.publish("orders.probe", "".into())).expect("published");
-        assert_eq!(runtime.block_on(subscriber.next()).expect("the probe").subject.as_str(), "orders.probe");
+        let mut subscriber = server.subscribe("orders.>");
         let pipeline = create(&scratch.path().join("orders"), &server.text(", batch: 7"), &server.kinds());
         publish(&pipeline, (0..100).map(|n| n.to_string()));
         settle(&pipeline);
         for n in 0..100 {
-            let message = runtime.block_on(subscriber.next()).expect("a message");
-            assert_eq!(
-                (message.subject.as_str(), &message.payload[..]),
-                ("orders.new", n.to_string().as_bytes())
-            );
-            let headers = message.headers.expect("some");
-            assert_eq!(headers.get("Disruptor-Sequence").expect("a sequence").as_str(), n.to_string());
+            let Message { subject, headers, payload } = subscriber.next();
+            assert_eq!((subject.as_str(), payload), ("orders.new", n.to_string()));
+            assert!(headers.contains(&format!("\r\nDisruptor-Sequence: {n}\r\n")), "{headers}");
         }
         let shown = serde_json::to_string(pipeline.spec()).expect("JSON");
         assert!(!shown.contains("secret"), "{shown}");
@@ -87,12 +136,7 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
     within("JetStream has each event once after restarts on both sides", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let mut server = Server::start(scratch.path());
-        let (runtime, place) = (runtime(), scratch.path().join("orders"));
-        let stream = jetstream::stream::Config {
-            name: "ORDERS".to_owned(),
-            subjects: vec!["orders.>".to_owned()],
-            ..Default::default()
-        };
+        let place = scratch.path().join("orders");
         let (text, kinds) = (server.text(", jetstream: true, timeout: 500 ms"), server.kinds());
         let pipeline = create(&place, &text, &kinds);
         publish(&pipeline, (0..10).map(|n| n.to_string()));
@@ -105,8 +149,7 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
             patience.check("the stage says that there is no stream");
             std::thread::sleep(Duration::from_millis(5));
         }
-        let client = runtime.block_on(server.connect());
-        runtime.block_on(async { jetstream::new(client).create_stream(stream).await }).expect("created");
+        server.jetstream("CREATE", &json!({"name": "ORDERS", "subjects": ["orders.>"]}));
         settle(&pipeline);
 
         // The NATS server is down for a while.
@@ -122,16 +165,8 @@ fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
         let pipeline = Pipeline::open(&place, &kinds).expect("opened");
         publish(&pipeline, ["20".to_owned()]);
         settle(&pipeline);
-        let found = runtime.block_on(async {
-            let context = jetstream::new(server.connect().await);
-            let stream = context.get_stream("ORDERS").await.expect("the stream");
-            let mut found = Vec::new();
-            for sequence in 1..=stream.cached_info().state.messages {
-                let message = stream.get_raw_message(sequence).await.expect("a message");
-                found.push(String::from_utf8(message.payload.to_vec()).expect("UTF-8"));
-            }
-            found
-        });
+        let count = server.jetstream("INFO", &json!({}))["state"]["messages"].as_u64().expect("a count");
+        let found: Vec<_> = (1..=count).map(|sequence| server.stored(sequence)).collect();
         assert_eq!(found, (0..=20).map(|n| n.to_string()).collect::<Vec<_>>());
     });
 }
@@ -149,11 +184,7 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
     within("the permission to publish is enough, and refusals aren't handled", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let server = Server::start_with(scratch.path(), RESTRICTED);
-        let runtime = runtime();
-        let client = runtime.block_on(server.connect());
-        let mut subscriber = runtime.block_on(client.subscribe("orders.>")).expect("subscribed");
-        runtime.block_on(client.publish("orders.ready", "".into())).expect("published");
-        runtime.block_on(subscriber.next()).expect("the subscription works");
+        let mut subscriber = server.subscribe("orders.>");
         let start = |name: &str, text: String| {
             let text = text.replace("gateway", "stage").replace("name: orders", &format!("name: {name}"));
             let pipeline = create(&scratch.path().join(name), &text, &server.kinds());
@@ -174,7 +205,7 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
         let status = &allowed.report().stages[0];
         assert_eq!((status.handled, status.failed), (2, 1), "one is larger than `max_payload`");
         for expected in ["1", "3"] {
-            assert_eq!(runtime.block_on(subscriber.next()).expect("a message").payload, expected);
+            assert_eq!(subscriber.next().payload, expected);
         }
     });
 }
@@ -184,18 +215,12 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
 fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
     within("a full stream makes the stage wait, and a large message doesn't", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let (server, runtime) = (Server::start(scratch.path()), runtime());
-        let config = jetstream::stream::Config {
-            name: "ORDERS".to_owned(),
-            subjects: vec!["orders.>".to_owned()],
-            max_messages: 1,
-            max_message_size: 200,
-            duplicate_window: Duration::from_millis(100),
-            discard: jetstream::stream::DiscardPolicy::New,
-            ..Default::default()
-        };
-        let created = async { jetstream::new(server.connect().await).create_stream(config).await };
-        let stream = runtime.block_on(created).expect("created");
+        let server = Server::start(scratch.path());
+        let stream = json!({
+            "name": "ORDERS", "subjects": ["orders.>"], "max_msgs": 1, "max_msg_size": 200, "discard": "new",
+            "duplicate_window": Duration::from_millis(100).as_nanos(),
+        });
+        server.jetstream("CREATE", &stream);
         let text = server.text(", jetstream: true");
         let pipeline = create(&scratch.path().join("orders"), &text, &server.kinds());
         publish(&pipeline, ["1".repeat(300)]);
@@ -207,11 +232,11 @@ fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
         publish(&pipeline, ["2".to_owned(), "3".to_owned()]);
         pipeline.start();
         await_error(&pipeline, "maximum messages");
-        runtime.block_on(async { stream.purge().await }).expect("purged");
+        server.jetstream("PURGE", &json!({}));
         settle(&pipeline);
         let status = &pipeline.report().stages[0];
         assert_eq!((status.handled, status.failed), (2, 0));
-        assert_eq!(runtime.block_on(stream.get_raw_message(2)).expect("a message").payload, "3");
+        assert_eq!(server.stored(2), "3");
     });
 }
 

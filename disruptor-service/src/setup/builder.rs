@@ -2,7 +2,6 @@
 
 use std::any::Any;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,7 +119,7 @@ impl<D: Declaration> Builder<D> {
             handler(state.downcast_mut().expect("the declaration names this type"), event, context);
         };
         self.config.grace.get_or_insert(DEFAULT_GRACE);
-        let handler = SessionHandler(Arc::new(AssertUnwindSafe(Box::new(erased))));
+        let handler = SessionHandler(Arc::new(erased));
         self.config.session_handlers.push((STAGE, handler));
         self
     }

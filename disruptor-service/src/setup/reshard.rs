@@ -3,7 +3,6 @@
 
 use std::any::Any;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use super::builder::Builder;
@@ -116,7 +115,7 @@ impl<D: Declaration> Builder<D> {
             let initial = initial.downcast_ref().expect("the declaration names this type");
             divide_saved_states(initial, saved, D::STAGES[STAGE].workers, &divide)
         };
-        let reshard = Reshard(Arc::new(AssertUnwindSafe(Box::new(erased))));
+        let reshard = Reshard(Arc::new(erased));
         self.config.reshards.push((D::STAGES[STAGE].name, reshard));
         self
     }

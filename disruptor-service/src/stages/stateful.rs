@@ -437,7 +437,7 @@ impl<S: State> Stateful<S> {
         let handle = || {
             let event = self.context.identity(|identity| identity.event).expect("the entry has an event");
             for SessionHandler(handler) in &self.session_handlers {
-                (handler.0)(state, event, &mut self.context);
+                handler(state, event, &mut self.context);
             }
         };
         let handled = self.guard.run(sequence, FailureKind::Input, handle);

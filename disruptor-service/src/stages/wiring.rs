@@ -234,9 +234,8 @@ impl<D: Declaration> Wiring<D> {
     fn reshard<S: State>(&mut self, name: &str, id: &str, initial: &S) -> Result<(), String> {
         // If the user has called `reshard` several times for this stage, the last call counts.
         let found = self.config.reshards.iter().rfind(|(stage, _)| *stage == name);
-        let (_, Reshard(unwind_safe_convert)) =
+        let (_, Reshard(convert)) =
             found.ok_or("the process that runs this stage must call `reshard` too")?;
-        let convert = &unwind_safe_convert.0;
         let removed = self.states.extract_if(.., |saved| saved.stage == id);
         let old_states: Vec<_> = removed.map(|saved| saved.bytes).collect();
         let new_states = convert(initial, &old_states)?;

@@ -198,14 +198,8 @@ impl Apply {
                         confirm(&question, self.yes)?;
                     }
                     // Update even if nothing seems to differ, because only the server can compare secrets.
-                    match client.pipeline(name).change(&request).map_err(failed)?.changed {
-                        Some(true) => "changed",
-                        Some(false) => "unchanged",
-                        // An older server doesn't say.
-                        None if !differences(&server, definition).is_empty() => "changed",
-                        None if has_secrets(definition) => "applied",
-                        None => "unchanged",
-                    }
+                    let details = client.pipeline(name).change(&request).map_err(failed)?;
+                    if details.changed == Some(true) { "changed" } else { "unchanged" }
                 }
             };
             rows.push(json!({"pipeline": name, "result": result}));

@@ -56,7 +56,7 @@ pub(crate) enum Pipeline {
         /// The pipeline's name
         name: String,
         /// The format of the drawing
-        #[arg(long = "format", visible_alias = "as", value_name = "FORMAT")]
+        #[arg(long = "format", value_name = "FORMAT")]
         #[arg(value_enum, default_value_t = GraphFormat::Text)]
         drawing: GraphFormat,
     },
@@ -145,7 +145,6 @@ impl Pipeline {
                     println!();
                     show(shared.output, &json!(found.status.stages), STAGES)?;
                 }
-                // Older servers send no counts.
                 let counted = found.status.stages.iter().filter(|it| it.counts != StageCounts::default());
                 let counts: Vec<_> = counted.map(|it| Counts { name: &it.name, counts: it.counts }).collect();
                 if !counts.is_empty() {

@@ -42,7 +42,7 @@ const FIELDS: &[&str] = &[
   disruptor top --once -o json      a one-second sample, for scripts")]
 pub(crate) struct Top {
     /// The time between samples, in seconds
-    #[arg(long, visible_alias = "every", value_name = "SECONDS", default_value_t = 1.0)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 1.0)]
     interval: f64,
     /// Print one sample and exit. This is implied if the output isn't a terminal
     #[arg(long)]

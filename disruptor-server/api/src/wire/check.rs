@@ -20,6 +20,10 @@ pub(super) fn check_message(message: &[u8]) {
                 frame.encode(&mut encoded);
                 assert_eq!(Frames::new(&encoded).collect::<Vec<_>>(), [Ok(frame)]);
                 assert_eq!(frame.kind(), original[4]);
+                if let Frame::Hello { last_reply: None, .. } = frame {
+                    // Its last two fields carry nothing, and it may end before its silence.
+                    encoded.truncate((encoded.len() - 16).min(original.len()));
+                }
                 let may_grow = matches!(
                     frame,
                     Frame::Hello { .. }

@@ -12,20 +12,20 @@
 
 #[cfg(test)]
 mod check;
-mod hello;
 #[cfg(test)]
 mod tests;
 
 use std::convert::Infallible;
 use std::fmt;
 
-pub use hello::{EXTENDED_VERSION, Extension, LastReply};
-
 /// As a query's `after`, makes the query see every call that was answered before, on any server.
 pub const LINEARIZABLE: i64 = -2;
 
-/// The version of the protocol that every server speaks. See also [`EXTENDED_VERSION`].
-pub const VERSION: u16 = 1;
+/// The version of the protocol.
+pub const VERSION: u16 = 2;
+
+/// The silence of a hello that ends after `since`.
+pub const DEFAULT_SILENCE_MILLIS: u32 = 2_000;
 
 /// The number of queries that a connection runs at the same time.
 pub const MAX_QUERIES: usize = 256;
@@ -57,7 +57,7 @@ const MESSAGE: u8 = 134;
 const HEARTBEAT: u8 = 135;
 const CLOSED: u8 = 136;
 
-/// Stands for a hello without `since`. No log has this sequence.
+/// Stands for a hello without `since`, or without a last reply. No log has this sequence.
 const NEVER: i64 = i64::MIN;
 
 /// Stands for a session or a count that isn't known.
@@ -76,6 +76,10 @@ pub enum Frame<'a> {
         /// A sequence that the client had seen in a welcome or a reply before it first sent its oldest
         /// unanswered call. `None` if it has never sent any of its unanswered calls.
         since: Option<i64>,
+        /// The client gives up a connection that is silent for this long, so it needs heartbeats more often.
+        silence_millis: u32,
+        /// The latest call that has succeeded. A service that lacks it refuses the hello.
+        last_reply: Option<LastReply>,
     },
     /// A call.
     Call {
@@ -161,21 +165,21 @@ pub enum Frame<'a> {
         /// A sequence for the `since` of a later hello.
         sequence: i64,
     },
-    /// Takes the place of [`Session`](Self::Session) if the client's session is over. In
-    /// [version 2](EXTENDED_VERSION), it also comes when the session ends during the connection.
+    /// Takes the place of [`Session`](Self::Session) if the client's session is over. It also comes
+    /// when the session ends during the connection.
     Closed {
         /// The number of messages after those that the *resume* counts as received, if the service knows it.
         missed: Option<u64>,
         /// `left`, `expired`, `overflow`, `lost` or `unknown`.
         reason: &'a [u8],
     },
-    /// Ends a query without an answer, unless that is on its way. It needs [version 2](EXTENDED_VERSION).
+    /// Ends a query without an answer, unless that is on its way.
     Cancel {
         /// The number of the query.
         number: u64,
     },
-    /// A call whose input and reply are postcard instead of JSON. It needs [version 2](EXTENDED_VERSION). A
-    /// connection has either these calls or the others.
+    /// A call whose input and reply are postcard instead of JSON. A connection has either these calls or
+    /// the others.
     BinaryCall {
         /// As in a [`Call`](Self::Call).
         number: u64,
@@ -189,6 +193,15 @@ pub enum Frame<'a> {
         /// All bytes after the kind.
         fields: &'a [u8],
     },
+}
+
+/// A call that has succeeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastReply {
+    /// The number that the client gave the call.
+    pub number: u64,
+    /// The sequence in its reply.
+    pub sequence: i64,
 }
 
 /// The outcome of a call or a query.
@@ -248,9 +261,12 @@ impl<'a> Frame<'a> {
         let start = into.len();
         put!(into: [0; LENGTH_BYTES]);
         match *self {
-            Self::Hello { version, client, since } => {
+            Self::Hello { version, client, since, silence_millis, last_reply } => {
+                let LastReply { number, sequence } =
+                    last_reply.unwrap_or(LastReply { number: 0, sequence: NEVER });
                 put!(into: [HELLO], version.to_le_bytes(), client.to_le_bytes());
-                put!(into: since.unwrap_or(NEVER).to_le_bytes());
+                put!(into: since.unwrap_or(NEVER).to_le_bytes(), silence_millis.to_le_bytes());
+                put!(into: number.to_le_bytes(), sequence.to_le_bytes());
             }
             Self::Call { number, input } => put!(into: [CALL], number.to_le_bytes(), input),
             Self::BinaryCall { number, input } => put!(into: [BINARY_CALL], number.to_le_bytes(), input),
@@ -306,11 +322,17 @@ impl<'a> Frame<'a> {
             }};
         }
         let frame = match kind {
-            HELLO => Self::Hello {
-                version: take!(u16, "version"),
-                client: take!(u128, "client"),
-                since: Some(take!(i64, "since")).filter(|since| *since != NEVER),
-            },
+            HELLO => {
+                let (version, client) = (take!(u16, "version"), take!(u128, "client"));
+                let since = Some(take!(i64, "since")).filter(|since| *since != NEVER);
+                let (silence_millis, number, sequence) = if rest.is_empty() {
+                    (DEFAULT_SILENCE_MILLIS, 0, NEVER)
+                } else {
+                    (take!(u32, "silence"), take!(u64, "last number"), take!(i64, "last sequence"))
+                };
+                let last_reply = (sequence != NEVER).then_some(LastReply { number, sequence });
+                Self::Hello { version, client, since, silence_millis, last_reply }
+            }
             CALL => Self::Call { number: take!(u64, "number"), input: rest },
             BINARY_CALL => Self::BinaryCall { number: take!(u64, "number"), input: rest },
             QUERY => {

@@ -6,7 +6,13 @@ use super::*;
 
 fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) -> [Frame<'a>; 17] {
     [
-        Frame::Hello { version: VERSION, client: u128::from(number) << 60, since: Some(sequence >> 1) },
+        Frame::Hello {
+            version: VERSION,
+            client: u128::from(number) << 60,
+            since: Some(sequence >> 1),
+            silence_millis: number as u32,
+            last_reply: Some(LastReply { number, sequence: sequence >> 1 }),
+        },
         Frame::Call { number, input: bytes },
         Frame::Query { number, after: sequence, timeout_millis: number as u32, name, body: bytes },
         Frame::Ack { below: number },
@@ -54,11 +60,21 @@ proptest! {
 
 #[test]
 fn the_bytes_are_those_of_the_reference() {
-    let hello = Frame::Hello { version: 1, client: 2, since: None };
+    let hello = Frame::Hello {
+        version: 2,
+        client: 2,
+        since: None,
+        silence_millis: 3,
+        last_reply: Some(LastReply { number: 4, sequence: 5 }),
+    };
     let query = Frame::Query { number: 1, after: -1, timeout_millis: 2, name: "n", body: b"5" };
     let welcome = Frame::Welcome { version: 1, credit: 2, max_message_bytes: 3, sequence: 4 };
     let expected: [(_, &[u8]); 6] = [
-        (hello, b"\x1b\0\0\0\x01\x01\0\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x80"),
+        (
+            hello,
+            b"\x2f\0\0\0\x01\x02\0\x02\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x80\
+              \x03\0\0\0\x04\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0",
+        ),
         (Frame::Call { number: 1, input: b"5" }, b"\x0a\0\0\0\x02\x01\0\0\0\0\0\0\x005"),
         (query, b"\x19\0\0\0\x03\x01\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\x02\0\0\0\x01\0n5"),
         (Frame::Ack { below: 1 }, b"\x09\0\0\0\x04\x01\0\0\0\0\0\0\0"),
@@ -90,15 +106,10 @@ fn mutated_messages_are_rejected_or_read_back() {
 }
 
 #[test]
-fn an_extended_hello_is_a_plain_one_for_a_reader_of_version_1() {
-    for last_reply in [None, Some(LastReply::new(3, 0))] {
-        let extension = Extension::new(2_000, last_reply);
-        let mut message = Vec::new();
-        extension.encode_hello(7, Some(1), &mut message);
-        Frame::Leave.encode(&mut message);
-        let hello = Frame::Hello { version: EXTENDED_VERSION, client: 7, since: Some(1) };
-        assert_eq!(Frames::new(&message).collect::<Vec<_>>(), [Ok(hello), Ok(Frame::Leave)]);
-        assert_eq!(Extension::of_hello(&message), Some(extension));
-        assert_eq!(Extension::of_hello(&encode(&[hello, hello])), None);
-    }
+fn a_hello_may_end_after_since() {
+    let message = [&b"\x1b\0\0\0\x01\x02\0"[..], &7_u128.to_le_bytes(), &1_i64.to_le_bytes()].concat();
+    let hello =
+        Frame::Hello { version: 2, client: 7, since: Some(1), silence_millis: 2_000, last_reply: None };
+    assert_eq!(Frames::new(&message).collect::<Vec<_>>(), [Ok(hello)]);
+    check_message(&message);
 }

@@ -15,9 +15,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{State, WebSocketUpgrade};
 use axum::http::HeaderMap;
-use axum::http::header::{
-    CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_KEY, USER_AGENT, VARY,
-};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_KEY, VARY};
 use axum::response::{IntoResponse, Response};
 use disruptor_engine::{Sequence, Start};
 use futures_util::{StreamExt, stream};
@@ -30,9 +28,7 @@ use super::access::Caller;
 use super::conditions::Volatile;
 use super::connection::Connection;
 use super::extract::{Count, Path, Query};
-use super::headers::{
-    INSTANCE, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json, prefers_ndjson,
-};
+use super::headers::{INSTANCE, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json};
 use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
 use super::problem::{ApiError, OtherResponses};
@@ -187,7 +183,7 @@ pub(super) async fn read(
     let body = match frame {
         Frame::ServerSent => plan.server_sent_body(reading, resume),
         Frame::Array => page::body(reading, plan.beginning.sequence..plan.end).await?,
-        Frame::Lines | Frame::Nothing => plan.lines_body(reading, &headers),
+        Frame::Lines | Frame::Nothing => plan.lines_body(reading),
     };
     Ok(plan.response_with(body, resume))
 }
@@ -260,11 +256,10 @@ impl<'a> ReadPlan<'a> {
     }
 
     /// Returns a body of NDJSON.
-    fn lines_body(&self, reading: Reading, headers: &HeaderMap) -> Body {
+    fn lines_body(&self, reading: Reading) -> Body {
         // The heartbeat is a space, which parsers skip as whitespace before the next event. A newline would
         // create an empty line, which isn't valid JSON.
-        let heartbeat = if takes_heartbeats(headers) { Some(" ") } else { None };
-        streamed_body(reading, self.frame, None, heartbeat)
+        streamed_body(reading, self.frame, None, Some(" "))
     }
 
     /// Returns the response with this body. `resume` is the id with which the reader resumes if it receives
@@ -326,15 +321,6 @@ fn media_type(frame: Frame) -> &'static str {
         Frame::Array => "application/json",
         Frame::Lines | Frame::Nothing => "application/x-ndjson",
     }
-}
-
-/// Whether the client can handle an NDJSON heartbeat, which is a space before the next line.
-fn takes_heartbeats(headers: &HeaderMap) -> bool {
-    let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
-    // Old releases of the Rust client can't parse such a line, and reconnect when idle instead. Unlike newer
-    // releases, they don't ask for NDJSON in `Accept`.
-    let is_old_rust_client = agent.starts_with(b"disruptor-client/") && !prefers_ndjson(headers);
-    !is_old_rust_client
 }
 
 /// Returns the body of a response. An error is reported as the body's last line, because the status has

@@ -468,7 +468,7 @@ mod tests {
         let mut rig = Rig::new();
         let mut events = |seconds, skipped| {
             let mut observed = observed(reading(0, 0));
-            observed.samples[0].status.inputs.push(build!(InputStatus { state: "running".into(), skipped }));
+            observed.samples[0].status.inputs.push(build!(InputStatus { skipped }));
             rig.update(&observed, seconds).first().and_then(|alert| alert.events)
         };
         let found =

@@ -211,7 +211,7 @@ pub(super) fn input(input: &InputStatus, skipped: u64) -> Option<Finding> {
     let found = |level, what: String, help: &str| {
         Finding::new(level, AlertKind::Input, format!("The input {} {what}", input.name), help)
     };
-    let mut finding = match input.state() {
+    let mut finding = match input.state {
         InputState::Waiting => found(
             Critical,
             format!("is blocked: {reason}"),

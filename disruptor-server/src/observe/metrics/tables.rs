@@ -127,7 +127,7 @@ pub(super) const INPUTS: [Metric<InputStatus>; 4] = [
     Metric {
         name: "input_available",
         help: "0 while the input is blocked by an error or has failed",
-        read: |it| (!matches!(it.state(), InputState::Waiting | InputState::Failed)).into(),
+        read: |it| (!matches!(it.state, InputState::Waiting | InputState::Failed)).into(),
     },
 ];
 

@@ -75,7 +75,7 @@ fn ticket(server: &Server, secret: &str, query: &str) -> Result<String, u16> {
 /// Returns the peer, and the frame after its welcome.
 fn resume(server: &Server, ticket: &str, session: Option<u64>) -> (Peer, Value) {
     let mut peer = Peer::upgrade(server.address(), &format!("?ticket={ticket}"), &[]).expect("upgraded");
-    let hello = Frame::Hello { version: VERSION, client: 7, since: None };
+    let hello = super::connect::HELLO;
     peer.send(encode(&[hello, Frame::Resume { session, received: 0, time: 0 }]));
     assert_eq!(peer.next()["version"], VERSION);
     let next = peer.next();
@@ -170,6 +170,7 @@ fn another_user_with_the_same_client_id_gets_neither_the_session_nor_the_reply()
     );
 
     own.send(encode(&[Frame::Leave]));
+    assert_eq!(own.next(), json!({"closed": "left", "missed": 1}));
     assert_eq!(own.error()["status"], 503);
     let (mut own, closed) = resume(&server, &anna, opened["session"].as_u64());
     own.send(look);

@@ -10,7 +10,11 @@ use tungstenite::{HandshakeError, Message, WebSocket};
 
 use super::*;
 
-const HELLO: Frame<'_> = Frame::Hello { version: VERSION, client: 7, since: None };
+pub(super) const HELLO: Frame<'_> = hello(VERSION, 7, None);
+
+const fn hello(version: u16, client: u128, since: Option<i64>) -> Frame<'static> {
+    Frame::Hello { version, client, since, silence_millis: 60_000, last_reply: None }
+}
 
 pub(super) struct Peer {
     socket: WebSocket<TcpStream>,
@@ -56,7 +60,7 @@ impl Peer {
 
     /// Returns the peer and its welcome.
     fn greet(mut self, client: u128, since: Option<i64>) -> (Self, Value) {
-        self.send(encode(&[Frame::Hello { version: VERSION + 1, client, since }]));
+        self.send(encode(&[hello(VERSION + 1, client, since)]));
         let welcome = self.next();
         assert_eq!(welcome["version"], VERSION, "{welcome}");
         (self, welcome)
@@ -239,12 +243,12 @@ fn a_violation_ends_the_connection_with_its_place_its_cause_and_the_fix() {
     for (message, expected) in [
         (Message::text("hello"), "the message is text"),
         (Message::binary(sale(0, 1)), "message 1, byte 0: the first frame isn't a hello"),
-        (Message::binary(encode(&[Frame::Hello { version: 0, client: 1, since: None }])), "no version 0"),
-        (after_hello(&encode(&[HELLO])), "byte 31: this is a second hello"),
-        (after_hello(b"\x01\0"), "byte 31: a frame's length has 4 bytes"),
+        (Message::binary(encode(&[hello(0, 1, None)])), "no version 0"),
+        (after_hello(&encode(&[HELLO])), "byte 51: this is a second hello"),
+        (after_hello(b"\x01\0"), "byte 51: a frame's length has 4 bytes"),
         (
             after_hello(&[sale(0, 1), b"\xff\xff\xff\xff\x02".to_vec()].concat()),
-            "byte 56: the frame's length is 4294967295",
+            "byte 76: the frame's length is 4294967295",
         ),
         (after_hello(b"\0\0\0\0"), "has no kind"),
         (after_hello(b"\x02\0\0\0\x02\0"), "kind 2 ends within its `number`"),
@@ -305,8 +309,7 @@ fn a_client_that_does_not_read_stalls_only_itself_and_is_dropped() {
     let mut stalled =
         open(encode(&[HELLO]).into_iter().chain((0..CALLS).flat_map(|number| sale(number, 0))).collect());
     until("the first replies are sent", || SHOWN.load(SeqCst) > 0);
-    let mut other =
-        open([encode(&[Frame::Hello { version: VERSION, client: 8, since: None }]), sale(0, 5)].concat());
+    let mut other = open([encode(&[hello(VERSION, 8, None)]), sale(0, 5)].concat());
     assert_eq!((other.next()["version"].clone(), other.outcomes(1)), (json!(VERSION), vec![json!("5")]));
     assert_eq!(other.next(), json!({"close": 1000}), "an idle connection is closed");
     until("the client is dropped", || stalled.socket.send(Message::Ping(Vec::new().into())).is_err());

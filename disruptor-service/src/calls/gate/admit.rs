@@ -388,8 +388,7 @@ fn publish_with_hash<'a>(
         // which must hold the hash.
         let event = event.id(id).time(time);
         // The hash goes into `version`, because the log ignores that field when it compares a retry with the
-        // first call. A leader on an earlier release adds no hash to a retry. If the hash were compared, that
-        // leader would refuse even an exact retry.
+        // first call. A stored call may have no hash, and its exact retry must not be refused.
         event.version(hash)
     });
     let receipt = log.try_publish_batch(hashed_call)?;

@@ -71,7 +71,7 @@ impl<R> Gate<R> {
         let mut message = message(&payload, entry.caller()).time(time);
         if let Entry::Hashes(Record { schedule_hash: Some(hash), .. }) = entry {
             // `hash` is a hash of the calls that the service has scheduled or cancelled. `payload` omits it.
-            // It goes into the event's field `version` instead, which older releases ignore.
+            // It goes into the event's field `version` instead.
             message = message.version(hash);
         }
         if let Some(kind) = kind {

@@ -113,11 +113,7 @@ impl<'a> Exchange<'a> {
         silence: Silence,
     ) -> Self {
         let read_timeout = peer.app.settings().limits.read_timeout.0;
-        // The timer `ticks` must be fast enough for the read timeout, and for heartbeats if there are any.
-        let shortest_timeout = match silence.for_heartbeats() {
-            Some(allowed_silence) => allowed_silence.min(read_timeout),
-            None => read_timeout,
-        };
+        let shortest_timeout = silence.for_heartbeats().min(read_timeout);
         Self {
             peer,
             socket,
@@ -160,11 +156,6 @@ impl<'a> Exchange<'a> {
     /// have expired by then.
     pub(super) async fn tell_end_of_session(&mut self) {
         let Ok(calls) = &mut self.calls else { return };
-        // Only version 2 of the protocol allows this frame at the end of a connection.
-        let speaks_version_2 = self.inbox.extension.is_some();
-        if !speaks_version_2 {
-            return;
-        }
         let deadline = Instant::now() + CLOSING_TIMEOUT;
         loop {
             // Listen before the check, so that a change right after it isn't missed.
@@ -532,7 +523,7 @@ impl<'a> Exchange<'a> {
         // `silence` is how long one side may send nothing. Heartbeats should be at most a third of that
         // apart, so send one now if waiting for the next tick would exceed that gap.
         let gap_at_next_tick = self.since_heartbeat + tick;
-        let is_due = self.silence.for_heartbeats().is_some_and(|silence| gap_at_next_tick > silence / 3);
+        let is_due = gap_at_next_tick > self.silence.for_heartbeats() / 3;
         if !is_due || self.socket.has_unsent_bytes() {
             return Ok(());
         }
@@ -558,10 +549,8 @@ impl<'a> Exchange<'a> {
             self.begin_to_end(refuse_for_memory(&self.peer.app, detail).into());
         }
         // A leader that is cut off may be replaced without noticing. So end the connection unless a Raft
-        // majority confirms in time that this server still leads. This applies only if there are heartbeats.
-        if let Some(allowed_silence) = self.silence.for_leadership() {
-            leadership::confirm(self.peer, allowed_silence)?;
-        }
+        // majority confirms in time that this server still leads.
+        leadership::confirm(self.peer, self.silence.for_leadership())?;
         self.check_client_reads(tick, client_timeout)?;
         self.check_service_replies(tick)?;
         self.check_client_sends(tick, client_timeout)

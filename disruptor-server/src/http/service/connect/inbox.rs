@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
-use disruptor_api::wire::{Extension, Frame, Frames, VERSION};
+use disruptor_api::wire::{Frame, Frames, VERSION};
 use disruptor_service::__private::{Hello, LastReply, Resume};
 use tokio::time::{Sleep, sleep_until};
 
@@ -41,8 +41,8 @@ pub(super) struct Inbox {
     call_kind: Option<u8>,
     /// The client's last `Ack`: it needs no reply to a call with a lower number.
     pub(super) acknowledged: u64,
-    /// The fields that version 2 adds to the hello. Present if the client speaks that version.
-    pub(super) extension: Option<Extension>,
+    /// For how long the hello lets the server be silent.
+    pub(super) silence_millis: u32,
 }
 
 impl Inbox {
@@ -59,19 +59,18 @@ impl Inbox {
             next_call: 0,
             call_kind: None,
             acknowledged: 0,
-            extension: None,
+            silence_millis: 0,
         }
     }
 
     /// Takes the connection's first message, and returns the hello with which it must begin. A request for a
     /// session that directly follows the hello becomes part of the result.
     pub(super) fn take_hello(&mut self, message: Bytes) -> Result<Hello, ApiError> {
-        // The extension has the fields that version 2 of the protocol adds to the hello.
-        self.extension = Extension::of_hello(&message);
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);
         let hello_offset = 0;
-        let Some(Ok(Frame::Hello { version, client, since, .. })) = frames.next() else {
+        let Some(Ok(Frame::Hello { version, client, since, silence_millis, last_reply })) = frames.next()
+        else {
             let help = "begin with a frame of kind 1";
             return Err(self.violation(hello_offset, "the first frame isn't a hello", help));
         };
@@ -81,8 +80,8 @@ impl Inbox {
         }
         self.offset = frames.offset();
         let session = self.take_resume();
-        let reply_in_hello = self.extension.and_then(|extension| extension.last_reply);
-        let last_reply = reply_in_hello.map(|reply| LastReply::new(reply.number, reply.sequence));
+        self.silence_millis = silence_millis;
+        let last_reply = last_reply.map(|reply| LastReply::new(reply.number, reply.sequence));
         // `caller` is filled in later, from the verified identity.
         Ok(Hello { client, since, caller: None, session, last_reply })
     }

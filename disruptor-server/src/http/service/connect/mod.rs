@@ -209,7 +209,7 @@ async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>)
             Err(end) => return end,
         },
     };
-    let credit = write_welcome(peer, socket, &inbox, &calls);
+    let credit = write_welcome(peer, socket, &calls);
     let silence = write_session_state(peer, socket, &inbox, &calls);
     let _counted = peer.service.count_connection();
     let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
@@ -246,7 +246,7 @@ async fn accept_hello(
 
 /// Appends the welcome frame to the outgoing message. Returns the `credit` that the frame grants: how many
 /// unacknowledged calls the client may have.
-fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> usize {
+fn write_welcome(peer: &Peer, socket: &mut Socket, calls: &CallsOrForbidden) -> usize {
     // All new calls of this connection will be logged after `sequence`. If the client reconnects with
     // unanswered calls, it sends `sequence` back. The service then knows that those calls can't be earlier.
     let (credit, sequence) = match calls {
@@ -255,7 +255,7 @@ fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsO
         Err(_) => (READER_CREDIT, -1),
     };
     let welcome = Frame::Welcome {
-        version: if inbox.extension.is_some() { wire::EXTENDED_VERSION } else { wire::VERSION },
+        version: wire::VERSION,
         credit: credit as u32,
         max_message_bytes: u32::try_from(peer.max_message_bytes()).unwrap_or(u32::MAX),
         sequence,
@@ -268,7 +268,7 @@ fn write_welcome(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsO
 /// how long the server and the client may each go without sending anything.
 fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> Silence {
     // The server's limit comes from the client's hello. The client gets a limit only with an open session.
-    let mut silence = Silence::asked_by(inbox.extension);
+    let mut silence = Silence::asked_by(inbox.silence_millis);
     let Ok(calls) = calls else { return silence };
     match calls.session() {
         SessionState::None => {}

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::pin::pin;
 use std::time::Duration;
 
-use disruptor_api::wire::{self, Extension, Frame, Frames, LastReply, Outcome};
+use disruptor_api::wire::{self, Frame, Frames, LastReply, Outcome};
 use futures_util::future::{Either, select};
 use serde_json::Value;
 
@@ -141,8 +141,9 @@ impl Cluster {
         let mut connection = timeout(SILENCE, open).await.ok_or(ErrorKind::TimedOut)??;
         let since = caller.since.filter(|_| !caller.unanswered.is_empty());
         let mut hello = Vec::new();
-        Extension::new(SILENCE.as_millis() as u32, caller.last_reply)
-            .encode_hello(caller.id, since, &mut hello);
+        let (silence_millis, last_reply) = (SILENCE.as_millis() as u32, caller.last_reply);
+        Frame::Hello { version: wire::VERSION, client: caller.id, since, silence_millis, last_reply }
+            .encode(&mut hello);
         let resume =
             Frame::Resume { session: caller.session, received: caller.messages, time: caller.message_time };
         resume.encode(&mut hello);
@@ -231,7 +232,7 @@ impl Cluster {
                 let input = caller.unanswered.remove(&number);
                 let Some(input) = input.filter(|_| status == wire::OK) else { return Ok(()) };
                 if caller.last_reply.is_none_or(|last| last.number < number) {
-                    caller.last_reply = Some(LastReply::new(number, sequence));
+                    caller.last_reply = Some(LastReply { number, sequence });
                 }
                 let mut model = self.model.borrow_mut();
                 let name = name_of(&input.parse().expect("it is JSON"));
