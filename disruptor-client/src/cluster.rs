@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use disruptor_api::{ClusterDetails, ClusterRecovery, LostServers, Migration, RecoveryPlan, Seed, build};
+use disruptor_api::{ClusterDetails, ClusterRecovery, LostServers, RecoveryPlan, Seed, build};
 
 use crate::client::Client;
 use crate::error::Error;
@@ -32,15 +32,6 @@ impl Client {
     /// Takes the votes of a server that is lost for good, and won't be replaced.
     pub fn remove_cluster_member(&self, node: &str) -> Result<ClusterDetails, Error> {
         self.http.json(&Call::new("DELETE /api/v1/cluster/members/{node}", &[node]))
-    }
-
-    /// Moves this server from NATS to Raft. Send the same migration to every server. Replicated pipelines pause
-    /// until the last one has moved.
-    pub fn migrate_cluster(&self, migration: &Migration) -> Result<ClusterDetails, Error> {
-        let body = serde_json::to_vec(migration).map_err(Error::data)?;
-        self.http.json(
-            &Call::new("POST /api/v1/cluster/migrate", &[]).body("application/json", &body).idempotent(),
-        )
     }
 
     /// After a majority of the servers is lost for good, continues each pipeline from its best surviving

@@ -1,8 +1,8 @@
 //! Event streams on more than one machine.
 //!
 //! [`membership`] discovers the other nodes by gossip, detects failures, and tracks which node runs which
-//! pipelines. [`replication`] replicates a stream to other nodes, by Raft or through NATS JetStream. One of
-//! those nodes takes over if the leader fails.
+//! pipelines. [`replication`] replicates a stream to other nodes, by Raft. One of those nodes takes over if
+//! the leader fails.
 //!
 //! This node replicates a stream, and runs a declared pipeline while it leads:
 //!
@@ -59,30 +59,19 @@
 //! }
 //! ```
 
-mod access;
 mod blocking;
-mod cluster;
-mod declarations;
 mod error;
 mod listing;
 pub mod membership;
-mod nats;
 mod raft;
 pub mod replication;
-mod settings;
+mod wire;
 
-pub use access::{Access, hide_login};
 #[doc(hidden)]
 pub use blocking::{outside_runtime, unblock};
-pub use cluster::Cluster;
-pub use declarations::Declaration;
 pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
-#[cfg(feature = "_fuzzing")]
-#[doc(hidden)]
-pub use nats::check_record;
-pub use raft::{RaftSettings, Recovered, RecoveryPlan, Resolution, Survivor};
-pub use settings::Settings;
+pub use raft::{Cluster, RaftSettings, Recovered, RecoveryPlan, Resolution, Survivor};
 
 /// Compiles the examples in this documentation page.
 #[cfg(doctest)]

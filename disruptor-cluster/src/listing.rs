@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-/// A [declaration](crate::Declaration), with the data needed to restore it if NATS loses it.
+/// A pipeline's entry in the list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Listing {
@@ -20,24 +20,15 @@ pub struct Listing {
     /// Whether a node has seen an event of this pipeline.
     #[serde(default)]
     pub has_events: bool,
-    /// The [fingerprints](crate::membership::Secret::fingerprint) of the secrets of the nodes that have a
-    /// replica. They tell apart clusters that have the same name. Earlier releases don't record them.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub fingerprints: BTreeSet<String>,
 }
 
 impl Listing {
     /// Returns the listing of a new pipeline.
     #[must_use]
     pub fn new(definition: &str) -> Self {
-        let blank = Self {
-            // The id is never 0, because with Raft, the list of pipelines itself has the id 0.
-            id: fastrand::u64(1..),
-            definition: String::new(),
-            changed_micros: 0,
-            has_events: false,
-            fingerprints: BTreeSet::new(),
-        };
+        // The id is never 0, which is that of the list itself.
+        let blank =
+            Self { id: fastrand::u64(1..), definition: String::new(), changed_micros: 0, has_events: false };
         // `changed_to` fills in `definition` and `changed_micros`.
         blank.changed_to(definition)
     }
@@ -46,9 +37,7 @@ impl Listing {
     /// ranks as the oldest. The pipeline is assumed to have events.
     #[must_use]
     pub fn of_replica(id: u64, definition: &str) -> Self {
-        let definition = definition.to_owned();
-        let fingerprints = BTreeSet::new();
-        Self { id, definition, changed_micros: 0, has_events: true, fingerprints }
+        Self { id, definition: definition.to_owned(), changed_micros: 0, has_events: true }
     }
 
     /// Returns the listing with a newer definition.
@@ -70,8 +59,8 @@ pub enum Content {
     Vacant,
     /// The name belongs to this pipeline.
     Declared(Listing),
-    /// The pipeline with this id was deleted. Earlier releases don't record the id.
-    Deleted(Option<u64>),
+    /// The name's last pipeline was deleted.
+    Deleted,
 }
 
 /// A name's entry in the list, with its metadata.
@@ -80,11 +69,6 @@ pub enum Content {
 pub struct Slot {
     /// The entry.
     pub content: Content,
-    /// When the entry was written, by the clock of NATS, in microseconds since 1970.
-    pub written_micros: u64,
-    /// Whether an earlier release wrote the listing. Earlier releases don't record whether the pipeline has
-    /// events.
-    pub is_legacy: bool,
     pub(crate) revision: u64,
 }
 
@@ -108,24 +92,12 @@ pub struct List {
     pub slots: BTreeMap<String, Slot>,
     /// The names and ids of the pipelines that were deleted.
     pub tombstones: BTreeSet<(String, u64)>,
-    /// When NATS created the list, in microseconds since 1970.
-    pub created_micros: u64,
     /// Whether the list holds even against newer definitions and deletions that this node has stored. That is
     /// so after a recovery from another node's replica, which drops what only the lost nodes knew. It ends
     /// with [`Cluster::note_reconciled`](crate::Cluster::note_reconciled).
     pub is_authoritative: bool,
-    /// On Raft, how many recoveries the list has had.
+    /// How many recoveries the list has had.
     pub(crate) generation: u64,
-    pub(crate) version: Version,
-}
-
-/// Differs after any change of the list in NATS, including a rollback.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Version {
-    pub(crate) keys: u64,
-    /// The revision and the time of the last write.
-    pub(crate) revision: u64,
-    pub(crate) written_nanos: i128,
 }
 
 /// Omits the definitions, which can contain secrets.

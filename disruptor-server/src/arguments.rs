@@ -1,6 +1,7 @@
 //! The command line of `disruptor serve`, and of programs that serve their own services.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -32,26 +33,32 @@ pub struct Arguments {
     node: Option<String>,
     /// The servers of the cluster, including this one. They replicate by Raft. See
     /// docs/operating/replication.md
-    #[arg(long, value_name = "NAME=HOST:PORT,…", value_parser = parse_peers, conflicts_with = "nats")]
+    #[arg(long, value_name = "NAME=HOST:PORT,…", value_parser = parse_peers)]
     peers: Option<BTreeMap<String, String>>,
     /// Listen for the other servers here [default: this server's address in --peers, or 127.0.0.1:7946]
     #[arg(long, value_name = "ADDRESS", requires = "clustered")]
     cluster_bind: Option<SocketAddr>,
-    /// Join a cluster that replicates through NATS. A cluster with --peers doesn't need this flag
+    /// Join a cluster whose servers find each other through --seed, instead of --peers
     #[arg(long)]
     cluster: bool,
-    /// The gossip address of another server in a cluster on NATS
+    /// The --cluster-bind of another server. A new cluster begins once all seeds respond
     #[arg(long, value_name = "ADDRESS", requires = "clustered")]
     seed: Vec<String>,
-    /// A NATS server with JetStream [default: from the configuration, or nats://127.0.0.1:4222]
-    #[arg(long, value_name = "URL", requires = "cluster")]
-    nats: Vec<String>,
+    #[arg(long, hide = true, value_parser = refuse_nats)]
+    nats: Option<Infallible>,
     /// Log each request to the standard error
     #[arg(long)]
     log_requests: bool,
     /// Send traces to this OpenTelemetry collector, such as http://127.0.0.1:4318
     #[arg(long, value_name = "URL", env = "OTEL_EXPORTER_OTLP_ENDPOINT")]
     traces: Option<String>,
+}
+
+fn refuse_nats(_: &str) -> Result<Infallible, &'static str> {
+    Err(
+        "servers replicate by Raft, which opens the directories of a cluster on NATS: stop all servers, then \
+         start all with `--node NAME --peers NAME=HOST:PORT,…` in place of `--cluster` and `--nats`",
+    )
 }
 
 /// Parses `NAME=HOST:PORT,…` into the addresses by name.
@@ -115,7 +122,7 @@ impl Builder {
             cluster_bind,
             cluster,
             seed,
-            nats,
+            nats: None,
             log_requests,
             traces,
         } = arguments;
@@ -123,14 +130,18 @@ impl Builder {
         self.config = config.or(self.config);
         self.data = data.unwrap_or(self.data);
         self.logs |= log_requests;
-        self.cluster_options.peers = peers.or(self.cluster_options.peers);
         // `--node` needs a cluster, from `--cluster`, from peers or from the configuration. The configuration
         // isn't read yet, so set a flag for `with_cluster_settings` to check later.
         self.is_node_given_without_cluster |= node.is_some() && !cluster;
-        let joins_cluster = cluster || node.is_some() || self.cluster_options.peers.is_some();
+        let joins_cluster = cluster || node.is_some() || peers.is_some();
         if joins_cluster {
-            let given =
-                ClusterSettings { node, bind: cluster_bind, seeds: seed, nats, ..ClusterSettings::default() };
+            let given = ClusterSettings {
+                node,
+                bind: cluster_bind,
+                seeds: seed,
+                peers,
+                ..ClusterSettings::default()
+            };
             // Merge field by field: the builder's settings fill in what the flags leave unset.
             self.cluster = Some(given.or(self.cluster.unwrap_or_default()));
         }

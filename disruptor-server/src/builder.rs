@@ -12,7 +12,7 @@ use disruptor_service::Declaration;
 use crate::observe::Embedded;
 use crate::pipeline::{Stage, StageKinds};
 use crate::services::Backend;
-use crate::{ClusterOptions, ClusterSettings, Served, Token};
+use crate::{ClusterSettings, Served, Token};
 
 /// The settings of a server: `Server::builder().data("data").start()`.
 #[derive(Clone, Debug)]
@@ -29,7 +29,6 @@ pub struct Builder {
     pub(crate) services: Vec<(String, Arc<dyn Backend>)>,
     pub(crate) embedded: Embedded,
     pub(crate) cluster: Option<ClusterSettings>,
-    pub(crate) cluster_options: ClusterOptions,
     /// Whether `--node` was given without `--cluster`, so that peers or the configuration must name a cluster.
     pub(crate) is_node_given_without_cluster: bool,
     pub(crate) logs: bool,
@@ -51,7 +50,6 @@ impl Default for Builder {
             services: Vec::new(),
             embedded: Embedded::default(),
             cluster: None,
-            cluster_options: ClusterOptions::default(),
             is_node_given_without_cluster: false,
             logs: false,
             traces: None,
@@ -184,12 +182,6 @@ impl Builder {
     /// Joins a cluster. Settings that are left unset come from the configuration.
     pub fn cluster(self, settings: ClusterSettings) -> Self {
         Self { cluster: Some(settings), ..self }
-    }
-
-    /// Sets further options for a server in a [cluster](Self::cluster). Options that are left unset come from
-    /// the configuration.
-    pub fn cluster_options(self, options: ClusterOptions) -> Self {
-        Self { cluster_options: options, ..self }
     }
 
     /// Logs each request to standard error, without its query, headers or body.

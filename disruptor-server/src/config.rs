@@ -17,10 +17,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use crate::Error;
 use crate::pipeline::{Allowed, Pipeline, StageKinds, check_together};
 use crate::settings::Settings;
 use crate::util::log;
-use crate::{ClusterOptions, Error};
 pub use badbatch::translate_badbatch;
 pub use effective::{ConfigSetting, config_settings};
 
@@ -45,7 +45,6 @@ pub(crate) struct Config {
     pub(crate) server: Settings,
     /// The defaults for pipelines that clients create.
     pub(crate) defaults: Defaults,
-    pub(crate) cluster_options: ClusterOptions,
     pub(crate) pipelines: Vec<Definition>,
 }
 
@@ -97,12 +96,8 @@ impl Config {
             log(format_args!("warning: {warning}"));
         }
         let file: ConfigFile = document.get()?;
-        let mut server = file.server;
-        let (cluster, cluster_options) = server.cluster_table.take().unzip();
-        server.cluster = cluster;
-        let cluster_options = cluster_options.unwrap_or_default();
         let pipelines = file.pipelines.into_iter().map(|it| it.with_defaults(&file.defaults)).collect();
-        let mut config = Self { server, defaults: Defaults::default(), cluster_options, pipelines };
+        let mut config = Self { server: file.server, defaults: Defaults::default(), pipelines };
         if has_badbatch_defaults {
             // `file.defaults` applies only to the file's pipelines. But BadBatch also applies its defaults to
             // the pipelines that clients create, so copy them to `config.defaults`, which does that.
@@ -286,16 +281,16 @@ pipelines: [{name: a}]
     }
 
     #[test]
-    fn all_keys_of_the_cluster_are_shown_without_logins_and_checked() {
+    fn all_keys_of_the_cluster_are_shown_without_secrets_and_checked() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("server.yaml");
-        let text = "server:\n  cluster:\n    nats: ['me:se/cret@host']\n    redirect: true\n";
+        let text = "server:\n  cluster:\n    secrets: ['sixteen bytes or more']\n    redirect: true\n";
         std::fs::write(&path, text).expect("written");
         let all = config_settings(&path).expect("valid");
         let value = |name: &str| all.iter().find(|it| it.name == name).map(|it| it.value.clone());
         assert_eq!(value("server.cluster.redirect"), Some(json!(true)));
-        assert_eq!(value("server.cluster.nats"), Some(json!(["***@host"])));
-        assert!(!format!("{:?}", open(text)).contains("cret@"));
+        assert_eq!(value("server.cluster.secrets"), Some(json!(["***"])));
+        assert!(!format!("{:?}", open(text)).contains("sixteen"));
         let error = open(&text.replace("redirect", "redirekt")).expect_err("misspelt");
         assert!(error.contains("4:5") && error.contains("`redirect`"), "{error}");
     }

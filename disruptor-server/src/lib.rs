@@ -59,7 +59,7 @@ pub use http::openapi;
 pub use local::{Local, try_file};
 pub use server::Server;
 pub use services::{QueryInput, Served, WithCaller};
-pub use settings::{ClusterOptions, ClusterSettings};
+pub use settings::ClusterSettings;
 
 /// Compiles the example on this docs page.
 #[cfg(doctest)]

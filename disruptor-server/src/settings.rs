@@ -12,9 +12,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::Token;
-use cluster::ClusterTable;
+pub use cluster::ClusterSettings;
 pub(crate) use cluster::with_scheme;
-pub use cluster::{ClusterOptions, ClusterSettings};
 
 /// The default address.
 pub(crate) const ADDRESS: &str = "127.0.0.1:8080";
@@ -37,10 +36,7 @@ pub(crate) struct Settings {
     /// Limits on clients.
     pub(crate) limits: Limits,
     /// The cluster to which the server belongs. Without it, pipelines aren't replicated.
-    #[serde(rename = "cluster", deserialize_with = "split_cluster", skip_serializing)]
-    #[schemars(with = "Option<ClusterTable>")]
-    pub(crate) cluster_table: Option<(ClusterSettings, ClusterOptions)>,
-    #[serde(skip)]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cluster: Option<ClusterSettings>,
     /// The memory budget for requests, readers, queues, stages and caches. The default is half of the memory
     /// that the process's limits, its container and the machine allow.
@@ -59,12 +55,6 @@ pub(crate) struct Settings {
     /// at the next start.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) services: BTreeMap<String, ServiceOptions>,
-}
-
-fn split_cluster<'de, D: serde::Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Option<(ClusterSettings, ClusterOptions)>, D::Error> {
-    Ok(Option::deserialize(deserializer)?.map(ClusterTable::split))
 }
 
 impl Settings {

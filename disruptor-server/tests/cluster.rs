@@ -1,6 +1,5 @@
-//! Tests of servers that replicate each other's pipelines. `ci/nats-tests` runs them on Raft and on NATS,
-//! in the explorer's virtual time, where a busy machine can't let a lease expire. The ignored ones need
-//! NATS: `ci/nats cargo test -p disruptor-server --test cluster -- --include-ignored`.
+//! Tests of servers that replicate each other's pipelines. The gate runs them in the explorer's
+//! virtual time, where a busy machine can't let a lease expire.
 
 mod client;
 mod replicated;
@@ -15,37 +14,22 @@ use client::{Json, Response, begin, read_head};
 use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
 use disruptor_server::{ClusterSettings, Role, Server, Token};
 use serde_json::{Value, json};
-use testkit::{Nats, Patience, free_port, until, within};
-
-fn start_nats(scratch: &Path) -> Nats {
-    Nats::start(&scratch.join("nats"), Nats::JETSTREAM)
-}
-
-/// Starts a nats-server if `ci/nats` has provided one. Without it, the servers replicate by Raft.
-fn nats_if_provided(scratch: &Path) -> Option<Nats> {
-    std::env::var_os("NATS_SERVER").map(|_| start_nats(scratch))
-}
+use testkit::{Patience, free_port, until, within};
 
 /// Returns the `cluster` settings of one of the servers that have these names and ports.
-fn cluster_settings(node: usize, names: &[&str], ports: &[u16], nats: Option<&Nats>) -> Value {
+fn cluster_settings(node: usize, names: &[&str], ports: &[u16]) -> Value {
     let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let peers: BTreeMap<_, _> = names.iter().zip(&addresses).collect();
-    match nats {
-        Some(nats) => {
-            json!({"node": names[node], "bind": addresses[node], "seeds": addresses, "nats": [nats.url()]})
-        }
-        None => json!({"node": names[node], "peers": peers}),
-    }
+    json!({"node": names[node], "peers": peers})
 }
 
-/// Starts a server of a cluster on NATS. The first server has no seed.
-fn start(nats: &Nats, scratch: &Path, node: &str, seed: Option<u16>) -> (Server, u16) {
+/// Starts a server of a cluster without `peers`. The first server has no seed.
+fn start(scratch: &Path, node: &str, seed: Option<u16>) -> (Server, u16) {
     let gossip = free_port();
     let settings = ClusterSettings {
         node: Some(node.to_owned()),
         bind: Some(([127, 0, 0, 1], gossip).into()),
         seeds: seed.map(|port| format!("127.0.0.1:{port}")).into_iter().collect(),
-        nats: vec![nats.url()],
         ..ClusterSettings::default()
     };
     let server = Server::builder().bind("127.0.0.1:0").data(scratch.join(node)).cluster(settings);
@@ -89,25 +73,31 @@ fn wait(server: SocketAddr, check: impl Fn(&Value) -> bool) {
     }
 }
 
+/// Makes the server `name` at `leader` lead `orders`, and waits until `observer` knows that, and three voters.
+fn promote_among_three(leader: SocketAddr, name: &str, observer: SocketAddr) {
+    until("the server leads", || {
+        call(leader, "POST /api/v1/cluster/pipelines/orders/promote", &[], "").status == 200
+    });
+    wait(observer, |cluster| {
+        let pipeline = &cluster["pipelines"][0];
+        pipeline["leader"] == name && pipeline["voters"].as_array().is_some_and(|all| all.len() == 3)
+    });
+}
+
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn pipelines_have_copies_that_take_over() {
     within("pipelines have copies that take over", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let nats = start_nats(scratch.path());
-        let (first, gossip) = start(&nats, scratch.path(), "a", None);
-        let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
+        let (first, gossip) = start(scratch.path(), "a", None);
+        let (second, seed) = start(scratch.path(), "b", Some(gossip));
+        let (third, _) = start(scratch.path(), "c", Some(gossip));
         let (a, b) = (first.address(), second.address());
         let definition = r#"{
             "name": "orders", "consistency": "quorum",
             "flow": "< journal -> replicate -> large >", "stages": {"large": {"filter": ".amount > 10"}}
         }"#;
-        call(a, "POST /api/v1/disruptor", &[], definition).expect(201);
-        call(a, "POST /api/v1/cluster/pipelines/orders/promote", &[], "").expect(200);
-        wait(b, |cluster| {
-            cluster["members"].as_array().is_some_and(|members| members.len() == 2)
-                && cluster["pipelines"][0]["leader"] == "a"
-        });
+        until("the pipeline is created", || call(a, "POST /api/v1/disruptor", &[], definition).status < 300);
+        promote_among_three(a, "a", b);
 
         let events = "POST /api/v1/disruptor/orders/events";
         let until = "POST /api/v1/disruptor/orders/events?until=replicate";
@@ -118,7 +108,7 @@ fn pipelines_have_copies_that_take_over() {
 
         // When the first server stops, the second server takes over and has all published events.
         first.stop(Duration::from_secs(30)).expect("stopped");
-        wait(b, |cluster| cluster["pipelines"][0]["leader"] == "b");
+        promote_among_three(b, "b", b);
         let again = call(b, events, &key, r#"{"amount": 50}"#).expect(200).json();
         assert_eq!((&again["sequence"], &again["duplicate"]), (&1.into(), &true.into()));
         for other in [r#"{"amount": 51}"#, r#"[{"amount": 50}, {"amount": 50}]"#] {
@@ -130,7 +120,7 @@ fn pipelines_have_copies_that_take_over() {
 
         // The first server restarts with its replica. The replica is removed when the pipeline is deleted
         // through the other server.
-        let (first, _) = start(&nats, scratch.path(), "a", Some(gossip));
+        let (first, _) = start(scratch.path(), "a", Some(seed));
         wait(first.address(), |cluster| cluster["pipelines"][0]["leader"] == "b");
         let follow = "GET /api/v1/disruptor/orders/events?follow=true";
         let last = format!("Last-Event-ID: 1@{}", read.lines()[1]["time"].as_str().expect("a time"));
@@ -159,8 +149,9 @@ fn pipelines_have_copies_that_take_over() {
         while scratch.path().join("a/orders").exists() {
             patience.check("the copy is still there");
         }
-        second.stop(Duration::from_secs(30)).expect("stopped");
-        first.stop(Duration::from_secs(30)).expect("stopped");
+        for server in [third, second, first] {
+            server.stop(Duration::from_secs(30)).expect("stopped");
+        }
     });
 }
 
@@ -181,8 +172,8 @@ fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
 }
 
 #[test]
-fn a_pipeline_on_raft_goes_idle_on_every_server_and_wakes_on_the_next_leader() {
-    within("a pipeline on Raft goes idle on every server, and wakes on the next leader", || {
+fn a_replicated_pipeline_goes_idle_on_every_server_and_wakes_on_the_next_leader() {
+    within("a pipeline goes idle on every server, and wakes on the next leader", || {
         let pair = Pair::started(|_, config| config["server"]["idle_timeout"] = "1ms".into());
         pair.create(A, json!({"name": "orders", "flow": "< count >"}));
         let is_idle = |node| {
@@ -196,8 +187,7 @@ fn a_pipeline_on_raft_goes_idle_on_every_server_and_wakes_on_the_next_leader() {
             for node in [A, B] {
                 assert_eq!(pair.data(node, "orders", events), vec![json!(7); events]);
                 pair.wait(node, ORDERS, |it| it["status"]["stages"][0]["position"] == events);
-                // A replica on NATS stays active.
-                until("the replica is idle", || is_idle(node) == pair.nats.is_none());
+                until("the replica is idle", || is_idle(node));
             }
         }
     });
@@ -248,7 +238,6 @@ struct Pair {
     /// The header with a token that has all permissions.
     admin: String,
     token: Token,
-    nats: Option<Nats>,
     scratch: tempfile::TempDir,
 }
 
@@ -263,8 +252,8 @@ impl Pair {
     fn new() -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
         let (secret, token) = Token::generate("admin", Role::Admin).expect("a token");
-        let (nats, admin) = (nats_if_provided(scratch.path()), format!("Authorization: Bearer {secret}"));
-        Self { servers: [None, None], gossip: [free_port(), free_port()], admin, token, nats, scratch }
+        let admin = format!("Authorization: Bearer {secret}");
+        Self { servers: [None, None], gossip: [free_port(), free_port()], admin, token, scratch }
     }
 
     /// Starts both servers. `change` modifies each server's configuration.
@@ -277,7 +266,7 @@ impl Pair {
     }
 
     fn configure(&self, node: usize, change: impl FnOnce(&mut Value)) -> std::path::PathBuf {
-        let cluster = cluster_settings(node, &NODES, &self.gossip, self.nats.as_ref());
+        let cluster = cluster_settings(node, &NODES, &self.gossip);
         let mut config = json!({"server": {"cluster": cluster, "tokens": [self.token]}});
         config["allow"] = json!({"read": [self.scratch.path()]});
         change(&mut config);
@@ -423,7 +412,7 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
 
         // The standby counts the requests of its clients, and the leader doesn't count them again.
         pair.wait(A, "/api/v1/cluster", |it| it["members"].as_array().is_some_and(|all| all.len() == 2));
-        pair.configure(A, |config| config["server"]["limits"] = json!({"requests": 0}));
+        pair.configure(A, |config| config["server"]["limits"] = json!({"requests_per_second": 0}));
         pair.server(A).reload().expect("reloaded");
         pair.call(A, PUBLISH, &[], "4").expect(429);
         pair.call(B, PUBLISH, &[], "4").expect(200);
@@ -564,7 +553,7 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
         };
         until("`a` has founded the pipeline", || match std::fs::read_dir(stream.join("raft")) {
             Ok(files) => files.flatten().any(has_records),
-            Err(_) => pair.nats.is_some() && stream.join("replica.json").exists(),
+            Err(_) => false,
         });
         let ca_file = write("ca.pem", authority().pem());
         pair.start(B, |config| config["server"]["cluster"]["ca_file"] = json!(ca_file));
@@ -605,7 +594,7 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
         batch(A, "Idempotency-Key: two", json!({"audit": ["x".repeat(2_000)]})).expect(413);
         assert_eq!(pair.data(B, "audit", 2), [1, 2]);
 
-        // Together, these events exceed the maximum size of a NATS message. The leaders change while the
+        // Together, these events exceed the maximum size of a request between servers. The leaders change while the
         // events are in flight.
         let mut expected = vec![json!(0)];
         for (node, name) in [(B, "total"), (A, "total"), (B, "orders")] {
@@ -786,9 +775,8 @@ fn a_leader_that_lacks_a_file_of_a_pattern_says_so_and_the_next_one_waits_for_it
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
-fn health_states_metrics_and_alerts_agree_when_nats_is_gone() {
-    within("health, states, metrics and alerts agree when NATS is gone", || {
+fn health_states_metrics_and_alerts_agree_without_a_majority() {
+    within("health, states, metrics and alerts agree without a majority", || {
         let mut pair = Pair::started(|_, _| {});
         pair.create(A, json!({"name": "orders"}));
         pair.call(A, PUBLISH, &[], "1").expect(200);
@@ -809,28 +797,24 @@ fn health_states_metrics_and_alerts_agree_when_nats_is_gone() {
         until("the standby has caught up", || metric(&pair, A, "replication_lag_events") == Some(0));
         pair.wait(A, "/health", |health| health["healthy"] == true);
 
-        pair.nats = None;
-        for node in [A, B] {
-            pair.wait(node, "/health", |health| health["problems"]["orders"].is_string());
-            pair.get(node, &format!("{ORDERS}/health")).expect(503);
-            let list = pair.get(node, "/api/v1/disruptor").json();
-            assert!(list.as_array().expect("a list").iter().all(|it| it["state"] == "unavailable"), "{list}");
-            assert_eq!(metric(&pair, node, "pipeline_available"), Some(0));
-            assert!(pair.has_alert(node, "replication"));
-            assert_eq!(pair.call(node, PUBLISH, &[], "2").expect(503).header("retry-after"), Some("1"));
-        }
+        pair.stop(B);
+        pair.wait(A, "/health", |health| health["problems"]["orders"].is_string());
+        pair.get(A, &format!("{ORDERS}/health")).expect(503);
+        let list = pair.get(A, "/api/v1/disruptor").json();
+        assert!(list.as_array().expect("a list").iter().all(|it| it["state"] == "unavailable"), "{list}");
+        assert_eq!(metric(&pair, A, "pipeline_available"), Some(0));
+        assert!(pair.has_alert(A, "replication"));
+        assert_eq!(pair.call(A, PUBLISH, &[], "2").expect(503).header("retry-after"), Some("1"));
     });
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
     within("servers of a cluster start, stop and are dropped inside a runtime", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let nats = start_nats(scratch.path());
         tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
-            let (first, gossip) = start(&nats, scratch.path(), "a", None);
-            let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
+            let (first, gossip) = start(scratch.path(), "a", None);
+            let (second, _) = start(scratch.path(), "b", Some(gossip));
             wait(second.address(), |cluster| cluster["members"].as_array().is_some_and(|all| all.len() == 2));
             first.stop_async(Duration::from_secs(60)).await.expect("stopped");
             drop(second);
@@ -880,18 +864,16 @@ fn scopes_and_tickets_apply_on_every_server_and_after_a_failover() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn conditions_and_attributes_work_through_a_standby_and_after_a_failover() {
     within("conditions survive a failover", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let nats = start_nats(scratch.path());
-        let (first, gossip) = start(&nats, scratch.path(), "a", None);
-        let (second, _) = start(&nats, scratch.path(), "b", Some(gossip));
+        let (first, gossip) = start(scratch.path(), "a", None);
+        let (second, _) = start(scratch.path(), "b", Some(gossip));
+        let _third = start(scratch.path(), "c", Some(gossip));
         let (a, b) = (first.address(), second.address());
         let definition = r#"{"name": "orders", "consistency": "quorum", "flow": "< journal -> replicate >"}"#;
-        call(a, "POST /api/v1/disruptor", &[], definition).expect(201);
-        call(a, "POST /api/v1/cluster/pipelines/orders/promote", &[], "").expect(200);
-        wait(b, |cluster| cluster["pipelines"][0]["leader"] == "a");
+        until("the pipeline is created", || call(a, "POST /api/v1/disruptor", &[], definition).status < 300);
+        promote_among_three(a, "a", b);
 
         let post = |query: &str, headers: &[&str]| {
             call(b, &format!("POST {}?{query}", client::EVENTS), headers, "1")
@@ -905,7 +887,7 @@ fn conditions_and_attributes_work_through_a_standby_and_after_a_failover() {
         until("the standby to have the event", || read().text().contains(r#""source":"/shop""#));
 
         first.stop(Duration::from_secs(30)).expect("stopped");
-        wait(b, |cluster| cluster["pipelines"][0]["leader"] == "b");
+        promote_among_three(b, "b", b);
         assert_eq!(post("key=a&expect=none", &event).expect(200).json()["duplicate"], true);
         assert_eq!(post("key=a&expect=none", &[]).expect(412).json()["actual"], 0);
         assert_eq!(post("key=a&expect=0", &[]).expect(200).json()["sequence"], 2);

@@ -9,21 +9,14 @@ use testkit::within;
 
 use crate::common::Server;
 use crate::counter::serve_counter;
-use crate::rig::{Nats, Node, eventually};
-
-fn cluster(nats: &Nats) -> [Node; 2] {
-    let [a, b] = ["a", "b"].map(|name| Node::start(name, nats));
-    b.run(&["cluster", "join", &a.gossip()]);
-    [a, b]
-}
+use crate::rig::{Node, eventually};
 
 #[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn a_backup_follows_the_leaders_and_restores_into_a_cluster_or_a_single_server() {
     within("a backup of a cluster", || {
-        let (scratch, nats) = (tempfile::tempdir().expect("a directory"), Nats::start());
+        let scratch = tempfile::tempdir().expect("a directory");
         let backups = scratch.path().to_str().expect("UTF-8");
-        let [a, b] = cluster(&nats);
+        let [a, b] = Node::cluster(["a", "b"]);
         a.retry(&["pipeline", "create", "target", "--consistency", "quorum"]);
         let stages = json!({"check": {"map": "10 / ."}, "copy": {"route": {"to": "target"}}});
         let flow = "< journal -> replicate -> check -> copy >";
@@ -41,10 +34,9 @@ fn a_backup_follows_the_leaders_and_restores_into_a_cluster_or_a_single_server()
             b.run(&["backup", backups, "source"]);
         }
         let events = a.run(&["event", "read", "source"]);
-        drop((a, b, nats));
+        drop((a, b));
 
-        let nats = Nats::start();
-        let [a, b] = cluster(&nats);
+        let [a, b] = Node::cluster(["a", "b"]);
         a.run(&["restore", backups]);
         b.wait_for_events("source", &["1", "0", "2", "5"]);
         assert!(b.fail(&["restore", backups], 2).contains("never replaces"));
@@ -69,13 +61,12 @@ fn a_backup_follows_the_leaders_and_restores_into_a_cluster_or_a_single_server()
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn a_replicated_service_is_backed_up_through_a_standby_and_restored_into_a_new_cluster() {
     within("a backup of a replicated service", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = |name: &str| scratch.path().join(name);
-        let start = |node: &str, nats: &Nats| {
-            let cluster = json!({"node": node, "bind": "127.0.0.1:0", "nats": [nats.url()], "keep": "1 MiB"});
+        let start = |node: &str, peers: &Value| {
+            let cluster = json!({"node": node, "peers": peers});
             let copy = json!({"name": "counter-outputs", "stages": {"check": {"filter": "true"}}});
             let config = path(&format!("{node}.json"));
             fs::write(&config, json!({"server": {"cluster": cluster}, "pipelines": [copy]}).to_string())
@@ -94,8 +85,9 @@ fn a_replicated_service_is_backed_up_through_a_standby_and_restored_into_a_new_c
             eventually(|| service.request().id(id.to_string()).call::<u64>(&1).map_err(|it| it.to_string()))
                 .reply
         };
-        let nats = Nats::start();
-        let (a, b) = (start("a", &nats), start("b", &nats));
+        let address = || format!("127.0.0.1:{}", testkit::free_port());
+        let peers = json!({"a": address(), "b": address()});
+        let (a, b) = (start("a", &peers), start("b", &peers));
         for (id, leader, standby) in [(1, &a.1, &b.1), (2, &b.1, &a.1)] {
             promote(leader);
             assert_eq!(call(leader, id), id);
@@ -104,7 +96,6 @@ fn a_replicated_service_is_backed_up_through_a_standby_and_restored_into_a_new_c
             assert!(report.failures.is_empty() && report.pipelines.len() == 2, "{report:?}");
         }
         stop([a.0, b.0]);
-        drop(nats);
 
         let (backup, directory) = (Backup::open(path("backups")), DataDirectory::lock(path("c")));
         let (backup, directory) = (backup.expect("a backup"), directory.expect("locked"));
@@ -112,11 +103,12 @@ fn a_replicated_service_is_backed_up_through_a_standby_and_restored_into_a_new_c
             directory.restore(pipeline.name(), &mut backup.records(pipeline)).expect("restored");
         }
         drop(directory);
-        let nats = Nats::start();
-        let c = start("c", &nats);
+        let mut peers = json!({"c": address()});
+        let c = start("c", &peers);
         promote(&c.1);
         assert_eq!([call(&c.1, 2), call(&c.1, 3)], [2, 3]);
-        let d = start("d", &nats);
+        peers["d"] = address().into();
+        let d = start("d", &peers);
         promote(&d.1);
         assert_eq!(call(&d.1, 4), 4);
         let outputs = c.1.service("counter").outputs();

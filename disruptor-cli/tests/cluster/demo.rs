@@ -15,16 +15,16 @@ struct Demo {
 }
 
 impl Demo {
-    /// Starts the demo, and waits until it has listed this many processes.
-    fn start(mut command: Command, processes: usize) -> Self {
+    /// Starts the demo, and waits until it has listed its servers.
+    fn start(mut command: Command) -> Self {
         let mut process = Process::spawn(command.stdout(Stdio::piped()));
         let url = |_| process.line().split_whitespace().nth(1).expect("an address").to_owned();
-        Self { urls: (0..processes).map(url).collect(), process }
+        Self { urls: (0..3).map(url).collect(), process }
     }
 
     /// Publishes through the first server, and waits until the last one has `count` events.
     fn publish(&self, shell: &Server, count: u64) {
-        let [.., first, _, last] = &self.urls[..] else { panic!("{:?}", self.urls) };
+        let [first, _, last] = &self.urls[..] else { panic!("{:?}", self.urls) };
         shell.run(&["--url", first, "event", "publish", "orders", "1"]);
         until("the third server has the event", || {
             let details = shell.run(&["--url", last, "pipeline", "get", "orders", "-o", "json"]);
@@ -41,7 +41,7 @@ impl Demo {
 
 fn demo(shell: &Server, flags: &[&str]) -> Command {
     let mut command = shell.command(&["cluster", "demo", "--port", "0", "--data"]);
-    command.arg(shell.directory.path().join("my trial")).args(flags).env_remove("NATS_SERVER");
+    command.arg(shell.directory.path().join("my trial")).args(flags);
     command
 }
 
@@ -53,36 +53,15 @@ fn assert_fails(mut command: Command, code: i32, text: &str) {
 }
 
 #[test]
-fn the_demo_runs_on_raft_and_keeps_its_data_for_the_next_run() {
-    within("the demo runs on Raft", || {
+fn the_demo_runs_and_keeps_its_data_for_the_next_run() {
+    within("the demo runs", || {
         let shell = Server::start();
-        assert_fails(demo(&shell, &["--nats-server", "./missing"]), 1, "install nats-server");
         assert_fails(demo(&shell, &["--program", "./missing"]), 1, "build the service");
         for run in 1..=2 {
-            let running = Demo::start(demo(&shell, &[]), 3);
+            let running = Demo::start(demo(&shell, &[]));
             assert_fails(demo(&shell, &[]), 1, "another demo");
             running.publish(&shell, run);
             running.end();
         }
-        assert_fails(demo(&shell, &["--nats-server", "./missing"]), 2, "runs on Raft");
-    });
-}
-
-#[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
-fn a_demo_on_nats_stays_on_nats() {
-    within("the demo runs on NATS", || {
-        let (shell, nats) = (Server::start(), std::env::var("NATS_SERVER").expect("NATS_SERVER"));
-        let running = Demo::start(demo(&shell, &["--nats-server", &nats]), 6);
-        running.publish(&shell, 1);
-        running.end();
-
-        let mut without_nats = demo(&shell, &[]);
-        let path = shell.directory.path().join("bin");
-        std::fs::create_dir(&path).expect("a directory");
-        std::os::unix::fs::symlink("/bin/sh", path.join("sh")).expect("a link");
-        without_nats.env("PATH", path);
-        assert_fails(without_nats, 1, "install nats-server");
-        assert!(!shell.directory.path().join("my trial/a/cluster.raft").exists());
     });
 }

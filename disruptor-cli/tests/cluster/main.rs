@@ -1,32 +1,29 @@
-//! `disruptor cluster`, with real servers and nats-servers:
-//! `ci/nats cargo test -p disruptor-cli --test cluster -- --include-ignored`.
+//! `disruptor cluster`, with real servers that find each other through seeds.
 
-mod access;
 mod backup;
 #[path = "../common/mod.rs"]
 mod common;
 #[path = "../common/counter.rs"]
 mod counter;
 mod demo;
-mod list;
 mod rig;
 mod steering;
 
-use rig::{Nats, Node};
-use serde_json::Value;
+use rig::Node;
+use serde_json::{Value, json};
 use testkit::within;
 
 #[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn servers_join_take_over_and_leave() {
     within("servers join, take over and leave", || {
-        let nats = Nats::start();
-        let (a, b) = (Node::start("a", &nats), Node::start("b", &nats));
+        let [a, b] = ["a", "b"].map(|name| Node::with(name, json!({})));
 
-        let joined = b.run(&["cluster", "join", &a.gossip()]);
+        let joined = b.run(&["cluster", "join", &a.address()]);
         assert!(joined.lines().count() == 3 && joined.contains("alive"), "{joined}");
         let definition = br#"{"name": "trades", "consistency": "quorum"}"#;
-        assert!(a.feed(&["pipeline", "create", "--file", "-"], definition).status.success());
+        testkit::until("the pipeline is created", || {
+            a.feed(&["pipeline", "create", "--file", "-"], definition).status.success()
+        });
         for server in [&b, &a] {
             server.retry(&["cluster", "promote", "trades"]);
             server.run(&["event", "publish", "trades", "5"]);
@@ -46,4 +43,10 @@ fn servers_join_take_over_and_leave() {
         b.wait(&["cluster", "members"], |members| members[1]["leads"][0] == "trades");
         assert_eq!(b.data("trades"), ["5", "5"]);
     });
+}
+
+#[test]
+fn the_flag_for_nats_names_the_way_to_raft() {
+    let error = common::Server::start().fail(&["serve", "--cluster", "--nats", "nats://127.0.0.1:1"], 2);
+    assert!(error.contains("stop all servers, then start all with `--node NAME --peers"), "{error}");
 }

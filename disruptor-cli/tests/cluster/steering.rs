@@ -5,21 +5,19 @@ use std::fs;
 use serde_json::json;
 use testkit::{until, within};
 
-use crate::rig::{Nats, Node};
+use crate::rig::Node;
 
 #[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
     within("a local pipeline becomes replicated", || {
-        let nats = Nats::start();
-        let [mut a, b, c] = ["a", "b", "c"].map(|name| Node::start(name, &nats));
+        let [mut a, b, c] = Node::cluster(["a", "b", "c"]);
         b.run(&["pipeline", "delete", "orders", "--yes"]);
         a.run(&["event", "publish", "orders", "1"]);
         c.run(&["event", "publish", "orders", "9"]);
         let error = a.fail(&["pipeline", "create", "orders", "--consistency", "quorum"], 2);
-        assert!(error.contains("another definition") && nats.logs().is_empty(), "{error}");
+        assert!(error.contains("another definition"), "{error}");
 
-        a.run(&["cluster", "replicate", "orders"]);
+        a.retry(&["cluster", "replicate", "orders"]);
         a.run(&["event", "publish", "orders", "2"]);
         b.wait_for_events("orders", &["1", "2"]);
         assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
@@ -40,18 +38,16 @@ fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn leaders_spread_except_those_that_were_promoted() {
     within("leaders spread", || {
-        let nats = Nats::start();
-        let a = Node::start("a", &nats);
+        let [a] = Node::cluster(["a"]);
         for name in ["p1", "p2", "p3", "p4"] {
             a.retry(&["pipeline", "create", name, "--consistency", "quorum"]);
         }
         for name in ["p1", "p4"] {
             a.run(&["cluster", "promote", name]);
         }
-        let b = Node::with("b", json!({"nats": [nats.url()], "seeds": [a.gossip()]}), json!([]));
+        let b = Node::with("b", json!({"seeds": [a.address()]}));
         b.wait(&["cluster", "members"], |members| {
             members[0]["leads"] == json!(["p1", "p4"]) && members[1]["leads"] == json!(["p2", "p3"])
         });
@@ -59,11 +55,9 @@ fn leaders_spread_except_those_that_were_promoted() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn a_server_that_cannot_host_a_pipeline_says_why_and_recovers() {
     within("a server cannot host a pipeline", || {
-        let nats = Nats::start();
-        let (a, b) = (Node::start("a", &nats), Node::start("b", &nats));
+        let [a, b, _c] = Node::cluster(["a", "b", "c"]);
         let obstacle = b.path("trades/pipeline.unfinished");
         fs::create_dir_all(&obstacle).expect("created");
         a.create("trades", "1");
@@ -76,19 +70,33 @@ fn a_server_that_cannot_host_a_pipeline_says_why_and_recovers() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
-fn resolve_goes_on_without_a_server_that_is_lost_with_all_of_nats() {
+fn resolve_goes_on_without_a_server_that_is_lost() {
     within("resolve goes on", || {
-        let mut nats = Nats::start();
-        let (a, b) = (Node::start("a", &nats), Node::start("b", &nats));
+        let [a, b] = Node::cluster(["a", "b"]);
         a.create("trades", "1");
         b.wait_for_events("trades", &["1"]);
         drop(a);
-        nats.roll_back();
 
         b.retry(&["cluster", "resolve", "trades"]);
         b.run(&["event", "publish", "trades", "2"]);
         assert_eq!(b.data("trades"), ["1", "2"]);
         b.fail(&["cluster", "resolve", "orders"], 5);
+    });
+}
+
+#[test]
+fn a_server_that_was_away_follows_a_deletion_and_a_new_pipeline_of_that_name() {
+    within("a server that was away follows", || {
+        let [a, mut b, _c] = Node::cluster(["a", "b", "c"]);
+        a.create("trades", "1");
+        a.wait_for_three_voters();
+        b.wait_for_events("trades", &["1"]);
+        b.kill();
+        a.retry(&["pipeline", "delete", "trades", "--yes"]);
+        a.create("trades", "2");
+
+        b.resume();
+        b.wait_for_events("trades", &["2"]);
+        assert!(b.moved_aside().is_empty());
     });
 }

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -82,18 +81,14 @@ pub enum Error {
         address: SocketAddr,
     },
     /// The two nodes run incompatible releases.
-    #[error(
-        "the node at {address} reads the packet formats {} to {}, but this node reads {} to {}: upgrade the \
-         older node, one release at a time",
-        theirs.start(), theirs.end(), ours.start(), ours.end()
-    )]
+    #[error("the node at {address} is refused: {}", crate::wire::describe_mismatch(*theirs, *ours))]
     Format {
         /// The address of the other node.
         address: SocketAddr,
-        /// The formats that it reads.
-        theirs: RangeInclusive<u8>,
-        /// The formats that this node reads.
-        ours: RangeInclusive<u8>,
+        /// Its wire version.
+        theirs: u8,
+        /// This node's wire version.
+        ours: u8,
     },
     /// The two nodes have different packet sizes. A node rejects packets that exceed its own setting.
     #[error(

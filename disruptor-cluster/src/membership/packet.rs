@@ -16,7 +16,6 @@
 //! sessions. A *greeting* is a hello, or the welcome that answers it. A *record* is a group of fields.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::ops::RangeInclusive;
 
 use bytes::Buf;
 
@@ -24,38 +23,14 @@ use super::identity::Identity;
 use super::seal::SEAL_BYTES;
 use super::traffic::Refused;
 
-/// The format of greetings. It never changes, so nodes of any two releases can tell each other which formats
-/// they support.
+/// The format of greetings. It never changes, so nodes of any two releases can tell each other their
+/// wire version, which is the format of all other packets.
 pub(super) const GREETING_FORMAT: u8 = 0;
 
 const HEAD_BYTES: usize = 26;
 
 /// The bytes that a datagram adds to its gossip payload. The last 8 are the sender's change number.
 pub(super) const OVERHEAD_BYTES: usize = SEAL_BYTES + HEAD_BYTES + 8;
-
-/// The formats that a node writes and reads.
-///
-/// A release that introduces a format can read it, but still writes the previous format. Only the next
-/// release writes the new format. Adjacent releases are therefore compatible, and a cluster can be upgraded
-/// node by node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Formats {
-    pub(super) writes: u8,
-    pub(super) reads: RangeInclusive<u8>,
-}
-
-impl Default for Formats {
-    fn default() -> Self {
-        Self { writes: 1, reads: 1..=1 }
-    }
-}
-
-impl Formats {
-    /// Whether each of the two nodes can read what the other one writes.
-    pub(super) fn is_compatible_with(&self, other: &Self) -> bool {
-        self.reads.contains(&other.writes) && other.reads.contains(&self.writes)
-    }
-}
 
 /// What a packet is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,9 +85,9 @@ impl Head {
     }
 
     /// Reads the header. An unknown format is an error, because its packet kinds and contents may differ.
-    pub(super) fn read(packet: &mut &[u8], readable_formats: &RangeInclusive<u8>) -> Result<Self, Refused> {
+    pub(super) fn read(packet: &mut &[u8], own_format: u8) -> Result<Self, Refused> {
         let format = packet.try_get_u8()?;
-        if format != GREETING_FORMAT && !readable_formats.contains(&format) {
+        if format != GREETING_FORMAT && format != own_format {
             return Err(Refused::OtherFormat);
         }
         let kind = Kind::from_number(packet.try_get_u8()?)?;
@@ -194,7 +169,7 @@ const ACTIVE_NAMESAKE: u8 = 2;
 pub(super) struct Greeting {
     /// A number that the response echoes.
     pub(super) token: u64,
-    pub(super) formats: Formats,
+    pub(super) format: u8,
     pub(super) packet_size: usize,
     pub(super) node: Identity,
     /// Set only in a welcome.
@@ -212,7 +187,8 @@ impl Greeting {
     pub(super) fn write(&self) -> Vec<u8> {
         let mut content = Vec::new();
         content.extend(self.token.to_be_bytes());
-        content.extend([self.formats.writes, *self.formats.reads.start(), *self.formats.reads.end()]);
+        // The layout has the format that the node writes, and the oldest and the newest that it reads.
+        content.extend([self.format; 3]);
         content.extend(u16::try_from(self.packet_size).expect("it has a limit").to_be_bytes());
         put_identity(&mut content, &self.node);
         match &self.namesake {
@@ -229,17 +205,15 @@ impl Greeting {
     pub(super) fn read(mut content: &[u8]) -> Result<Self, Refused> {
         let content = &mut content;
         let token = content.try_get_u64()?;
-        let writes = content.try_get_u8()?;
-        let oldest_readable = content.try_get_u8()?;
-        let newest_readable = content.try_get_u8()?;
-        let formats = Formats { writes, reads: oldest_readable..=newest_readable };
+        let format = content.try_get_u8()?;
+        let _readable_formats = content.try_get_u16()?;
         let packet_size = content.try_get_u16()?.into();
         let node = take_identity(content)?;
         let namesake = match content.try_get_u8()? {
             NO_NAMESAKE => None,
             state => Some(Namesake { node: take_identity(content)?, is_active: state == ACTIVE_NAMESAKE }),
         };
-        Ok(Self { token, formats, packet_size, node, namesake })
+        Ok(Self { token, format, packet_size, node, namesake })
     }
 }
 
@@ -255,7 +229,7 @@ mod tests {
     fn greetings_come_back_whole_and_longer_ones_of_later_releases_are_read() {
         let greeting = Greeting {
             token: 1,
-            formats: Formats { writes: 3, reads: 2..=4 },
+            format: 3,
             packet_size: 1_400,
             node: node("a", "[::1]:7946"),
             namesake: Some(Namesake { node: node(&"b".repeat(100), "127.0.0.1:1"), is_active: true }),

@@ -50,16 +50,6 @@ impl Secret {
         Hkdf::<Sha256>::new(None, &self.0).expand(purpose, &mut key).expect("32 bytes are a valid length");
         key
     }
-
-    /// Returns a text that is the same for equal secrets, and from which the key can't be computed.
-    #[must_use]
-    pub fn fingerprint(&self) -> String {
-        let mut bytes = [0; 8];
-        Hkdf::<Sha256>::new(None, &self.0)
-            .expand(b"disruptor-cluster fingerprint", &mut bytes)
-            .expect("8 bytes are a valid length");
-        format!("{:016x}", u64::from_be_bytes(bytes))
-    }
 }
 
 impl fmt::Debug for Secret {

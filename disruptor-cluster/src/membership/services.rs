@@ -234,7 +234,6 @@ fn pipeline_record(pipeline: &Pipeline) -> Vec<u8> {
     record.extend(pipeline.epoch.to_be_bytes());
     record.extend(pipeline.lag.to_be_bytes());
     put_record(&mut record, pipeline.name.as_bytes());
-    // The flags come last, where older releases ignore them.
     if pipeline.is_movable {
         record.push(MOVABLE);
     }

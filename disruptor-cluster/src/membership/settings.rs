@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use foca::{Config, PeriodicParams};
 
-use super::packet::{Formats, OVERHEAD_BYTES};
+use super::packet::OVERHEAD_BYTES;
 use super::{Error, Secret};
 
 /// The settings of a node: `Settings::new("node-1", "10.0.0.1:7946".parse()?).seed("node-2:7946")`.
@@ -25,7 +25,7 @@ pub struct Settings {
     pub(super) suspicion: Duration,
     pub(super) forget_after: Duration,
     pub(super) packet_size: usize,
-    pub(super) formats: Formats,
+    pub(super) format: u8,
 }
 
 /// The minimum packet size. Every IPv4 host accepts packets of this size, and they have room for
@@ -49,7 +49,7 @@ impl Settings {
             suspicion: Duration::from_secs(5),
             forget_after: Duration::from_secs(24 * 3_600),
             packet_size: 1_232,
-            formats: Formats::default(),
+            format: crate::wire::VERSION,
         }
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::identity::Identity;
 use super::node::Node;
-use super::packet::{Formats, Head, Kind};
+use super::packet::{Head, Kind};
 use super::seal::SEAL_BYTES;
 use super::services::{About, Ask, ListCopy, OwnList};
 use super::traffic::Refused;
@@ -386,7 +386,7 @@ fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
         network.nodes[number].copies().get(session).is_some_and(|copy| !copy.pipelines().is_empty())
     };
     let is_request = |mut packet: &[u8]| {
-        Head::read(&mut packet, &Formats::default().reads).is_ok_and(|head| head.kind == Kind::AskPipelines)
+        Head::read(&mut packet, crate::wire::VERSION).is_ok_and(|head| head.kind == Kind::AskPipelines)
     };
     network.nodes[11].own_list_mut().set(Pipeline::new("orders", Role::Leader)).unwrap();
     // Find the first node that asks node 11 for the change. A packet travels for at least 100 µs, so after a
@@ -491,7 +491,13 @@ fn a_node_that_has_heard_too_many_senders_takes_a_new_session() {
     // A node remembers at most 100,000 senders, so send it packets from that many sessions. It refuses each
     // empty packet as malformed, but only after it has recorded the sender.
     for from_session in 1..=100_000 {
-        let head = Head { format: 1, kind: Kind::Gossip, to_session: before, from_session, counter: 1 };
+        let head = Head {
+            format: crate::wire::VERSION,
+            kind: Kind::Gossip,
+            to_session: before,
+            from_session,
+            counter: 1,
+        };
         assert_eq!(
             network.nodes[0].receive(address(1), &head.to_packet(&[]), Duration::ZERO),
             Err(Refused::Malformed)
@@ -500,29 +506,4 @@ fn a_node_that_has_heard_too_many_senders_takes_a_new_session() {
     network.run_for(Duration::from_secs(5));
     assert_ne!(network.nodes[0].identity().session, before);
     assert!(network.see_only_each_other(0..5));
-}
-
-#[test]
-fn a_cluster_is_upgraded_node_by_node_to_a_new_packet_format() {
-    let with = |number, writes, reads: &RangeInclusive<u8>| Settings {
-        formats: Formats { writes, reads: reads.clone() },
-        ..settings(number)
-    };
-    let mut network = Network::new(1);
-    network.join_all(6, |number| with(number, 1, &(1..=1)));
-    // The first upgrade reads the new format, the second also writes it, and the third drops the old format.
-    for (writes, reads) in [(1, 1..=2), (2, 1..=2), (2, 2..=2)] {
-        for number in 0..6 {
-            network.nodes[number].leave();
-            network.send_and_reschedule(number);
-            network.run_for(Duration::from_secs(1));
-            network.restart(number, with(number, writes, &reads));
-            network.nodes[number].set_seeds((0..6).map(address).collect(), None);
-            network.run_until("a node is missing after its upgrade", |network| {
-                network.see_only_each_other(0..6)
-            });
-            network.run_for(Duration::from_secs(10));
-            assert!(network.see_only_each_other(0..6), "format {writes}, node {number}");
-        }
-    }
 }

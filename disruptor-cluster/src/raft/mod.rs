@@ -25,7 +25,6 @@ mod transport;
 mod world;
 
 pub use decisions::resolution::Resolution;
-pub(crate) use formats::types::Key;
-pub(crate) use running::embedded::Embedded;
+pub use running::cluster::Cluster;
 pub use running::recovery::{Recovered, RecoveryPlan, Survivor};
 pub use settings::RaftSettings;

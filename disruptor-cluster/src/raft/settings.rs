@@ -6,8 +6,8 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use crate::Error;
 use crate::membership::Secret;
-use crate::{Error, Settings};
 
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -21,7 +21,12 @@ fn is_host_and_port(address: &str) -> bool {
     !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-/// The settings of a node that replicates by Raft.
+fn is_plain_name(name: &str) -> bool {
+    (1..=100).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_')
+}
+
+/// The settings of a node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct RaftSettings {
@@ -32,6 +37,10 @@ pub struct RaftSettings {
     /// The `HOST:PORT` of each node by its name, including this one. A node that joins later needs only
     /// itself and one running node.
     pub peers: BTreeMap<String, String>,
+    /// If set, [`peers`](Self::peers) names only this node, which finds the others through the nodes at these
+    /// addresses (`HOST:PORT`). One running seed is enough to join a cluster. A new cluster begins once all
+    /// seeds respond, and all of their seeds.
+    pub seeds: Option<Vec<String>>,
     /// Where this node listens. The default is its address in [`peers`](Self::peers).
     pub bind: Option<SocketAddr>,
     /// The directory for this node's id, and for its replica of the list of pipelines.
@@ -44,7 +53,7 @@ pub struct RaftSettings {
     /// How long a node may be silent before the others replace it as a leader. The default is 400 ms.
     pub lease: Duration,
     /// How many nodes, including this one, must be up to found a new cluster. The default is all peers,
-    /// because one that is down may have the cluster's data.
+    /// because one that is down may have the cluster's data. With [`seeds`](Self::seeds), the default is 2.
     pub bootstrap_expect: Option<usize>,
 }
 
@@ -57,9 +66,10 @@ impl RaftSettings {
         directory: impl Into<PathBuf>,
     ) -> Self {
         Self {
-            cluster: Settings::default().cluster,
+            cluster: "disruptor".to_owned(),
             node: node.into(),
             peers: peers.into_iter().map(|(name, address)| (name.into(), address.into())).collect(),
+            seeds: None,
             bind: None,
             directory: directory.into(),
             url: String::new(),
@@ -74,8 +84,26 @@ impl RaftSettings {
     /// # Errors
     /// Returns [`Error::Setting`] for an invalid setting.
     pub fn check(&self) -> Result<(), Error> {
-        // This checks the cluster's name, the node's name and the lease.
-        self.common().check()?;
+        for (setting, name) in [("cluster", &self.cluster), ("node", &self.node)] {
+            if !is_plain_name(name) {
+                return Err(invalid_setting(
+                    setting,
+                    name,
+                    "use 1 to 100 ASCII letters, digits, `-` and `_`",
+                ));
+            }
+        }
+        if self.lease < Duration::from_millis(100) {
+            let remedy = "use at least 100 ms, or the leadership will keep changing";
+            return Err(invalid_setting("lease", &format!("{:?}", self.lease), remedy));
+        }
+        if let Some(seed) = self.seeds.iter().flatten().find(|seed| !is_host_and_port(seed)) {
+            return Err(invalid_setting(
+                "seeds",
+                seed,
+                "write each seed as `HOST:PORT`, such as `10.0.0.1:7946`",
+            ));
+        }
         for (name, address) in &self.peers {
             self.check_peer(name, address)?;
         }
@@ -94,9 +122,7 @@ impl RaftSettings {
     fn check_peer(&self, name: &str, address: &str) -> Result<(), Error> {
         let peer = format!("{name}={address}");
         let invalid = |remedy: &'static str| invalid_setting("peers", &peer, remedy);
-        // A peer's name follows the same rules as this node's.
-        let settings_of_peer = Settings { node: name.to_owned(), ..self.common() };
-        if settings_of_peer.check().is_err() {
+        if !is_plain_name(name) {
             return Err(invalid("name each node with 1 to 100 ASCII letters, digits, `-` and `_`"));
         }
         if !is_host_and_port(address) {
@@ -199,12 +225,18 @@ impl RaftSettings {
         }
     }
 
-    /// Returns the settings that Raft has in common with NATS replication, in the type that both use. It
-    /// lists no NATS `servers`.
-    pub(super) fn common(&self) -> Settings {
-        let cluster = self.cluster.clone();
-        let node = self.node.clone();
-        let url = self.url.clone();
-        Settings { cluster, node, url, lease: self.lease, servers: Vec::new(), ..Settings::default() }
+    /// Returns how many nodes the settings expect the cluster to have, at least.
+    pub(super) fn expected_nodes(&self) -> usize {
+        match &self.seeds {
+            None => self.peers.len(),
+            Some(seeds) => seeds.len().max(self.nodes_to_found()),
+        }
+    }
+
+    /// Returns how many nodes must be up to found a cluster.
+    pub(super) fn nodes_to_found(&self) -> usize {
+        // A node without seeds may be an emptied member of a cluster that can't reach it now. So by default,
+        // it waits until some node dials it.
+        self.bootstrap_expect.unwrap_or(if self.seeds.is_some() { 2 } else { self.peers.len() })
     }
 }

@@ -5,7 +5,6 @@ use disruptor_engine::replica::{Progress, SavedState, Source};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::error::SNAPSHOT_NOTE_PREFIX;
 
 /// How many bytes of dead letters are read into memory at once. Clients can cause any number of dead letters.
 const LETTERS_PAGE_BYTES: usize = 1 << 20;
@@ -13,11 +12,9 @@ const LETTERS_PAGE_BYTES: usize = 1 << 20;
 /// Groups and notes are stored as consumers, with a prefix in their names.
 pub(crate) const GROUP_PREFIX: &str = "_group-";
 const NOTE_PREFIX: &str = "_note-";
+const SNAPSHOT_NOTE_PREFIX: &str = "_note-snapshot-";
 
-/// The prefix of the notes that keep the message ids of removed events.
-pub(crate) const ID_NOTE_PREFIX: &str = "_note-_ids-";
-
-/// A change to the consumers. Each backend turns it into a record or an entry.
+/// A change to the consumers. It becomes an entry of Raft's log.
 #[derive(Debug)]
 pub(crate) enum Update {
     Progress(Vec<ConsumerProgress>),
@@ -26,22 +23,6 @@ pub(crate) enum Update {
     DeadLetter(StatePart),
     /// The consumer with this name was removed.
     Removed(String),
-    /// A chunk of the names of a new leader's consumers, encoded with `postcard`. `consumer` is empty. Only
-    /// NATS uses this variant, because on Raft a leader's first entry has the names.
-    Names(StatePart),
-}
-
-impl Update {
-    /// Returns the sequence after the last event that this update depends on. A replica may apply the update
-    /// only once it has all events below that sequence.
-    pub(crate) fn needed_events_end(&self) -> Sequence {
-        match self {
-            Self::Progress(consumers) => highest_position(consumers),
-            Self::State(part) => part.next,
-            // These depend on no event. In a dead letter's part, `next` only numbers the dead letter.
-            Self::DeadLetter(_) | Self::Removed(_) | Self::Names(_) => 0,
-        }
-    }
 }
 
 /// A chunk of a saved state, starting at byte `offset`. The chunks of a state are sent in order.
@@ -59,10 +40,6 @@ impl StatePart {
     /// Returns the entire state as a single chunk.
     pub(crate) fn whole(SavedState { consumer, next, bytes }: SavedState) -> Self {
         Self { consumer, next, offset: 0, total: bytes.len(), bytes }
-    }
-
-    pub(crate) fn is_last(&self) -> bool {
-        self.offset + self.bytes.len() == self.total
     }
 
     /// Returns chunks of at most `size` bytes. An empty state has one chunk, too.
@@ -109,11 +86,6 @@ impl From<ConsumerProgress> for Progress {
         let ConsumerProgress { consumer, from, position, outcomes } = progress;
         Self { consumer, from, position, outcomes }
     }
-}
-
-/// Returns the highest of these positions, or 0.
-pub(crate) fn highest_position(consumers: &[ConsumerProgress]) -> Sequence {
-    consumers.iter().map(|it| it.position).max().unwrap_or(0)
 }
 
 /// A page of dead letters in their stored format.

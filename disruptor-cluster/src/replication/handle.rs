@@ -4,10 +4,9 @@
 //! from a queue, and publishes its `Status` and `Details`.
 
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_engine::lock;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
@@ -21,21 +20,9 @@ pub struct Replication {
     commands: mpsc::Sender<Command>,
     status: watch::Receiver<Status>,
     details: watch::Sender<Details>,
-    /// Set on NATS, where the node's thread can block.
-    lease: Option<StatusLease>,
     runtime: Handle,
     /// Owns the runtime, and is dropped last.
     _cluster: Option<Arc<dyn Debug + Send + Sync>>,
-}
-
-/// Shows whether a node's thread is blocked: a status that the node hasn't renewed within `lifetime` is
-/// stale. This is neither a leader's lease nor a consumer group's.
-#[derive(Debug)]
-pub(crate) struct StatusLease {
-    /// When the node last renewed its status.
-    pub(crate) renewed: Arc<Mutex<tokio::time::Instant>>,
-    /// How long a status counts.
-    pub(crate) lifetime: Duration,
 }
 
 /// What the node's thread is asked to do.
@@ -59,17 +46,13 @@ pub(crate) enum Command {
 
 impl Replication {
     /// Returns the handle of a node that runs on this runtime, and the node's ends of its channels.
-    pub(crate) fn new(
-        runtime: Handle,
-        lease: Option<StatusLease>,
-    ) -> (Self, mpsc::Receiver<Command>, StatusPublisher) {
+    pub(crate) fn new(runtime: Handle) -> (Self, mpsc::Receiver<Command>, StatusPublisher) {
         let (commands, received) = mpsc::channel(16);
         let status_publisher = StatusPublisher::default();
         let this = Self {
             commands,
             status: status_publisher.subscribe(),
             details: status_publisher.details.clone(),
-            lease,
             runtime,
             _cluster: None,
         };
@@ -88,46 +71,26 @@ impl Replication {
     }
 
     /// Returns the current status.
-    ///
-    /// If the node is blocked, usually by its disk, its status may name a leader that has since been
-    /// replaced. The result then names no leader, and reports the blockage as a problem.
     #[must_use]
     pub fn status(&self) -> Status {
-        let status = self.status.borrow().clone();
-        let may_name_stale_leader = self.is_blocked() && status.leader.is_some();
-        if !may_name_stale_leader {
-            return status;
-        }
-        let problem =
-            Some("replication is blocked on this server; check whether its disk responds".to_owned());
-        Status { role: Role::Standby, leader: None, url: None, problem, ..status }
-    }
-
-    /// Whether the node's thread seems to hang: its last status says that the stream is available, but it
-    /// hasn't renewed that status in time. This is always false on Raft, which has no `StatusLease`.
-    fn is_blocked(&self) -> bool {
-        let is_stale =
-            self.lease.as_ref().is_some_and(|lease| lock(&lease.renewed).elapsed() > lease.lifetime);
-        is_stale && self.details.borrow().is_available
+        self.status.borrow().clone()
     }
 
     /// Returns further details of the current status.
     #[must_use]
     pub fn details(&self) -> Details {
-        let details = self.details.borrow().clone();
-        // A blocked node can't update its details, so they may wrongly say that the stream is available.
-        Details { is_available: self.is_available(), ..details }
+        self.details.borrow().clone()
     }
 
     /// Returns [`Details::is_available`] without copying the other details.
     #[must_use]
     pub fn is_available(&self) -> bool {
-        !self.is_blocked() && self.details.borrow().is_available
+        self.details.borrow().is_available
     }
 
     /// Makes this replica's history authoritative, and makes this node the leader and only voter. Other
     /// replicas move conflicting events aside. Use this when too many replicas are permanently lost, or when
-    /// the replicas have [diverged](Error::Diverged). The call returns immediately, and the node keeps trying
+    /// the replicas have diverged. The call returns immediately, and the node keeps trying
     /// for 15 s.
     pub fn ask_to_resolve(&self) {
         // Set the flag here, so that `is_resolving` is true as soon as this call returns. The node clears it
@@ -263,7 +226,7 @@ mod tests {
     fn a_replica_can_be_stopped_without_a_limit() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("built");
         for stop in [Replication::stop, Replication::stop_for_restart, Replication::leave] {
-            let (replication, commands, status_publisher) = Replication::new(runtime.handle().clone(), None);
+            let (replication, commands, status_publisher) = Replication::new(runtime.handle().clone());
             drop(commands);
             drop(status_publisher);
             assert!(stop(replication, Duration::MAX));

@@ -5,7 +5,7 @@ use disruptor_engine::Stream;
 /// The application that uses a replicated stream.
 pub trait Host: Send + 'static {
     /// Called with the opened stream, while this node is still a standby. It is called again after each
-    /// [`release`](Self::release). For a replica that has moved from NATS to Raft, it isn't called until the
+    /// [`release`](Self::release). For a replica that a cluster on NATS wrote, it isn't called until the
     /// cluster has settled which of the replica's events are committed.
     fn follow(&mut self, stream: Stream);
 

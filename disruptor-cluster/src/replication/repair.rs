@@ -1,4 +1,4 @@
-//! What both backends, Raft and NATS, need to repair a damaged replica from another one. Everything here
+//! Repairs a damaged replica from another one. Everything here
 //! waits for the disk.
 //!
 //! A `Salvage` reads what is left of a damaged journal. A `Gap` is a damaged part of that journal, and a

@@ -26,7 +26,7 @@ pub struct Status {
     pub leader: Option<String>,
     /// The leader's URL for clients.
     pub url: Option<String>,
-    /// Increases with each new leader, and whenever a leader has to resend records.
+    /// Increases with each new leader.
     pub epoch: u64,
     /// On a leader, the sequence after the last replicated event. On a standby, the sequence after its last
     /// event.
@@ -93,17 +93,14 @@ impl Status {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Details {
-    /// The voting nodes. Under [`Quorum`](super::Consistency::Quorum), an event is committed once a majority
-    /// of them have it on disk. A replica becomes a voter when it has caught up. On Raft, this has only
+    /// The voting nodes. An event is committed once a majority
+    /// of them have it on disk. A replica becomes a voter when it has caught up. This has only
     /// committed voters, and omits a node that is known to have lost its replica.
     pub voters: Vec<String>,
     /// How many changes of leader this node has seen, including its own takeovers.
     pub failovers: u64,
     /// Whether this replica is healthy, and knows a leader that accepts events.
     pub is_available: bool,
-    /// On NATS, when this standby last heard from a leader that accepts events, whatever the state of its own
-    /// replica.
-    pub leader_heard_at: Option<std::time::Instant>,
     /// A problem that needs an operator's attention, although events are accepted.
     pub warning: Option<String>,
     /// A damaged file that isn't repaired yet, with the cause and the fix.
@@ -112,7 +109,7 @@ pub struct Details {
     pub repairs: u64,
     /// What it has repaired last.
     pub last_repair: Option<String>,
-    /// On Raft, when the last [check](super::Replication::scrub) began that left all files beside the stream
+    /// When the last [check](super::Replication::scrub) began that left all files beside the stream
     /// intact.
     pub scrubbed_at: Option<std::time::Instant>,
     /// Why a later check couldn't read or repair those files.

@@ -1,7 +1,5 @@
 //! A cluster, its servers and its replicated pipelines.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 /// A cluster, as one of its servers sees it.
@@ -11,9 +9,6 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterDetails {
     /// The name of the responding server.
     pub node: String,
-    /// Whether the responding server replicates by Raft, and not through NATS.
-    #[serde(default)]
-    pub raft: bool,
     /// The servers.
     pub members: Vec<MemberDetails>,
     /// The replicated pipelines.
@@ -142,22 +137,9 @@ pub enum ReplicaRole {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Seed {
-    /// The server's gossip address: host and port.
+    /// The server's address for the other servers: host and port.
     #[cfg_attr(feature = "utoipa", schema(example = "10.0.0.2:7946"))]
     pub seed: String,
-}
-
-/// A request to move a server from NATS to Raft.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-#[non_exhaustive]
-pub struct Migration {
-    /// The gossip address of each server by its name.
-    pub peers: BTreeMap<String, String>,
-    /// Only check that the server can move.
-    #[serde(default)]
-    pub dry_run: bool,
 }
 
 /// A request to recover from the loss of a majority.

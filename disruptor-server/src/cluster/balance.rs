@@ -194,7 +194,7 @@ impl Cluster {
             self.forget_ended_promotion(replica, &status);
             replica.balancing.note_status(&status, now);
 
-            let is_balancing_on = self.options.balance.unwrap_or(true);
+            let is_balancing_on = self.settings.balance.unwrap_or(true);
             // If an operator has promoted this server to leader, the balancer must not undo that choice.
             let may_balance = is_balancing_on && !replica.record.is_promoted;
             let is_movable = may_balance && replica.balancing.is_movable(status.role, now);

@@ -5,7 +5,7 @@
 //! the leader changes.
 //!
 //! A request is [`wire::CHECKSUM`] and a [`Request`], and a response is that byte and an optional checksum,
-//! both encoded with `postcard`. Earlier releases respond with an error that begins with another byte.
+//! both encoded with `postcard`.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -116,13 +116,12 @@ impl<'a> Comparison<'a> {
     /// Returns a server's checksum, if it gives one. A server that is known to be disconnected isn't asked,
     /// nor is one that has failed to respond earlier in this pass.
     fn ask(&mut self, node: &str, request: &Request<'_>) -> Option<u32> {
-        if self.silent.contains(node) || self.cluster.backend().has_lost(node) {
+        if self.silent.contains(node) || self.cluster.is_disconnected_from(node) {
             return None;
         }
-        let response = self.cluster.backend().request(node, wire::message(wire::CHECKSUM, request), TIMEOUT);
+        let response = self.cluster.raft.request(node, wire::message(wire::CHECKSUM, request), TIMEOUT);
         let message = response.ok().flatten();
         let Some([wire::CHECKSUM, encoded @ ..]) = message.as_deref() else {
-            // The server hasn't responded, or it runs an earlier release, which responds with an error.
             self.silent.insert(node.to_owned());
             return None;
         };

@@ -27,7 +27,7 @@ use crate::pipeline::{Pipeline, STREAM, check_definition_not_lost, read_definiti
 use crate::pipelines::{RECORD, is_replica};
 use crate::util::{ignore_not_found, log};
 
-/// What marks a stream's directory as a replica, on NATS and on Raft.
+/// What marks a stream's directory as a replica.
 const REPLICA_FILE: &str = "replica.json";
 const RAFT_DIRECTORY: &str = "raft";
 
@@ -40,10 +40,6 @@ const PRIVATE_MODE: u32 = 0o600;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) listing: Listing,
-    /// When the last list entry was written in which this server saw the pipeline's id. The value is in
-    /// microseconds since 1970, or 0 if unknown.
-    #[serde(default)]
-    pub(super) seen_micros: u64,
     /// Whether the pipeline was local, and isn't declared in the cluster yet. This server must become the
     /// leader before other servers learn of the pipeline. Otherwise another server would start an empty
     /// history.
@@ -56,7 +52,7 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) fn new(listing: Listing) -> Self {
-        Self { listing, seen_micros: 0, is_converting: false, is_promoted: false }
+        Self { listing, is_converting: false, is_promoted: false }
     }
 
     /// Reads the records of all replicas in a data directory.
@@ -95,7 +91,7 @@ impl Record {
         };
         match stored {
             Some(record) if record.listing.id == id => Some(record),
-            // Earlier releases don't write the record, so it may be missing or stale.
+            // The record is damaged, or the directory is from 63fbeac, which has none.
             _ => Self::rebuild(directory, id, &definition),
         }
     }
@@ -135,8 +131,8 @@ fn is_private_file_with(path: &Path, contents: &[u8]) -> bool {
     is_private && fs::read(path).is_ok_and(|stored| stored == contents)
 }
 
-/// Whether a replica may have events. It has none if its `replica.json` shows that it has never seen a
-/// leader.
+/// Whether a replica may have events. It has none if it comes from NATS, and its `replica.json` shows that it
+/// has never seen a leader.
 fn may_have_events(directory: &Path) -> bool {
     let bytes = fs::read(directory.join(STREAM).join(REPLICA_FILE)).unwrap_or_default();
     let is_on_raft = directory.join(STREAM).join(RAFT_DIRECTORY).exists();

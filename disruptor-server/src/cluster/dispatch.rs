@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use super::{Cluster, relay, wire};
 
-/// Registers the handler for other servers' requests with the cluster's current backend, Raft or NATS.
-pub(super) fn serve(cluster: &Arc<Cluster>) -> Result<(), disruptor_cluster::Error> {
-    // The cluster owns the backend, so a strong reference in the handler would keep both alive.
+/// Registers the handler for other servers' requests.
+pub(super) fn serve(cluster: &Arc<Cluster>) {
+    // The cluster owns the Raft node, so a strong reference in the handler would keep both alive.
     let this = Arc::downgrade(cluster);
-    cluster.backend().serve(move |request| match this.upgrade() {
+    cluster.raft.serve(move |request| match this.upgrade() {
         Some(cluster) => respond(&cluster, request),
         None => respond_while_stopping(request),
-    })
+    });
 }
 
 /// Returns the response to a request, whose first byte names its kind.
@@ -25,7 +25,7 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
         [wire::ALERTS, rest @ ..] => cluster.respond_with_alerts(rest),
         [wire::CHANNELS, rest @ ..] => cluster.receive_messages(rest),
         [wire::CHECK_DEFINITION, text @ ..] => cluster.respond_to_check_definition(text),
-        // This is `wire::RELAY`, or a kind that this release doesn't know, which `publish_relayed` refuses.
+        // This is `wire::RELAY`. `publish_relayed` refuses anything else.
         _ => wire::encode(&cluster.publish_relayed(request)),
     }
 }
@@ -34,9 +34,6 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
 fn respond_while_stopping(request: &[u8]) -> Vec<u8> {
     match request {
         [wire::RELAY, ..] => wire::encode(&relay::Response::Err(relay::ask_to_retry("it stops".to_owned()))),
-        // Respond with only the kind's byte, which makes the other server ask again later. An empty response
-        // would tell it that this server runs an earlier release, which has no backfill.
-        [wire::BACKFILL, ..] => vec![wire::BACKFILL],
         _ => Vec::new(),
     }
 }

@@ -56,10 +56,10 @@ impl Cluster {
     }
 
     fn fetch_alerts(&self, leader: &str, request: Vec<u8>) -> Result<Vec<Alert>, disruptor_cluster::Error> {
-        let response = self.backend().request(leader, request, TIMEOUT)?;
+        let response = self.raft.request(leader, request, TIMEOUT)?;
         match response.as_deref() {
             Some([wire::ALERTS, json @ ..]) => Ok(serde_json::from_slice(json).unwrap_or_default()),
-            // The leader has just gone, or runs an earlier release.
+            // The leader has just gone.
             _ => Ok(Vec::new()),
         }
     }

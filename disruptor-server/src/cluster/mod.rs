@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `start`, `stop` | joins the cluster and starts its threads; stops or leaves |
 //! | `warnings` | **the alerts about the cluster** |
-//! | `backend` | Raft or NATS, migration and recovery |
+//! | `raft` | starts the Raft node, recovers the cluster, and confirms leaders |
 //! | `list/` | keeps the cluster's list of pipelines and this server alike; creates, changes and deletes |
 //! | `listing`, `disk` | the definition in an entry of that list, and what the server keeps of the list |
 //! | `replicas`, `host` | starts, stops and removes replicas; a replicated stream as a pipeline |
@@ -19,7 +19,6 @@
 //! replicas with the list: it creates, changes or removes replicas, and restores lost entries, until the two
 //! match.
 
-mod backend;
 mod balance;
 mod compare;
 mod disk;
@@ -30,6 +29,7 @@ mod list;
 mod listing;
 mod probe;
 mod promotion;
+mod raft;
 mod relay;
 mod replicas;
 mod scrub;
@@ -52,11 +52,10 @@ pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use service::export_groups;
 
 use crate::pipelines::{Created, Hosted, Original, Pipelines, Refusal, Replicated};
-use crate::settings::{ClusterOptions, ClusterSettings};
+use crate::settings::ClusterSettings;
 use crate::util::lock;
 use balance::Balancing;
 use disk::{Record, Tombstones};
-use list::Bootstrap;
 use probe::DiskProbe;
 use warnings::Findings;
 
@@ -66,24 +65,18 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// What each replica adds to the pause between two rounds, while all replicas match the list.
 const IDLE_PAUSE_PER_REPLICA: Duration = Duration::from_millis(5);
 
-/// How often the streams in NATS are checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_IDLE_PAUSE: Duration = Duration::from_secs(10);
 
 /// How often a waiting request polls its condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// This server's part in a cluster.
 pub(crate) struct Cluster {
-    /// A migration replaces it.
-    backend: Mutex<Arc<disruptor_cluster::Cluster>>,
-    node: String,
+    raft: Arc<disruptor_cluster::Cluster>,
     url: String,
     settings: ClusterSettings,
     pub(crate) membership: Membership,
     pipelines: Arc<Pipelines>,
-    options: ClusterOptions,
-    /// The fingerprints of the gossip secrets.
-    fingerprints: BTreeSet<String>,
     disk: Arc<DiskProbe>,
     /// The observer provides them. It is created after the cluster.
     own_alerts: OnceLock<leaders_alerts::OwnAlerts>,
@@ -102,9 +95,6 @@ pub(crate) struct Cluster {
 struct State {
     /// Pipelines from the configuration that aren't declared in the cluster yet.
     pending_declarations: Vec<Definition>,
-    bootstrap: Bootstrap,
-    /// The names and ids of logs that are to be removed.
-    unused_logs: BTreeSet<(String, u64)>,
     /// What was repaired in each service's outputs, until the observer takes it.
     repairs: BTreeMap<String, Vec<String>>,
     /// Whether this server has tried to open the replicas that the list names.
@@ -148,12 +138,12 @@ impl Cluster {
     /// Returns the pause between two runs of `reconcile` while it has nothing to fix. Each run visits every
     /// replica, so the pause grows with their number.
     fn idle_pause(&self) -> Duration {
-        (IDLE_PAUSE_PER_REPLICA * lock(&self.replicas).len() as u32).clamp(INTERVAL, CHECK_INTERVAL)
+        (IDLE_PAUSE_PER_REPLICA * lock(&self.replicas).len() as u32).clamp(INTERVAL, MAX_IDLE_PAUSE)
     }
 
     /// Returns this server's name in the cluster.
     pub(crate) fn node(&self) -> &str {
-        &self.node
+        self.raft.name()
     }
 
     /// Returns the URL that this server advertises for its HTTP API.
@@ -163,12 +153,12 @@ impl Cluster {
 
     /// Whether a standby redirects requests to the leader instead of forwarding them.
     pub(crate) fn redirects(&self) -> bool {
-        self.options.redirect == Some(true)
+        self.settings.redirect == Some(true)
     }
 
     /// Returns the file with the CA certificates for verifying the other servers.
     pub(crate) fn ca_file(&self) -> Option<&Path> {
-        self.options.ca_file.as_deref()
+        self.settings.ca_file.as_deref()
     }
 
     /// Returns the reason why the cluster's pipelines currently can't be read or replicated, if any.

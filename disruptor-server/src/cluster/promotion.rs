@@ -97,7 +97,7 @@ impl Cluster {
     /// events aside. Fails if that takes longer than `limit`. Returns `None` if the pipeline isn't
     /// replicated.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
-        match self.backend().plan_resolution(name, self.id_of(name)?) {
+        match self.raft.plan_resolution(name, self.id_of(name)?) {
             Resolution::BeginHistory => self.begin_history(name, limit),
             Resolution::PromoteAndBeginHistory => match self.promote(name, limit)? {
                 Ok(()) => self.begin_history(name, limit),

@@ -1,7 +1,7 @@
 //! Relays the events of `route` and `exec` stages to the server that leads the target pipeline.
 //!
 //! The events travel over the cluster's own connections rather than HTTP, because there is no client token to
-//! authorize them. Any peer, and anyone who may publish to NATS, can change pipelines anyway.
+//! authorize them. Any peer can change pipelines anyway.
 //!
 //! A request is [`wire::RELAY`], the pipeline's name and the events, and a response is a [`Response`]. All
 //! are encoded with `postcard`.
@@ -26,7 +26,7 @@ impl Cluster {
     /// `request` still begins with the byte that names its kind.
     pub(super) fn publish_relayed(&self, request: &[u8]) -> Response {
         let Some((name, events)) = decode(request) else {
-            let reason = "the leader can't read the request; run the same version on both servers";
+            let reason = "the leader can't read the request";
             return Err(ask_to_retry(reason.to_owned()));
         };
         // An inlet is a handle for publishing to a pipeline. Its `publish` waits for the commit.
@@ -62,7 +62,7 @@ impl Relay for Weak<Cluster> {
         };
         // The result is the last event's sequence, or -1 if there are no events.
         let mut last = -1;
-        for request in encode_requests(pipeline, events, cluster.backend().max_request_bytes()) {
+        for request in encode_requests(pipeline, events, wire::MAX_BYTES) {
             last = send(&cluster, &leader, request)?;
         }
         Ok(last)
@@ -71,10 +71,10 @@ impl Relay for Weak<Cluster> {
 
 /// Sends one request to the pipeline's leader, and returns the sequence of the request's last event.
 fn send(cluster: &Cluster, leader: &str, request: Vec<u8>) -> Result<Sequence, InletError> {
-    let result = cluster.backend().request(leader, request, TIMEOUT);
+    let result = cluster.raft.request(leader, request, TIMEOUT);
     // `None` means that no server with this name serves requests.
     let Some(bytes) = result.map_err(|error| temporary_error(error.to_string()))? else {
-        let reason = format!("its leader `{leader}` is down, or has an older version that must be upgraded");
+        let reason = format!("its leader `{leader}` is down");
         return Err(temporary_error(reason));
     };
     let response: Response = postcard::from_bytes(&bytes).map_err(|error| {

@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Consistency, Problem};
+use disruptor_api::Problem;
 use disruptor_cluster::Listing;
 use disruptor_cluster::replication::{self, Replication};
 use disruptor_engine::replica::fence_off;
@@ -143,7 +143,7 @@ impl Cluster {
         };
         if was_leader {
             // Ask for the leadership back, because another server may have taken over. Servers wait for a
-            // restarting leader only for a few seconds, and those of an earlier release may not wait at all.
+            // restarting leader only for a few seconds.
             replication.ask_to_lead(HANDOVER_TIMEOUT);
         }
         let mut replicas = lock(&self.replicas);
@@ -172,10 +172,6 @@ impl Cluster {
         }
         let options = self.pipelines.prepare(&definition)?;
         let directory = self.pipelines.stream_directory(name);
-        let consistency = match definition.consistency {
-            Some(Consistency::Async) => replication::Consistency::Async,
-            _ => replication::Consistency::Quorum,
-        };
         let pipelines = Arc::clone(&self.pipelines);
         let service = match &definition.service {
             Some(service_name) => pipelines.kinds().services.get(service_name).cloned(),
@@ -194,8 +190,15 @@ impl Cluster {
             open_error: None,
             _alive: alive,
         };
-        Replication::start(&self.backend(), (name, listing.id), &directory, options, consistency, program)
-            .map_err(|error| vec![Problem::new(error.to_string())])
+        Replication::start(
+            &self.raft,
+            (name, listing.id),
+            &directory,
+            options,
+            replication::Consistency::Quorum,
+            program,
+        )
+        .map_err(|error| vec![Problem::new(error.to_string())])
     }
 
     /// Stops replicating a pipeline, with no time for a handover, and waits until nothing uses its directory.
@@ -239,7 +242,7 @@ impl Cluster {
     /// the change lock.
     pub(super) fn delete_by_id(&self, name: &str, id: u64) -> Result<(), Refusal> {
         self.pipelines.assert_changes_locked();
-        self.backend().put_tombstone(name, id)?;
+        self.raft.put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
         // This server may have no replica with this name, or one of another pipeline, which must stay.
         if self.replica_record(name).is_some_and(|own| own.listing.id == id) {
@@ -248,9 +251,6 @@ impl Cluster {
             self.unregister_replica(name);
             log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
         }
-        // Remove the pipeline's replication log, even if it was removed before. A server that runs an earlier
-        // release keeps recreating the log in NATS until it sees the deletion.
-        self.queue_log_removal(name, id);
         Ok(())
     }
 

@@ -33,13 +33,13 @@ impl Cluster {
     /// Begins a check of this server's replica of the cluster's list of pipelines.
     ///
     /// The caller must run the returned `Scrub`, which checks the stream that stores the list. The replica's
-    /// other files are checked in the background. Returns `None` on NATS, or while the replica is closed.
+    /// other files are checked in the background. Returns `None` while the replica is closed.
     pub(crate) fn scrub_list(&self) -> Option<Scrub> {
-        self.backend().scrub_list()
+        self.raft.scrub_list()
     }
 
-    /// Returns the state of this server's replica of the list, or `None` on NATS.
+    /// Returns the state of this server's replica of the list, or `None` once it has left.
     pub(crate) fn list_details(&self) -> Option<Details> {
-        self.backend().list_details()
+        self.raft.list_details()
     }
 }

@@ -1,6 +1,6 @@
 //! Joins the cluster, opens this server's replicas, and starts the threads that look after them.
 //!
-//! The *seeds* are the configured gossip addresses of other servers. To *declare* a pipeline is to add it to
+//! To *declare* a pipeline is to add it to
 //! the cluster's list of pipelines. A replica's *record* is this server's copy of the pipeline's entry in
 //! that list, and a *tombstone* says that a pipeline was deleted. The *change lock* lets only one thread at a
 //! time create, change or delete pipelines.
@@ -9,50 +9,37 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use disruptor_api::Problem;
-use disruptor_cluster::Cluster as Backend;
 use disruptor_cluster::membership::Membership;
 
 use super::balance::Balancer;
 use super::disk::{Record, Tombstones};
 use super::service::{self, Keeper};
-use super::{Cluster, INTERVAL, Replica, backend, dispatch, one_line};
+use super::{Cluster, INTERVAL, Replica, dispatch, one_line, raft};
 use crate::Error;
 use crate::pipelines::{Pipelines, is_replica};
-use crate::settings::{ClusterOptions, ClusterSettings};
+use crate::settings::ClusterSettings;
 use crate::util::lock;
-
-/// How long a starting server waits for its seeds before it declares pipelines. The seeds may already have
-/// those pipelines.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Cluster {
     /// Joins the cluster, and starts replicating the pipelines for which this server has a replica. `url` is
     /// where clients reach this server.
     pub(crate) fn start(
-        settings: &ClusterSettings,
-        options: &ClusterOptions,
+        mut settings: ClusterSettings,
         url: &str,
         pipelines: Arc<Pipelines>,
     ) -> Result<Arc<Self>, Error> {
         let data = pipelines.directory();
         let records = Record::read_all(data).map_err(|error| unreadable(data, error))?;
         let tombstones = Tombstones::read(data).map_err(|error| unreadable(data, error))?;
-        // On Raft, `start_backend` changes the settings, so that gossip uses the same addresses as Raft.
-        let mut settings = settings.clone();
-        let backend = start_backend(&mut settings, options, url, data)?;
-        let join_timeout = join_timeout(&settings, &backend);
+        let raft = raft::start(&mut settings, url, data).map_err(failed)?;
         let cluster = Arc::new(Self {
-            node: backend.settings().node.clone(),
             url: url.to_owned(),
-            backend: Mutex::new(backend),
+            raft,
             membership: settings.for_gossip(url).and_then(Membership::start).map_err(failed)?,
             pipelines,
-            options: options.clone(),
-            fingerprints: settings.fingerprints().map_err(failed)?,
             settings,
             disk: Arc::default(),
             own_alerts: OnceLock::new(),
@@ -68,11 +55,11 @@ impl Cluster {
         // those requests wait until `open_replicas` has finished. Otherwise a request could start a replica
         // on this server's disk a second time, or start another pipeline in that replica's directory.
         let one_at_a_time = cluster.pipelines.lock_changes();
-        dispatch::serve(&cluster).map_err(failed)?;
+        dispatch::serve(&cluster);
         cluster.open_replicas(records)?;
         drop(one_at_a_time);
 
-        cluster.start_threads(join_timeout)?;
+        cluster.start_threads()?;
         Ok(cluster)
     }
 
@@ -123,8 +110,7 @@ impl Cluster {
     /// - `cluster-disk` probes the disk.
     /// - `cluster-service` checks a service's outputs. Each service has such a thread.
     /// - `cluster-pipelines` follows the cluster's list of pipelines, and adds this server's pipelines to it.
-    ///   Before adding any, it waits up to `join_timeout` to find another server.
-    fn start_threads(self: &Arc<Self>, join_timeout: Duration) -> Result<(), Error> {
+    fn start_threads(self: &Arc<Self>) -> Result<(), Error> {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             balancer.turn(cluster);
@@ -141,8 +127,7 @@ impl Cluster {
             let mut keeper = Keeper::new(Arc::clone(host));
             self.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
         }
-        let join_deadline = Instant::now() + join_timeout;
-        self.repeat("cluster-pipelines", move |cluster| cluster.run_round(join_deadline))
+        self.repeat("cluster-pipelines", Self::run_round)
     }
 
     /// Calls `turn` in a loop, on a new thread called `name`, until this server stops.
@@ -161,33 +146,6 @@ impl Cluster {
         };
         thread::Builder::new().name(name.to_owned()).spawn(run).map(drop).map_err(Error::Start)
     }
-}
-
-/// Returns how long a starting server waits to find another server, before it adds its own pipelines to the
-/// cluster's list of pipelines. The other servers may already have those pipelines.
-fn join_timeout(settings: &ClusterSettings, backend: &Backend) -> Duration {
-    // Without `seeds`, the gossip addresses of other servers, there is nobody to wait for. Raft needs no wait
-    // either, because it creates the list only once all peers respond.
-    if settings.seeds.is_empty() || backend.is_raft() { Duration::ZERO } else { JOIN_TIMEOUT }
-}
-
-/// Starts Raft if this server has peers, and otherwise connects to NATS. On Raft, this also changes
-/// `settings`, so that gossip uses the same addresses as Raft.
-fn start_backend(
-    settings: &mut ClusterSettings,
-    options: &ClusterOptions,
-    url: &str,
-    data: &Path,
-) -> Result<Arc<Backend>, Error> {
-    let started = match backend::find_peers(options, data).map_err(|error| unreadable(data, error))? {
-        Some(peers) => {
-            let raft =
-                settings.for_raft(options, &peers, url, &data.join(backend::DIRECTORY)).map_err(failed)?;
-            backend::start_raft(raft, settings)
-        }
-        None => Backend::connect_with(settings.for_nats(url), &options.access()),
-    };
-    started.map_err(failed)
 }
 
 fn failed(error: impl Display) -> Error {

@@ -1,6 +1,6 @@
 //! Stops this server's part in the cluster, for a restart or for good.
 //!
-//! The *list* is the cluster's list of pipelines. On Raft, it is replicated like a pipeline, and has voters
+//! The *list* is the cluster's list of pipelines. It is replicated like a pipeline, and has voters
 //! of its own. To *give up a vote* is to stop being a voter of a pipeline or of the list.
 
 use std::thread;
@@ -18,15 +18,6 @@ const LEAVING: &str = "this server is leaving the cluster";
 const LEFT_HELP: &str = "ask another one, or restart this one to join again";
 const STOPPING: &str = "the server is stopping";
 const STOPPING_HELP: &str = "ask another one, or try again after this one has restarted";
-
-/// The pipelines whose replicas haven't ended as they were told to.
-#[derive(Default)]
-struct Unfinished {
-    /// These didn't finish in time.
-    late: Vec<String>,
-    /// These had no running replication to tell.
-    not_running: Vec<String>,
-}
 
 impl Cluster {
     /// Whether this server has left the cluster, or has begun to and can't turn back.
@@ -46,9 +37,9 @@ impl Cluster {
     /// Hands over all pipelines that this server leads, stops replicating the remaining pipelines, and leaves
     /// the gossip. Returns the names of the pipelines whose replication didn't stop within `limit`.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
-        let unfinished = self.end_replications(limit, Replication::stop);
+        let late = self.end_replications(limit, Replication::stop);
         self.membership.leave();
-        unfinished.late
+        late
     }
 
     /// Leaves the cluster: stops this server's replicas, and gives up their votes, so that the other servers
@@ -60,10 +51,9 @@ impl Cluster {
         if let Some(still_voting) = &*outcome {
             return Ok(still_voting.clone());
         }
-        self.ensure_replicas_started()?;
-        // On Raft, this fails if the other servers couldn't continue without this one. It is the last step
+        // This fails if the other servers couldn't continue without this one. It is the last step
         // that can refuse the leave.
-        self.backend().begin_leave()?;
+        self.raft.begin_leave()?;
         self.mark_as_leaving();
         let still_voting = self.give_up_votes(limit);
         self.membership.leave();
@@ -75,44 +65,13 @@ impl Cluster {
     /// Gives up this server's votes on the pipelines, and then its vote on the cluster's list of pipelines.
     /// Returns the names of whatever it may still have a vote on.
     fn give_up_votes(&self, limit: Duration) -> Vec<String> {
-        let Unfinished { late, not_running } = self.end_replications(limit, Replication::leave);
-        let mut still_voting = late;
-        // The replicas in `not_running` couldn't give up their votes. On NATS, they remain voters. On Raft, a
-        // pipeline drops this server automatically once the server has left the list of pipelines.
-        if !self.is_raft() {
-            still_voting.extend(not_running);
-        }
-        let has_left_list = self.backend().leave(limit);
+        // A replica that doesn't run loses its vote once this server has left the list.
+        let mut still_voting = self.end_replications(limit, Replication::leave);
+        let has_left_list = self.raft.leave(limit);
         if !has_left_list {
             still_voting.push("the pipeline list".to_owned());
         }
         still_voting
-    }
-
-    /// On NATS, starts any replicas that this server lacks, so that the server can leave the cluster.
-    ///
-    /// Only a replica can give up the server's vote on a pipeline. A server whose disk was emptied still has
-    /// its votes, but no replicas.
-    fn ensure_replicas_started(&self) -> Result<(), Refusal> {
-        if self.is_raft() || !self.may_lack_replica() {
-            return Ok(());
-        }
-        // `reconcile` reads the cluster's list of pipelines, and starts a replica of each.
-        let result = self.reconcile();
-        // If all replicas exist now, ignore any error, so that it doesn't keep this server from leaving.
-        if self.may_lack_replica() { result } else { Ok(()) }
-    }
-
-    /// Whether this server may lack a replica of some pipeline in the cluster's list of pipelines.
-    fn may_lack_replica(&self) -> bool {
-        // `reconcile` starts a replica of each listed pipeline. `unreconciled` names the pipelines for which
-        // it failed last time, so only those can lack a replica.
-        let unreconciled = lock(&self.state).unreconciled.clone();
-        match unreconciled {
-            // The list hasn't been read yet, so it may name any pipeline.
-            None => true,
-            Some(names) => names.iter().any(|name| !self.has_replica(name)),
-        }
     }
 
     /// Records that this server has begun to leave, and can't turn back.
@@ -139,16 +98,15 @@ impl Cluster {
 
     /// Marks this server as stopping, and calls `end` on all running replications in parallel. `end` is
     /// `Replication::stop` or `Replication::leave`, and returns whether it has finished within `limit`.
-    fn end_replications(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Unfinished {
+    /// Returns the names of the pipelines for which it hasn't.
+    fn end_replications(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {
         lock(&self.state).is_stopping = true;
         self.save_changed_records();
-        let mut unfinished = Unfinished::default();
+        let mut late = Vec::new();
         let mut threads = Vec::new();
         for (name, replica) in lock(&self.replicas).iter_mut() {
             if let Some(replication) = replica.replication.take() {
                 threads.push((name.clone(), thread::spawn(move || end(replication, limit))));
-            } else {
-                unfinished.not_running.push(name.clone());
             }
         }
         for (name, thread) in threads {
@@ -156,10 +114,10 @@ impl Cluster {
             // So count it as late too.
             let has_ended = thread.join().unwrap_or(false);
             if !has_ended {
-                unfinished.late.push(name);
+                late.push(name);
             }
         }
-        unfinished
+        late
     }
 }
 

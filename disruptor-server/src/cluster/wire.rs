@@ -1,8 +1,9 @@
 //! The kinds of requests between servers. The first byte of a request names its kind, and `dispatch` routes
 //! by that byte. The file of each kind describes the bytes that follow.
-//!
-//! Servers of different releases exchange these bytes, so a number never changes its meaning. A release that
-//! doesn't know a kind takes it for an unreadable [`RELAY`], and responds with that error.
+//! Any change needs a new wire version, in `wire.rs` of `disruptor-cluster`.
+
+/// The size that a request or a response should not exceed.
+pub(super) const MAX_BYTES: usize = 1 << 20;
 
 /// Events for a pipeline that the receiver leads: `relay`.
 pub(super) const RELAY: u8 = 1;
@@ -10,7 +11,7 @@ pub(super) const RELAY: u8 = 1;
 /// A service's older outputs: `service/backfill`.
 pub(super) const BACKFILL: u8 = 2;
 
-/// Whether the receiver has a local pipeline of some name: `list/bootstrap`.
+/// Whether the receiver has a local pipeline of some name: `list/namesakes`.
 pub(super) const HAS_PIPELINE: u8 = 3;
 
 /// The checksum of some events: `compare`.

@@ -108,11 +108,6 @@ fn shown_server(config: &Config) -> Value {
     }
     server["memory"] = json!(crate::memory::limit(config.server.memory));
     server["idle_timeout"] = json!(disruptor_api::TimeSpan(config.server.idle_timeout()));
-    if let Some(cluster) = &config.server.cluster {
-        // `to_shown` hides the cluster's secrets.
-        server["cluster"] = cluster.to_shown();
-        add_keys(&mut server["cluster"], &json!(config.cluster_options));
-    }
     for token in server["tokens"].as_array_mut().into_iter().flatten() {
         token["sha256"] = "***".into();
     }

@@ -66,7 +66,7 @@ impl Config {
 
     /// Whether `peers` has both IPv4 and IPv6 addresses. Host names don't count.
     fn mixes_ip_versions(&self) -> bool {
-        let Some(peers) = &self.cluster_options.peers else { return false };
+        let Some(peers) = self.server.cluster.as_ref().and_then(|it| it.peers.as_ref()) else { return false };
         let addresses: Vec<SocketAddr> = peers.values().filter_map(|address| address.parse().ok()).collect();
         addresses.iter().any(SocketAddr::is_ipv4) && addresses.iter().any(SocketAddr::is_ipv6)
     }
@@ -95,12 +95,9 @@ impl Config {
     /// `peers`.
     fn raft_address(&self) -> Option<String> {
         let cluster = self.server.cluster.as_ref()?;
-        // Without `peers`, the file doesn't configure Raft. The cluster's port is then only for gossip, over
-        // UDP.
-        let peers = self.cluster_options.peers.as_ref()?;
         match cluster.bind {
             Some(bind) => Some(bind.to_string()),
-            None => peers.get(cluster.node.as_ref()?).cloned(),
+            None => cluster.peers.as_ref()?.get(cluster.node.as_ref()?).cloned(),
         }
     }
 }

@@ -25,7 +25,7 @@ use super::Shared;
 use super::access::Caller;
 use super::blocking::blocking;
 use super::body::{BodyMemory, refuse_for_memory};
-use super::commits::{catch_up_if_on_raft, wait_for_commit};
+use super::commits::{catch_up_with_leader, wait_for_commit};
 use super::extract::{Count, Path, Query};
 use super::forward::Leader;
 use super::lookup::{find, find_as_leader};
@@ -247,10 +247,10 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
-    // Another server may have become the leader without this one knowing. On Raft, this call confirms with
+    // Another server may have become the leader without this one knowing. This call confirms with
     // the cluster that this server has every committed event. The pipeline may be reopened meanwhile, so
     // `find` it only afterwards.
-    catch_up_if_on_raft(&app, owner).await?;
+    catch_up_with_leader(&app, owner).await?;
     let identity = identity_bounds(&app, owner)?;
     let hosted = find(&app, name)?;
     // A service's new leader may not have started the stages of the outputs yet. On a leader, that is the

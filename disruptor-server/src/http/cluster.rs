@@ -7,8 +7,8 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{
-    ClusterDetails, ClusterRecovery, Code, LostServers, MemberDetails, MemberState, Migration,
-    RecoveredPipeline, RecoveryPlan, Replica, ReplicaRole, ReplicatedPipeline, Seed, SurvivingReplica, build,
+    ClusterDetails, ClusterRecovery, Code, LostServers, MemberDetails, MemberState, RecoveredPipeline,
+    RecoveryPlan, Replica, ReplicaRole, ReplicatedPipeline, Seed, SurvivingReplica, build,
 };
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::{Role, Status};
@@ -25,8 +25,6 @@ use crate::cluster::Cluster;
 
 /// How long a request waits for another server to hand over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
-
-const RESOLVE_HELP: &str = "run `disruptor cluster resolve` for each pipeline";
 
 /// How long a join request waits for the other server.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -55,7 +53,6 @@ fn describe_cluster(app: &App, access: &Access, cluster: &Cluster) -> ClusterDet
     let visible = cluster.statuses().into_iter().filter(|(name, _)| is_visible(name));
     build!(ClusterDetails {
         node: cluster.node().to_owned(),
-        raft: cluster.is_raft(),
         members: members.iter().map(|it| describe_member(it, &is_visible)).collect(),
         pipelines: visible.map(|(name, status)| describe_pipeline(cluster, &members, name, status)).collect(),
         problems,
@@ -125,15 +122,6 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, ApiError> {
             .code(Code::NoCluster)
             .help("start it with `--node` and `--peers`")
     })
-}
-
-/// Returns the cluster, or fails unless it runs on Raft. `help` says what to do instead on NATS.
-fn raft_cluster(app: &App, help: &str) -> Result<Arc<Cluster>, ApiError> {
-    let cluster = cluster(app)?;
-    if !cluster.is_raft() {
-        return Err(ApiError::new(StatusCode::CONFLICT, "this cluster runs on NATS").help(help));
-    }
-    Ok(cluster)
 }
 
 /// Show the cluster
@@ -238,7 +226,7 @@ pub(super) async fn join(
     let seed: Seed = super::object::parse(&body, r#"{"seed": "10.0.0.2:7946"}"#)?;
     cluster.ensure_running()?;
     let shared = Arc::clone(&cluster);
-    blocking(move || shared.membership.join(&seed.seed, JOIN_TIMEOUT))
+    blocking(move || shared.join(&seed.seed, JOIN_TIMEOUT))
         .await?
         .map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
     Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
@@ -285,7 +273,7 @@ pub(super) async fn remove_member(
     Path(node): Path<String>,
     access: Access,
 ) -> Result<Response, ApiError> {
-    let cluster = raft_cluster(&app, "on NATS, an absent server loses its votes by itself")?;
+    let cluster = cluster(&app)?;
     let shared = Arc::clone(&cluster);
     let name = node.clone();
     let is_removed = blocking(move || shared.remove_server(&name)).await??;
@@ -293,32 +281,6 @@ pub(super) async fn remove_member(
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
         return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));
     }
-    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
-}
-
-/// Move this server from NATS to Raft
-///
-/// Send the same request to every server. Replicated pipelines pause until the last one has moved. Repeating
-/// the request is harmless.
-#[utoipa::path(
-    post,
-    path = "/api/v1/cluster/migrate",
-    tag = "cluster",
-    request_body(content = Migration),
-    responses(
-        (status = 200, description = "This server runs on Raft, or could", body = ClusterDetails),
-        OtherResponses,
-    ),
-)]
-pub(super) async fn migrate(
-    State(app): State<Shared>,
-    access: Access,
-    Payload(body): Payload,
-) -> Result<Response, ApiError> {
-    let cluster = cluster(&app)?;
-    let migration: Migration = super::object::parse(&body, r#"{"peers": {"n1": "10.0.0.1:7946"}}"#)?;
-    let shared = Arc::clone(&cluster);
-    blocking(move || shared.migrate(&migration.peers, migration.dry_run)).await??;
     Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
 }
 
@@ -349,7 +311,7 @@ pub(super) async fn plan_recovery(
     State(app): State<Shared>,
     Query(query): Query<PlanQuery>,
 ) -> Result<Response, ApiError> {
-    let cluster = raft_cluster(&app, RESOLVE_HELP)?;
+    let cluster = cluster(&app)?;
     let lost: Option<Vec<_>> =
         query.lost.map(|names| names.split(',').map(|it| it.trim().to_owned()).collect());
     let plan = blocking(move || cluster.plan_recovery(lost.as_deref())).await??;
@@ -396,7 +358,7 @@ fn is_pipeline_list(name: &str) -> bool {
     ),
 )]
 pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, ApiError> {
-    let cluster = raft_cluster(&app, RESOLVE_HELP)?;
+    let cluster = cluster(&app)?;
     let LostServers { lost, .. } = super::object::parse(&body, r#"{"lost": ["n1", "n2"]}"#)?;
     let recovered = blocking(move || cluster.recover(lost.as_deref())).await??;
     let mut recovery = ClusterRecovery::default();

@@ -1,11 +1,9 @@
 //! Waits until this server has the committed events, for responses that depend on where a pipeline ends.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_engine::{Sequence, Stream};
 
-use super::blocking::blocking;
 use super::lookup::find;
 use super::problem::ApiError;
 use crate::app::App;
@@ -16,15 +14,14 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Waits until this server has every event that Raft has committed for a pipeline, and fails if that can't be
-/// confirmed. Does nothing for a pipeline that isn't on Raft.
+/// confirmed. Does nothing for a pipeline that isn't replicated.
+///
+/// Call this before telling a client that an event doesn't exist. The event may be on a new leader that this
+/// server doesn't know of yet.
 ///
 /// The pipeline may be reopened meanwhile, so the caller must look it up again afterwards.
-pub(super) async fn catch_up_if_on_raft(app: &App, name: &str) -> Result<(), ApiError> {
-    let Some(cluster) = &app.cluster else { return Ok(()) };
-    let has_raft_replica = cluster.is_raft() && cluster.has_replica(name);
-    if !has_raft_replica {
-        return Ok(());
-    }
+pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result<(), ApiError> {
+    let Some(cluster) = app.cluster.as_ref().filter(|it| it.has_replica(name)) else { return Ok(()) };
     // Ask the cluster for the last committed sequence, instead of trusting this server's replica. This server
     // may have been cut off or paused, and may not know yet that another leader has replaced it.
     let last_committed =
@@ -32,27 +29,6 @@ pub(super) async fn catch_up_if_on_raft(app: &App, name: &str) -> Result<(), Api
     let hosted = find(app, name)?;
     let committed_end = || last_committed + 1;
     wait_for_commit(hosted.pipeline.stream(), committed_end).await
-}
-
-/// Makes sure that this server's replica of a pipeline isn't missing events that a newer leader has added. On
-/// Raft, this waits for such events. On NATS, it fails if another server may have taken over.
-///
-/// Call this if a client names an event that this server lacks, before telling the client that the pipeline
-/// was replaced. The event may just be on a new leader that this server doesn't know of yet.
-pub(super) async fn ensure_replica_is_current(app: &App, name: &str) -> Result<(), ApiError> {
-    let cluster = match &app.cluster {
-        Some(cluster) if !cluster.is_raft() && cluster.has_replica(name) => Arc::clone(cluster),
-        // The replica is on Raft, or there is no replica.
-        _ => return catch_up_if_on_raft(app, name).await,
-    };
-    let pipeline = name.to_owned();
-    // `leads_log` blocks while it checks that the pipeline's log in NATS shows no later leader.
-    let answer = blocking(move || cluster.leads_log(&pipeline)).await?;
-    let still_leads = answer.map_err(|error| ApiError::later(error.to_string()))?;
-    if !still_leads {
-        return Err(ApiError::later(format!("another server may have taken over `{name}`")));
-    }
-    Ok(())
 }
 
 /// Waits until the events below `end` are committed, and fails after `TIMEOUT`. `end` is a closure, so that a

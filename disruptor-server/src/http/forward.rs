@@ -63,9 +63,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a former leader has to respond to the requests that it accepted.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a request waits for a leader whose heartbeats have stopped.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// How long a request waits for a new leader, or for a pipeline that another server has just created. Both
 /// normally take less than one second, which is how long a client would wait before retrying.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -329,31 +326,17 @@ impl Leader {
         if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
     }
 
-    /// Whether the leader's heartbeats have stopped. Always false on Raft.
-    ///
-    /// A cluster on NATS needs this check, because a standby there reports a silent server as the leader
-    /// until the next election, which may never happen.
-    fn is_silent(&self) -> bool {
-        let heard_at = self.cluster.details(&self.pipeline).and_then(|details| details.leader_heard_at);
-        if self.cluster.is_raft() {
-            return false;
-        }
-        let Some(heard_at) = heard_at else { return true };
-        heard_at.elapsed() >= SILENCE_TIMEOUT
-    }
-
     /// Completes when the leader's response is no longer worth waiting for, and returns the reason: this
-    /// server stops, the leader has lost the leadership, or the leader is silent. Before it completes, it
+    /// server stops, or the leader has lost the leadership. Before it completes, it
     /// gives the leader up to `DRAIN_TIMEOUT` more to respond.
     ///
     /// This polls the cluster's status. A timeout wouldn't work, because NDJSON streams may last forever.
     /// Waiting for the connection to close wouldn't work either, because a machine that loses power doesn't
     /// close its connections.
     async fn wait_to_give_up(self: Arc<Self>, app: Shared) -> &'static str {
-        let sent_at = Instant::now();
         let reason = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Some(reason) = self.reason_to_give_up(&app, sent_at) {
+            if let Some(reason) = self.reason_to_give_up(&app) {
                 break reason;
             }
         };
@@ -361,17 +344,14 @@ impl Leader {
         reason
     }
 
-    /// Returns why this server should stop waiting for a request that it has sent at `sent_at`, if it should.
-    fn reason_to_give_up(&self, app: &App, sent_at: Instant) -> Option<&'static str> {
+    /// Returns why this server should stop waiting for a request, if it should.
+    fn reason_to_give_up(&self, app: &App) -> Option<&'static str> {
         if app.is_stopping() {
             return Some("this server stops");
         }
         let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
         if leader.as_ref() != Some(&self.node) {
             return Some("it no longer leads the pipeline");
-        }
-        if sent_at.elapsed() >= SILENCE_TIMEOUT && self.is_silent() {
-            return Some("this server no longer hears from it");
         }
         None
     }
@@ -380,8 +360,7 @@ impl Leader {
     async fn wait_for_last_responses(&self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         // A leader that has merely stepped down can still respond, but one that is gone can't. So stop early
-        // if this server has lost its Raft connection to the leader. On NATS, `is_disconnected_from` is
-        // always false.
+        // if this server has lost its Raft connection to the leader.
         while Instant::now() < deadline && !self.cluster.is_disconnected_from(&self.node) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

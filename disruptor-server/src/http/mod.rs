@@ -196,7 +196,6 @@ routes! {
     post "/api/v1/cluster/pipelines/{pipeline}/resolve" => cluster::resolve [Admin, Pipeline, Any],
     post "/api/v1/cluster/join" => cluster::join [Admin, Server, Any],
     post "/api/v1/cluster/leave" => cluster::leave [Admin, Server, Any],
-    post "/api/v1/cluster/migrate" => cluster::migrate [Admin, Server, Any],
     delete "/api/v1/cluster/members/{node}" => cluster::remove_member [Admin, Server, Any],
     get "/api/v1/cluster/recover" => cluster::plan_recovery [Admin, Server, Any],
     post "/api/v1/cluster/recover" => cluster::recover [Admin, Server, Any],

@@ -313,6 +313,6 @@ mod tests {
         assert!(look(3, None, &[]).is_empty());
         assert!(look(10, Some("no leader"), &[]).is_empty());
         assert!(look(12, None, &["orders"]).is_empty());
-        assert_eq!(look(13, Some("no NATS"), &["orders"]), ["orders: no NATS"]);
+        assert_eq!(look(13, Some("no list"), &["orders"]), ["orders: no list"]);
     }
 }

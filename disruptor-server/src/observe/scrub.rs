@@ -538,10 +538,7 @@ impl Observer {
     /// a successful check began at `since` or later. Without a Raft replica, there is nothing to check, which
     /// counts as `Intact` too.
     fn files_of_replica(&self, name: &str, since: Instant) -> OtherFiles {
-        let cluster = match self.cluster.as_deref() {
-            Some(cluster) if cluster.is_raft() => cluster,
-            _ => return OtherFiles::Intact,
-        };
+        let Some(cluster) = self.cluster.as_deref() else { return OtherFiles::Intact };
         let replica = if name == CLUSTER { cluster.list_details() } else { cluster.details(name) };
         let Some(replica) = replica else { return OtherFiles::Intact };
         if replica.scrubbed_at.is_some_and(|began| began >= since) {

@@ -18,7 +18,7 @@ pub(crate) enum Refusal {
     Outdated,
     /// The same request may succeed later.
     Later(Problem),
-    /// NATS has no room for the pipeline, or an OS limit has been reached.
+    /// The disk is full, or an OS limit has been reached.
     NoRoom(Problem),
     /// A file can't be changed.
     Failed(Problem),

@@ -53,13 +53,13 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
     if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
         problems.push(Problem::new(error.to_string()).at("/server/tls"));
     }
-    if let Some(path) = &config.cluster_options.ca_file
+    if let Some(path) = config.server.cluster.as_ref().and_then(|it| it.ca_file.as_ref())
         && let Err(text) = peers::read_ca_file(path)
     {
         problems.push(Problem::new(text).at("/server/cluster/ca_file"));
     }
     if let Some(cluster) = &config.server.cluster {
-        let found = cluster.check(&config.cluster_options);
+        let found = cluster.check();
         problems.extend(found.into_iter().map(|problem| problem.within("/server/cluster")));
     }
     problems
@@ -87,7 +87,7 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
 /// Lets the builder's cluster settings override the file's. Fails if `--node` was given, but neither the
 /// builder nor the file configures a cluster.
 fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config, Error> {
-    let has_peers = builder.cluster_options.peers.is_some();
+    let has_peers = builder.cluster.as_ref().is_some_and(|it| it.peers.is_some());
     let is_cluster_configured = has_peers || config.server.cluster.is_some();
     if builder.is_node_given_without_cluster && !is_cluster_configured {
         let problem = Problem::new("`--node` needs a cluster");
@@ -95,14 +95,10 @@ fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config
             vec![problem.help("add `--peers`, or `server.cluster.peers` in the configuration")].into()
         );
     }
-    // If the builder has peers, the server joins a cluster even without any other cluster setting.
-    if builder.cluster.is_some() || has_peers {
-        let from_builder = builder.cluster.clone().unwrap_or_default();
-        let from_file = config.server.cluster.unwrap_or_default();
+    if let Some(from_builder) = builder.cluster.clone() {
         // This `or` merges field by field.
-        config.server.cluster = Some(from_builder.or(from_file));
+        config.server.cluster = Some(from_builder.or(config.server.cluster.unwrap_or_default()));
     }
-    config.cluster_options = builder.cluster_options.clone().or(config.cluster_options);
     Ok(config)
 }
 
@@ -122,7 +118,8 @@ fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
 fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
     config.pipelines.extend(builder.pipelines.iter().cloned());
     // On a server with peers, the streams are replicated.
-    let consistency = if config.cluster_options.peers.is_some() { Some(Consistency::Quorum) } else { None };
+    let consistency =
+        config.server.cluster.as_ref().and_then(|it| it.peers.as_ref()).map(|_| Consistency::Quorum);
     for name in &builder.streams {
         if let Some(defined) = config.pipelines.iter_mut().find(|defined| defined.name == *name) {
             // Replicate the defined pipeline too, unless it sets its own consistency. If it stayed local,

@@ -207,9 +207,9 @@ fn join_cluster(
     let Some(settings) = &config.server.cluster else { return Ok(None) };
     pipelines.leave_replicas_to_cluster();
     let scheme = if config.server.tls.is_some() { "https" } else { "http" };
-    let default_url = || config.cluster_options.reachable_address(settings, local);
+    let default_url = || settings.reachable_address(local);
     let url = with_scheme(&settings.url.clone().unwrap_or_else(default_url), scheme);
-    Cluster::start(settings, &config.cluster_options, &url, Arc::clone(pipelines)).map(Some)
+    Cluster::start(settings.clone(), &url, Arc::clone(pipelines)).map(Some)
 }
 
 /// Creates the observer, and lets the other servers of the cluster ask for its alerts.

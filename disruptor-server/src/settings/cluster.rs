@@ -1,150 +1,66 @@
 //! The settings of a server that belongs to a cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use axum::http::Uri;
-use disruptor_api::{ByteSize, Problem, Secret, TimeSpan};
-use disruptor_cluster::{Access, RaftSettings, hide_login, membership};
+use disruptor_api::{Problem, Secret, TimeSpan};
+use disruptor_cluster::{RaftSettings, membership};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 const DEFAULT_GOSSIP_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7946);
 
-/// Declares the keys of `server.cluster` once, and generates three types from them. [`ClusterSettings`] can't
-/// gain fields, because programs build it with a struct literal. Combining types with serde's `flatten` would
-/// lose the locations of errors.
-macro_rules! keys {
-    (
-        settings { $($(#[$setting_meta:meta])* $setting:ident: $setting_type:ty,)* }
-        options { $($(#[$option_meta:meta])* $option:ident: $option_type:ty,)* }
-    ) => {
-        /// The settings of a server that belongs to a cluster. `disruptor serve --cluster` without further
-        /// options uses the defaults. Further settings are in [`ClusterOptions`].
-        #[derive(Clone, Default, Serialize, Deserialize, JsonSchema)]
-        #[serde(deny_unknown_fields, default)]
-        pub struct ClusterSettings {
-            $($(#[$setting_meta])* pub $setting: $setting_type,)*
-        }
-
-        /// The cluster settings of a server that aren't in [`ClusterSettings`].
-        #[derive(Clone, Debug, Default, Serialize)]
-        #[non_exhaustive]
-        pub struct ClusterOptions {
-            $($(#[$option_meta])* pub $option: $option_type,)*
-        }
-
-        /// The settings of a server that belongs to a cluster. `disruptor serve --cluster` without further
-        /// options uses the defaults.
-        #[derive(Default, Serialize, Deserialize, JsonSchema)]
-        #[serde(deny_unknown_fields, default)]
-        #[schemars(rename = "ClusterSettings")]
-        pub(crate) struct ClusterTable {
-            $($(#[$setting_meta])* $setting: $setting_type,)*
-            $($(#[$option_meta])* $option: $option_type,)*
-        }
-
-        impl ClusterTable {
-            pub(crate) fn split(self) -> (ClusterSettings, ClusterOptions) {
-                (
-                    ClusterSettings { $($setting: self.$setting,)* },
-                    ClusterOptions { $($option: self.$option,)* },
-                )
-            }
-        }
-
-        impl ClusterOptions {
-            /// Fills unset options from `other`.
-            pub(crate) fn or(self, other: Self) -> Self {
-                Self { $($option: self.$option.or(other.$option),)* }
-            }
-        }
-    };
-}
-
-keys! {
-    settings {
-        /// The cluster's name. Servers of different clusters refuse each other. The default is `disruptor`.
-        name: Option<String>,
-        /// This server's name in the cluster. The default is the host name.
-        node: Option<String>,
-        /// The address and port on which this server listens for the other servers. The default is its address
-        /// in `peers`, or `127.0.0.1:7946`.
-        #[schemars(with = "Option<String>")]
-        bind: Option<SocketAddr>,
-        /// The address at which other servers reach this server for gossip. The default is the value of
-        /// `bind`.
-        #[schemars(with = "Option<String>")]
-        advertise: Option<SocketAddr>,
-        /// The gossip addresses (`host:port`) of other servers in the cluster. One running server is enough.
-        /// `peers` replaces this.
-        seeds: Vec<String>,
-        /// The secrets with which the servers authenticate each other and encrypt, at least 16 bytes each. The
-        /// server presents the first secret and accepts any of them, so a secret can be rotated without
-        /// downtime. Required beyond loopback.
-        secrets: Vec<Secret>,
-        /// How often this server probes another server for liveness. The default is 1 s.
-        probe_interval: Option<TimeSpan>,
-        /// How often this server gossips updates to others. The default is 200 ms.
-        gossip_interval: Option<TimeSpan>,
-        /// How long a server that missed a probe has to prove that it is alive, before it is declared down.
-        /// The default is 5 s.
-        #[serde(alias = "suspicion_timeout")]
-        suspicion: Option<TimeSpan>,
-        /// For a cluster without `peers`, the URLs of NATS servers with JetStream. The default is
-        /// `nats://127.0.0.1:4222`. A URL can include credentials: `nats://user:password@host` or `nats://token@host`.
-        nats: Vec<String>,
-        /// The URL at which clients and other servers reach this server. The default is derived from
-        /// `server.bind`.
-        url: Option<String>,
-        /// How long a pipeline's leader may be silent before another server takes over. The default is
-        /// 400 ms, and 1.5 s on NATS.
-        lease: Option<TimeSpan>,
-        /// The number of NATS servers that store each stream. The default is 3 if NATS is clustered, and
-        /// otherwise 1.
-        replicas: Option<usize>,
-        /// How much of each stream JetStream retains. The default is 1 GiB.
-        keep: Option<ByteSize>,
-    }
-    options {
-        /// The `HOST:PORT` of each server by its name, including this one. The servers then replicate by Raft.
-        /// They use the port for both TCP and UDP.
-        peers: Option<BTreeMap<String, String>>,
-        /// Whether a standby redirects requests to the leader (307) instead of forwarding them. The default
-        /// is false.
-        redirect: Option<bool>,
-        /// Whether this server takes part in balancing, so that all servers lead about the same number of
-        /// pipelines. The default is true.
-        balance: Option<bool>,
-        /// How many servers, including this one, must be up to found a new cluster. The default is all `peers`.
-        /// On NATS, it applies to creating a pipeline, and the default is 1, or for a service a majority of
-        /// `seeds`.
-        bootstrap_expect: Option<usize>,
-        /// The CA certificates for verifying the other servers, in PEM format.
-        ca_file: Option<PathBuf>,
-        /// A file with the token for NATS.
-        nats_token_file: Option<PathBuf>,
-        /// A file with the JWT and seed of a NATS user, as `nsc` writes it (`.creds`).
-        nats_credentials_file: Option<PathBuf>,
-        /// A file with the seed of a NATS user's nkey (`SU…`).
-        nats_nkey_file: Option<PathBuf>,
-        /// The CA certificates for verifying the NATS servers, in PEM format. The default is the OS trust
-        /// store.
-        nats_ca_file: Option<PathBuf>,
-        /// This server's certificate for NATS servers that verify their clients, in PEM format.
-        nats_certificate_file: Option<PathBuf>,
-        /// The private key for `nats_certificate_file`, in PEM format.
-        nats_key_file: Option<PathBuf>,
-    }
-}
-
-/// Masks the credentials in NATS URLs.
-impl fmt::Debug for ClusterSettings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClusterSettings {}", self.to_shown())
-    }
+/// The settings of a server that belongs to a cluster.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct ClusterSettings {
+    /// The cluster's name. Servers of different clusters refuse each other. The default is `disruptor`.
+    pub name: Option<String>,
+    /// This server's name in the cluster. The default is the host name.
+    pub node: Option<String>,
+    /// The address and port on which this server listens for the other servers. The default is its address
+    /// in `peers`, or `127.0.0.1:7946`.
+    #[schemars(with = "Option<String>")]
+    pub bind: Option<SocketAddr>,
+    /// The address at which other servers reach this server. The default is the value of `bind`.
+    #[schemars(with = "Option<String>")]
+    pub advertise: Option<SocketAddr>,
+    /// Instead of `peers`, the addresses (`HOST:PORT`) through which this server finds the others. One running
+    /// seed is enough to join a cluster. A new cluster begins once all seeds respond.
+    pub seeds: Vec<String>,
+    /// The secrets with which the servers authenticate each other and encrypt, at least 16 bytes each. The
+    /// server presents the first secret and accepts any of them, so a secret can be rotated without
+    /// downtime. Required beyond loopback.
+    pub secrets: Vec<Secret>,
+    /// How often this server probes another server for liveness. The default is 1 s.
+    pub probe_interval: Option<TimeSpan>,
+    /// How often this server gossips updates to others. The default is 200 ms.
+    pub gossip_interval: Option<TimeSpan>,
+    /// How long a server that missed a probe has to prove that it is alive, before it is declared down.
+    /// The default is 5 s.
+    pub suspicion_timeout: Option<TimeSpan>,
+    /// The URL at which clients and other servers reach this server. The default is derived from
+    /// `server.bind`.
+    pub url: Option<String>,
+    /// How long a pipeline's leader may be silent before another server takes over. The default is
+    /// 400 ms.
+    pub lease: Option<TimeSpan>,
+    /// The `HOST:PORT` of each server by its name, including this one. The servers use
+    /// the port for both TCP and UDP.
+    pub peers: Option<BTreeMap<String, String>>,
+    /// Whether a standby redirects requests to the leader (307) instead of forwarding them. The default
+    /// is false.
+    pub redirect: Option<bool>,
+    /// Whether this server takes part in balancing, so that all servers lead about the same number of
+    /// pipelines. The default is true.
+    pub balance: Option<bool>,
+    /// How many servers, including this one, must be up to found a new cluster. The default is all `peers`.
+    /// Without `peers`, the default is 2, and all seeds must be up too.
+    pub bootstrap_expect: Option<usize>,
+    /// The CA certificates for verifying the other servers, in PEM format.
+    pub ca_file: Option<PathBuf>,
 }
 
 /// Completes a URL that begins with its host.
@@ -166,9 +82,9 @@ fn url_problem(url: &str) -> Option<Problem> {
 }
 
 /// Returns a problem if `bootstrap_expect` is 0, or more than the number of `peers`.
-fn bootstrap_problem(options: &ClusterOptions) -> Option<Problem> {
-    let peers = options.peers.as_ref()?.len();
-    let expected = options.bootstrap_expect?;
+fn bootstrap_problem(settings: &ClusterSettings) -> Option<Problem> {
+    let peers = settings.peers.as_ref()?.len();
+    let expected = settings.bootstrap_expect?;
     if (1..=peers).contains(&expected) {
         return None;
     }
@@ -176,12 +92,12 @@ fn bootstrap_problem(options: &ClusterOptions) -> Option<Problem> {
     Some(problem_at("bootstrap_expect", text))
 }
 
-impl ClusterOptions {
+impl ClusterSettings {
     /// Returns the address at which others reach this server, which listens at `local`. That is `local`
     /// itself, except that a wildcard such as 0.0.0.0 is replaced with this server's host in `peers`.
-    pub(crate) fn reachable_address(&self, settings: &ClusterSettings, local: SocketAddr) -> String {
+    pub(crate) fn reachable_address(&self, local: SocketAddr) -> String {
         if local.ip().is_unspecified()
-            && let (Some(node), Some(peers)) = (&settings.node, &self.peers)
+            && let (Some(node), Some(peers)) = (&self.node, &self.peers)
             && let Some(own_address) = peers.get(node)
             && let Some((own_host, _port)) = own_address.rsplit_once(':')
         {
@@ -190,64 +106,56 @@ impl ClusterOptions {
         local.to_string()
     }
 
-    /// Returns the files with the credentials and certificates for NATS.
-    pub(crate) fn access(&self) -> Access {
-        let mut access = Access::default();
-        access.token_file.clone_from(&self.nats_token_file);
-        access.credentials_file.clone_from(&self.nats_credentials_file);
-        access.nkey_file.clone_from(&self.nats_nkey_file);
-        access.ca_file.clone_from(&self.nats_ca_file);
-        access.certificate_file.clone_from(&self.nats_certificate_file);
-        access.key_file.clone_from(&self.nats_key_file);
-        access
-    }
-}
-
-impl ClusterSettings {
     /// Fills unset settings from `other`.
     #[must_use]
     pub(crate) fn or(self, other: Self) -> Self {
-        let own_or = |own: Vec<String>, other| if own.is_empty() { other } else { own };
         Self {
             name: self.name.or(other.name),
             node: self.node.or(other.node),
             bind: self.bind.or(other.bind),
             advertise: self.advertise.or(other.advertise),
-            seeds: own_or(self.seeds, other.seeds),
+            seeds: if self.seeds.is_empty() { other.seeds } else { self.seeds },
             secrets: if self.secrets.is_empty() { other.secrets } else { self.secrets },
             probe_interval: self.probe_interval.or(other.probe_interval),
             gossip_interval: self.gossip_interval.or(other.gossip_interval),
-            suspicion: self.suspicion.or(other.suspicion),
-            nats: own_or(self.nats, other.nats),
+            suspicion_timeout: self.suspicion_timeout.or(other.suspicion_timeout),
             url: self.url.or(other.url),
             lease: self.lease.or(other.lease),
-            replicas: self.replicas.or(other.replicas),
-            keep: self.keep.or(other.keep),
+            peers: self.peers.or(other.peers),
+            redirect: self.redirect.or(other.redirect),
+            balance: self.balance.or(other.balance),
+            bootstrap_expect: self.bootstrap_expect.or(other.bootstrap_expect),
+            ca_file: self.ca_file.or(other.ca_file),
         }
     }
 
     /// Returns the problems of these settings: values that a starting server would refuse, and values that
     /// can't work. The problems' JSON pointers are relative to `server.cluster`.
-    pub(crate) fn check(&self, options: &ClusterOptions) -> Vec<Problem> {
+    pub(crate) fn check(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         // Without a configured `url`, the server's default address stands in for the checks.
         let url = with_scheme(self.url.as_deref().unwrap_or(super::ADDRESS), "http");
         problems.extend(url_problem(&url));
-        problems.extend(bootstrap_problem(options));
-        let settings = self.with_placeholders(options);
+        problems.extend(bootstrap_problem(self));
+        let settings = self.with_placeholders();
         // Replication and gossip share settings. Ask gossip only if replication finds nothing, so that no
         // mistake is reported twice.
-        let refusal = settings.replication_problem(options, &url).or_else(|| settings.gossip_problem(&url));
+        let refusal = settings.replication_problem(&url).or_else(|| settings.gossip_problem(&url));
         problems.extend(refusal);
         problems
     }
 
     /// Returns the problem of the first setting that replication would refuse. Other errors are ignored.
-    fn replication_problem(&self, options: &ClusterOptions, url: &str) -> Option<Problem> {
-        let error = self.check_replication(options, url).err()?;
+    fn replication_problem(&self, url: &str) -> Option<Problem> {
+        // `for_raft` fails only for an invalid secret, which `gossip_problem` reports. The check opens no files.
+        let error = self.for_raft(url, Path::new("")).ok()?.check().err()?;
         let key = match error {
             // The setting that replication calls `cluster` is called `name` in the configuration.
             disruptor_cluster::Error::Setting { setting: "cluster", .. } => "name",
+            // Without `peers`, Raft's only peer is this server's own address, which gossip checks.
+            disruptor_cluster::Error::Setting { setting: "peers", .. } if self.peers.is_none() => {
+                return None;
+            }
             disruptor_cluster::Error::Setting { setting, .. } => setting,
             _ => return None,
         };
@@ -269,9 +177,9 @@ impl ClusterSettings {
 
     /// Returns a copy of the settings that can be checked without starting a server. A server with `peers`
     /// may learn `node` and `advertise` only when it starts, so the copy gets placeholders if they are unset.
-    fn with_placeholders(&self, options: &ClusterOptions) -> Self {
+    fn with_placeholders(&self) -> Self {
         let mut settings = self.clone();
-        if let Some(peers) = &options.peers {
+        if let Some(peers) = &self.peers {
             // All servers may share one configuration file without `node`, and get their names from `--node`.
             // Any name in `peers` will do for the check.
             settings.node = settings.node.or_else(|| peers.keys().next().cloned());
@@ -280,24 +188,6 @@ impl ClusterSettings {
             settings.advertise = settings.advertise.or(Some(DEFAULT_GOSSIP_ADDRESS));
         }
         settings
-    }
-
-    /// Checks the settings for Raft if there are `peers`, and otherwise those for NATS.
-    fn check_replication(&self, options: &ClusterOptions, url: &str) -> Result<(), disruptor_cluster::Error> {
-        let Some(peers) = &options.peers else { return self.for_nats(url).check() };
-        // The check opens no files, so the directory doesn't matter.
-        match self.for_raft(options, peers, url, Path::new("")) {
-            Ok(raft) => raft.check(),
-            // `for_raft` fails only for an invalid secret, which `gossip_problem` reports.
-            Err(_) => Ok(()),
-        }
-    }
-
-    /// Returns the settings as JSON without secrets.
-    pub(crate) fn to_shown(&self) -> serde_json::Value {
-        // A `Secret` serializes as `***`, so only the logins in the NATS URLs need hiding here.
-        let nats = self.nats.iter().map(|address| hide_login(address)).collect();
-        serde_json::json!(Self { nats, ..self.clone() })
     }
 
     /// Returns the settings for gossip, for a server that clients reach at `url`.
@@ -320,48 +210,28 @@ impl ClusterSettings {
         if let Some(time) = self.gossip_interval {
             gossip = gossip.gossip_interval(time.0);
         }
-        if let Some(time) = self.suspicion {
+        if let Some(time) = self.suspicion_timeout {
             gossip = gossip.suspicion(time.0);
         }
         Ok(gossip)
     }
 
-    /// Returns the fingerprints of the secrets, or the single fingerprint `none` if there are no secrets. The
-    /// cluster's list of pipelines stores them with each pipeline. A server uses them to tell its own
-    /// cluster's pipelines from those of another cluster with the same name.
-    pub(crate) fn fingerprints(&self) -> Result<BTreeSet<String>, membership::Error> {
-        if self.secrets.is_empty() {
-            return Ok(BTreeSet::from(["none".to_owned()]));
-        }
-        self.secrets
-            .iter()
-            .map(|secret| Ok(membership::Secret::new(secret.reveal())?.fingerprint()))
-            .collect()
-    }
-
-    /// Returns the settings for Raft, for a server that clients reach at `url`. `peers` is normally
-    /// `options.peers`, but can also come from a migration from NATS to Raft.
-    pub(crate) fn for_raft(
-        &self,
-        options: &ClusterOptions,
-        peers: &BTreeMap<String, String>,
-        url: &str,
-        directory: &Path,
-    ) -> Result<RaftSettings, membership::Error> {
-        let mut raft = RaftSettings::new(self.node(), peers.clone(), directory);
+    /// Returns the settings for Raft, for a server that clients reach at `url`.
+    pub(crate) fn for_raft(&self, url: &str, directory: &Path) -> Result<RaftSettings, membership::Error> {
+        let own_address = self.advertise.or(self.bind).unwrap_or(DEFAULT_GOSSIP_ADDRESS);
+        let peers = self.peers.clone().unwrap_or_else(|| [(self.node(), own_address.to_string())].into());
+        let mut raft = RaftSettings::new(self.node(), peers, directory);
         raft.cluster = self.name.clone().unwrap_or(raft.cluster);
         raft.lease = self.lease.map_or(raft.lease, |lease| lease.0);
         // Port 0 means a random port, which peers couldn't find. With `None`, Raft listens at this server's
         // address in `peers`.
-        raft.bind = match self.bind {
-            Some(address) if address.port() == 0 => None,
-            configured => configured,
-        };
+        raft.bind = self.bind.filter(|address| address.port() != 0);
+        if self.peers.is_none() {
+            raft.seeds = Some(self.seeds.clone());
+            raft.bind.get_or_insert(DEFAULT_GOSSIP_ADDRESS);
+        }
         raft.url = url.to_owned();
-        // After a migration, `options` are still those for NATS. There, `bootstrap_expect` applies to
-        // creating a pipeline. Raft would apply it to founding the cluster, so don't pass it on.
-        let is_configured_for_nats = options.peers.is_none();
-        raft.bootstrap_expect = if is_configured_for_nats { None } else { options.bootstrap_expect };
+        raft.bootstrap_expect = self.bootstrap_expect;
         raft.secrets =
             self.secrets.iter().map(|it| membership::Secret::new(it.reveal())).collect::<Result<_, _>>()?;
         Ok(raft)
@@ -376,20 +246,6 @@ impl ClusterSettings {
         self.seeds.extend(others.map(|(_, address)| address.clone()));
         self.seeds.sort();
         self.seeds.dedup();
-    }
-
-    /// Returns the settings for NATS, for a server that clients reach at `url`.
-    pub(crate) fn for_nats(&self, url: &str) -> disruptor_cluster::Settings {
-        let default = disruptor_cluster::Settings::default();
-        disruptor_cluster::Settings {
-            cluster: self.name.clone().unwrap_or(default.cluster),
-            node: self.node(),
-            url: url.to_owned(),
-            servers: if self.nats.is_empty() { default.servers } else { self.nats.clone() },
-            lease: self.lease.map_or(default.lease, |lease| lease.0),
-            replicas: self.replicas,
-            keep: self.keep.map_or(default.keep, |keep| keep.0),
-        }
     }
 
     /// Returns this server's name. The default is the host name, with `-` in place of any punctuation.

@@ -9,10 +9,9 @@ use crate::client::{Json, call};
 
 #[test]
 fn intervals_of_gossip_are_checked_at_the_start() {
-    for setting in ["probe_interval", "gossip_interval", "suspicion"] {
+    for setting in ["probe_interval", "gossip_interval", "suspicion_timeout"] {
         let scratch = tempfile::tempdir().expect("a directory");
-        let nats = format!("nats://127.0.0.1:{}", free_port());
-        let settings = serde_json::json!({"bind": "127.0.0.1:0", "nats": [nats], setting: "0 s"});
+        let settings = serde_json::json!({"bind": "127.0.0.1:0", setting: "0 s"});
         let settings = serde_json::from_value(settings).expect("they are settings");
         let started = Server::builder().bind("127.0.0.1:0").data(scratch.path()).cluster(settings).start();
         let error = started.map(drop).expect_err("it is too short").to_string();
@@ -37,10 +36,10 @@ fn a_replicated_pipeline_needs_a_cluster() {
 }
 
 #[test]
-fn a_server_that_has_not_reached_nats_calls_no_pipeline_unknown() {
+fn a_server_that_has_not_reached_its_seeds_calls_no_pipeline_unknown() {
     let scratch = tempfile::tempdir().expect("a directory");
     let settings =
-        serde_json::json!({"bind": "127.0.0.1:0", "nats": [format!("nats://127.0.0.1:{}", free_port())]});
+        serde_json::json!({"bind": "127.0.0.1:0", "seeds": [format!("127.0.0.1:{}", free_port())]});
     let settings = serde_json::from_value(settings).expect("they are settings");
     let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).cluster(settings).start();
     let server = server.expect("started");

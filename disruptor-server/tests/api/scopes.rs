@@ -72,7 +72,6 @@ fn is_server_wide(route: &str) -> bool {
         "/cluster/join",
         "/cluster/leave",
         "/cluster/members/",
-        "/cluster/migrate",
         "/cluster/recover",
     ]
     .iter()

@@ -159,40 +159,40 @@ fn a_local_log_accepts_no_calls_beside_the_clusters_log() {
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn a_server_with_another_secret_neither_votes_nor_writes() {
     within("a server with another secret neither votes nor writes", || {
         let mut trio = Trio::new();
-        trio.start(0);
-        trio.start(1);
+        (0..2).for_each(|node| trio.start_among(node, 2));
         let first = trio.add(0, 1);
         let mut cluster = trio.cluster(2);
-        (cluster["secrets"], cluster["seeds"]) = (json!(["the secret of another cluster"]), json!([]));
+        cluster["secrets"] = json!(["the secret of another cluster"]);
         trio.start_with(2, json!({"cluster": cluster}));
-        trio.wait(2, "/api/v1/cluster", |it| it["problems"].to_string().contains("other secrets"));
+        trio.wait(2, "/api/v1/cluster", |it| it.to_string().contains("the same secret"));
         trio.post(2, &format!("{SERVICE}/call"), "5").expect(503);
         assert_eq!(trio.total(0, &first), 1);
         assert!(!trio.data(2).join("sum").exists());
     });
 }
 
-/// Returns stopped servers after a call that added 1. NATS and the last server have lost their data.
+/// Returns stopped servers after a call that added 1. The last server has lost its data.
 fn after_a_loss_of_data() -> Trio {
     let mut trio = Trio::started();
     trio.total(1, &trio.add(0, 1));
-    trio.stop_and_wipe_nats();
-    fs::remove_dir_all(trio.data(2)).expect("removed");
+    trio.stop_and_empty_last();
     trio
 }
 
 #[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
 fn an_empty_server_waits_for_its_seeds_instead_of_starting_a_second_service() {
     within("an empty server waits for its seeds", || {
         let mut trio = after_a_loss_of_data();
-        trio.start(2);
+        let mut cluster = trio.cluster(2);
+        let peers = cluster["peers"].take();
+        cluster["bind"] = peers["c"].clone();
+        cluster["seeds"] = json!([peers["a"], peers["b"]]);
+        trio.start_with(2, json!({"cluster": cluster}));
         until("the server explains why it waits", || {
-            trio.post(2, &format!("{SERVICE}/call"), "1000").expect(503).text().contains("after 2 servers")
+            trio.post(2, &format!("{SERVICE}/call"), "1000").expect(503).text().contains("once the seed")
         });
         trio.start(0);
         trio.start(1);
@@ -200,25 +200,6 @@ fn an_empty_server_waits_for_its_seeds_instead_of_starting_a_second_service() {
         for node in 0..3 {
             assert_eq!((trio.total(node, &next), trio.outputs(node, 2)), (json!(8), vec![(0, 1), (1, 8)]));
         }
-    });
-}
-
-#[test]
-#[ignore = "needs nats-server: ci/nats cargo test … -- --include-ignored"]
-fn the_outputs_of_a_log_that_is_moved_aside_are_moved_aside_too() {
-    within("the outputs of a log that is moved aside are moved aside too", || {
-        let mut trio = after_a_loss_of_data();
-        trio.start_among(2, 1);
-        trio.add(2, 1_000);
-        assert_eq!(trio.outputs(2, 1), [(0, 1_000)]);
-        trio.stop_and_wipe_nats();
-        trio.start(0);
-        trio.start(1);
-        let next = trio.add(0, 7);
-        trio.start(2);
-        assert_eq!((trio.total(2, &next), trio.outputs(2, 2)), (json!(8), vec![(0, 1), (1, 8)]));
-        let entries = fs::read_dir(trio.data(2).join("sum-outputs")).expect("listed").flatten();
-        assert_eq!(entries.filter(|it| it.file_name().to_string_lossy().contains(".aside-")).count(), 1);
     });
 }
 
@@ -272,7 +253,7 @@ fn retention_by_age_erases_a_call_from_the_files_of_all_servers() {
         trio.promote(0);
         let input = "+000000000000007";
         let call = trio.retry(0, &format!("{SERVICE}/call"), &["Idempotency-Key: a"], input);
-        assert!(testkit::has_text(&trio.data(0), input) || !trio.is_raft());
+        assert!(testkit::has_text(&trio.data(0), input));
         until("no file has the input", || {
             std::thread::sleep(std::time::Duration::from_millis(200));
             (0..3).all(|node| !testkit::has_text(&trio.data(node), input))
@@ -441,10 +422,6 @@ fn a_linearizable_query_sees_each_answered_call_on_any_server() {
     within("a linearizable query sees each answered call", || {
         let mut trio = Trio::started();
         let path = format!("{SERVICE}/query?linearizable=true");
-        if !trio.is_raft() {
-            trio.post(1, &path, "").expect(409);
-            return;
-        }
         for amount in 1..=12 {
             let (leader, reader) = (amount as usize / 5, amount as usize % 3);
             if amount % 5 == 0 {
@@ -468,12 +445,8 @@ fn a_leader_without_a_majority_tells_no_reader_that_the_pipeline_was_replaced() 
             |trio: &Trio| trio.request(0, &format!("GET {SERVICE}/events"), &["Last-Event-ID: 99"], "");
         until("the leader knows that there is no such event", || resume(&trio).status == 410);
         // The leader can't tell whether the others have stopped, or have continued without it.
-        if trio.is_raft() {
-            trio.stop(1);
-            trio.stop(2);
-        } else {
-            trio.kill_nats();
-        }
+        trio.stop(1);
+        trio.stop(2);
         resume(&trio).expect(503);
     });
 }
@@ -494,15 +467,12 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
             json!([{"name": "sum", "targets": ["sum-outputs"]}, {"name": "sum-outputs", "targets": []}]);
         assert_eq!(sources["pipelines"], all);
 
-        // NATS keeps the list when the servers stop.
-        if trio.is_raft() {
-            (0..2).for_each(|node| trio.stop(node));
-            until("the server warns", || {
-                let sources = trio.get(2, "/api/v1/backup").expect(200).json();
-                assert_eq!(sources["pipelines"], all);
-                sources["warnings"].to_string().contains("may have further pipelines")
-            });
-        }
+        (0..2).for_each(|node| trio.stop(node));
+        until("the server warns", || {
+            let sources = trio.get(2, "/api/v1/backup").expect(200).json();
+            assert_eq!(sources["pipelines"], all);
+            sources["warnings"].to_string().contains("may have further pipelines")
+        });
     });
 }
 
@@ -510,9 +480,6 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
 fn a_backup_through_a_server_that_has_lost_its_data_and_its_peers_removes_no_copy() {
     within("a backup through a server that has lost its data and its peers removes no copy", || {
         let (mut trio, backups) = (Trio::started(), tempfile::tempdir().expect("a directory"));
-        if !trio.is_raft() {
-            return;
-        }
         let orders = r#"{"name": "orders", "consistency": "quorum"}"#;
         until("the pipeline is created", || trio.post(0, "/api/v1/disruptor", orders).status < 300);
         let back_up = |trio: &Trio| {

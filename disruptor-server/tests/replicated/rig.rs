@@ -9,7 +9,7 @@ use disruptor_server::pipeline::{Event, Verdict};
 use disruptor_server::{Served, Server};
 use disruptor_service::{BoxError, Context, State, disruptor};
 use serde_json::{Value, json};
-use testkit::{Nats, Patience, until};
+use testkit::{Patience, until};
 
 use crate::client::{Json, Response};
 use crate::free_port;
@@ -86,7 +86,6 @@ pub(super) struct Trio {
     delivered: Seen,
     /// The retention of the service's log.
     pub(super) retention: Option<&'static str>,
-    nats: Option<Nats>,
     scratch: tempfile::TempDir,
 }
 
@@ -104,8 +103,8 @@ impl Trio {
     pub(super) fn new() -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
         let (servers, errors, effects, delivered) = Default::default();
-        let (nats, gossip) = (crate::nats_if_provided(scratch.path()), [(); 3].map(|()| free_port()));
-        Self { servers, gossip, errors, effects, delivered, retention: None, nats, scratch }
+        let gossip = [(); 3].map(|()| free_port());
+        Self { servers, gossip, errors, effects, delivered, retention: None, scratch }
     }
 
     /// Starts all servers, and makes the first server the leader.
@@ -114,10 +113,6 @@ impl Trio {
         (0..3).for_each(|node| trio.start(node));
         trio.promote(0);
         trio
-    }
-
-    pub(super) fn is_raft(&self) -> bool {
-        self.nats.is_none()
     }
 
     pub(super) fn data(&self, node: usize) -> PathBuf {
@@ -137,21 +132,13 @@ impl Trio {
 
     /// Returns a server's `cluster` settings.
     pub(super) fn cluster(&self, node: usize) -> Value {
-        crate::cluster_settings(node, &NODES, &self.gossip, self.nats.as_ref())
+        crate::cluster_settings(node, &NODES, &self.gossip)
     }
 
-    pub(super) fn kill_nats(&mut self) {
-        self.nats.as_mut().expect("the cluster runs on NATS").kill();
-    }
-
-    /// Stops all servers, and restarts NATS without its data.
-    pub(super) fn stop_and_wipe_nats(&mut self) {
-        let running: Vec<_> = (0..3).filter(|node| self.servers[*node].is_some()).collect();
-        running.into_iter().for_each(|node| self.stop(node));
-        let nats = self.nats.as_mut().expect("the cluster runs on NATS");
-        nats.kill();
-        std::fs::remove_dir_all(self.scratch.path().join("nats/store")).expect("removed");
-        nats.resume();
+    /// Stops all servers, and removes the data of the last one.
+    pub(super) fn stop_and_empty_last(&mut self) {
+        (0..3).for_each(|node| self.stop(node));
+        std::fs::remove_dir_all(self.data(2)).expect("removed");
     }
 
     /// Starts a server with these `server` settings. A stage on the service's outputs records what it gets.

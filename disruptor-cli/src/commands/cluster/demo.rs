@@ -5,7 +5,7 @@ mod process;
 
 use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -35,9 +35,6 @@ pub(crate) struct Demo {
     /// A service's program, to run instead of `disruptor serve`
     #[arg(long, value_name = "PATH")]
     program: Option<PathBuf>,
-    /// Replicate through three copies of this nats-server binary, instead of by Raft
-    #[arg(long, value_name = "PATH", env = "NATS_SERVER", hide_env_values = true)]
-    nats_server: Option<PathBuf>,
     /// The directory for data, configurations and logs
     #[arg(long, value_name = "DIR", default_value = "trial")]
     data: PathBuf,
@@ -55,19 +52,18 @@ impl Demo {
         fs::create_dir_all(&self.data).map_err(unusable)?;
         let lock = File::create(self.data.join("lock")).map_err(unusable)?;
         lock.try_lock().map_err(|_| unusable(io::Error::other("another demo is running there")))?;
-        let (nats_server, layout) = (self.nats_server()?, Layout::new(&self.data, self.port)?);
-        let mut processes = layout.configure(self.program.as_deref(), nats_server).map_err(unusable)?;
+        let layout = Layout::new(&self.data, self.port)?;
+        let mut processes = layout.configure(self.program.as_deref()).map_err(unusable)?;
         let group = Group::new()
             .map_err(|error| CommandError::new(Code::Failed, format!("cannot start `sh`: {error}")))?;
         processes.iter_mut().try_for_each(|process| process.start(&group))?;
-        let first = processes.len() - NODES.len();
-        for index in first..processes.len() {
+        for index in 0..processes.len() {
             self.wait_until_ready(&mut processes, index)?;
         }
         for process in &processes {
             println!("{:<7} {:<23} process {}", process.name, process.url, process.id());
         }
-        let first = &processes[first].url;
+        let first = &processes[0].url;
         let example =
             if self.program.is_some() { "service list" } else { r#"event publish orders '{"quantity": 5}'"# };
         anstream::eprintln!(
@@ -79,27 +75,6 @@ impl Demo {
         loop {
             thread::sleep(POLL_INTERVAL);
             processes.iter_mut().try_for_each(|process| process.restart_if_due(&group))?;
-        }
-    }
-
-    /// Returns the nats-server to run, if any. The data of an earlier run keeps its kind of replication.
-    fn nats_server(&self) -> Result<Option<&Path>, CommandError> {
-        let has_raft = NODES.iter().any(|node| self.data.join(node).join("cluster.raft").exists());
-        let has_nats = NODES.iter().any(|node| self.data.join(format!("nats-{node}")).exists());
-        match self.nats_server.as_deref() {
-            Some(_) if has_raft => {
-                Err(CommandError::usage(format!("the cluster in {} runs on Raft", self.data.display())).help(
-                    "leave out `--nats-server` and NATS_SERVER, or choose another directory with `--data`",
-                ))
-            }
-            None if has_nats && !has_raft => {
-                anstream::eprintln!(
-                    "the cluster in {} runs on NATS; `disruptor cluster migrate` moves it to Raft",
-                    self.data.display()
-                );
-                Ok(Some(Path::new("nats-server")))
-            }
-            given => Ok(given),
         }
     }
 

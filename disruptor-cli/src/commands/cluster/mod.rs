@@ -1,12 +1,10 @@
 //! `disruptor cluster`: membership, and the leaders of pipelines.
 
 mod demo;
-mod migrate;
 mod recover;
 
 use clap::Subcommand;
 use disruptor_client::api::Replica;
-use disruptor_client::{Code, Error};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -75,15 +73,7 @@ A server that still runs uses `disruptor cluster leave` instead.")]
         /// The name of the lost server
         node: String,
     },
-    /// Move a cluster from NATS to Raft, with all its data
-    #[command(after_help = "Example:
-  disruptor cluster migrate
-
-All servers must be running this version. Replicated pipelines pause for a few seconds. If the command is \
-interrupted, run it again.")]
-    Migrate,
     Recover(recover::Recover),
-    #[command(visible_alias = "trial")]
     Demo(demo::Demo),
 }
 
@@ -109,17 +99,7 @@ impl Cluster {
                 anstream::eprintln!("`{node}` leads `{pipeline}`");
             }
             Self::Replicate { pipeline, consistency } => {
-                let edited = client()?.pipeline(&pipeline).edit(|it| it.consistency(&consistency));
-                edited.map_err(|error| match &error {
-                    // An older server doesn't accept the masked secrets in the definition that it returns.
-                    Error::Refused(refusal)
-                        if refusal.problems.iter().any(|it| it.code == Code::MissingSecret) =>
-                    {
-                        CommandError::usage("the definition contains secrets")
-                            .help("set `consistency` in its file, and run `disruptor pipeline apply FILE`")
-                    }
-                    _ => error.into(),
-                })?;
+                client()?.pipeline(&pipeline).edit(|it| it.consistency(&consistency))?;
                 anstream::eprintln!(
                     "`{pipeline}` is `{consistency}`; `disruptor cluster lag` shows its replicas"
                 );
@@ -130,7 +110,6 @@ impl Cluster {
                     "`{pipeline}` is now led by `{node}`, and resumes with that server's events"
                 );
             }
-            Self::Migrate => migrate::run(shared)?,
             Self::Recover(recover) => recover.run(shared)?,
             Self::Demo(demo) => demo.run()?,
             Self::Join { seed } => {

@@ -34,24 +34,13 @@ pub(crate) struct Recover {
 impl Recover {
     pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
         let client = client::connect(shared)?;
-        let recovery = match client.recovery_plan(&self.lost) {
-            Ok(plan) if plan.list.is_none() && plan.replicas.is_empty() && !plan.closed => Default::default(),
-            Ok(plan) => {
-                anstream::eprint!("{}", describe(&plan));
-                confirm(QUESTION, self.yes)?;
-                client.recover_cluster_without(&plan.lost)?
-            }
-            // A server of an earlier release has no plan, and would ignore `--lost`.
-            Err(error) if error.status() == Some(405) && self.lost.is_empty() => {
-                confirm(QUESTION, self.yes)?;
-                client.recover_cluster()?
-            }
-            Err(error) if error.status() == Some(405) => {
-                return Err(
-                    CommandError::usage("the server is too old for `--lost`").help("upgrade it first")
-                );
-            }
-            Err(error) => return Err(error.into()),
+        let plan = client.recovery_plan(&self.lost)?;
+        let recovery = if plan.list.is_none() && plan.replicas.is_empty() && !plan.closed {
+            Default::default()
+        } else {
+            anstream::eprint!("{}", describe(&plan));
+            confirm(QUESTION, self.yes)?;
+            client.recover_cluster_without(&plan.lost)?
         };
         if recovery.list.is_none() && recovery.pipelines.is_empty() {
             anstream::eprintln!("every pipeline has a leader, so nothing was changed");

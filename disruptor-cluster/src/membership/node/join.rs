@@ -327,9 +327,9 @@ impl Node {
 
     /// Encodes the content of a hello or a welcome. Only a welcome has a `namesake`.
     fn greeting(&self, token: u64, namesake: Option<Namesake>) -> Vec<u8> {
-        let Settings { formats, packet_size, .. } = &self.settings;
+        let Settings { format, packet_size, .. } = self.settings;
         let node = self.identity().clone();
-        Greeting { token, formats: formats.clone(), packet_size: *packet_size, node, namesake }.write()
+        Greeting { token, format, packet_size, node, namesake }.write()
     }
 
     fn send_hello(&mut self, token: u64, address: SocketAddr) {
@@ -441,9 +441,8 @@ impl Node {
 
     /// Checks that this node can exchange packets with the node at `address`, which has sent the welcome.
     fn check_compatible(&self, welcome: &Greeting, address: SocketAddr) -> Result<(), Error> {
-        if !self.settings.formats.is_compatible_with(&welcome.formats) {
-            let ours = self.settings.formats.reads.clone();
-            return Err(Error::Format { address, theirs: welcome.formats.reads.clone(), ours });
+        if welcome.format != self.settings.format {
+            return Err(Error::Format { address, theirs: welcome.format, ours: self.settings.format });
         }
         if welcome.packet_size != self.settings.packet_size {
             let ours = self.settings.packet_size;

@@ -239,7 +239,7 @@ impl Node {
     ) -> Result<(), Refused> {
         self.now = now;
         let mut content = packet;
-        let head = Head::read(&mut content, &self.settings.formats.reads)?;
+        let head = Head::read(&mut content, self.settings.format)?;
         // The sender of a hello doesn't know this node's session yet, and a replayed hello is harmless.
         if head.kind == Kind::Hello {
             return self.handle_hello(&head, content);
@@ -292,7 +292,7 @@ impl Node {
     fn send(&mut self, kind: Kind, to_session: u64, address: SocketAddr, content: &[u8]) {
         self.packet_counter += 1;
         // Greetings have a fixed format, which every release can read.
-        let format = if kind.is_greeting() { GREETING_FORMAT } else { self.settings.formats.writes };
+        let format = if kind.is_greeting() { GREETING_FORMAT } else { self.settings.format };
         let from_session = self.identity().session;
         let head = Head { format, kind, to_session, from_session, counter: self.packet_counter };
         self.outgoing.push((address, head.to_packet(content)));

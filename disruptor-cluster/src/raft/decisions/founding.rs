@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use crate::raft::formats::message::{Past, Standing};
 use crate::raft::formats::types::Key;
-use crate::replication::checkpoint::term::majority;
 
 /// How long a new group waits for nodes that are connected, but haven't opened their replicas.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
@@ -21,8 +20,8 @@ pub(crate) struct Census {
     /// How many founders an empty group needs.
     pub(crate) min_founders: usize,
     pub(crate) connected: usize,
-    /// How many nodes the settings name as peers.
-    pub(crate) named_in_settings: usize,
+    /// How many nodes the settings expect, or last voted on NATS if that is more.
+    pub(crate) expected: usize,
     /// Whether some node is known to have events of this stream.
     pub(crate) expects_events: bool,
     pub(crate) waited: Duration,
@@ -88,7 +87,7 @@ fn may_lack_events_from_nats(best: &Standing, own: &Standing, others: &[Standing
     // the replica had caught up with the leader of some term.
     let has_reliable_rank =
         |replica: &&Standing| matches!(replica.past, Past::Nats(rank) if rank.is_from_term());
-    if replicas().filter(has_reliable_rank).count() >= majority(nodes) {
+    if replicas().filter(has_reliable_rank).count() > nodes / 2 {
         // Each acknowledged event is on some replica of this majority. `best` ranks at least as high as that
         // replica, and so has the event too.
         return false;
@@ -105,8 +104,8 @@ fn needed_responses(best: &Standing, census: Census) -> usize {
         // The stream wasn't replicated, so no other node has its events.
         Past::Local => 1,
         // If the stream was replicated, any node may have the only copy of an acknowledged event, so all must
-        // respond. For NATS, the settings may name more nodes than `all_nodes` counts.
-        Past::Nats(_) => census.all_nodes.max(census.named_in_settings),
+        // respond. Those of a cluster on NATS may not all have joined the list yet.
+        Past::Nats(_) => census.all_nodes.max(census.expected),
         Past::Raft(_) => census.all_nodes,
         // The replica has events, but has lost the checkpoint that said where they come from.
         Past::Nothing if best.has_contents() => census.all_nodes,
@@ -132,8 +131,7 @@ pub(crate) fn founding_generation(own: &Standing, others: &[Standing]) -> u64 {
 mod tests {
     use super::*;
     use crate::raft::formats::types::History;
-    use crate::replication::checkpoint::NatsCheckpoint;
-    use crate::replication::checkpoint::term::Leader;
+    use crate::replication::replica_file::ReplicaFile;
 
     #[test]
     fn a_replica_that_was_catching_up_on_nats_holds_up_no_founding_unless_it_is_longer() {
@@ -141,14 +139,14 @@ mod tests {
             all_nodes: 2,
             min_founders: 2,
             connected: 2,
-            named_in_settings: 2,
+            expected: 2,
             expects_events: true,
             waited: Duration::ZERO,
         };
         let replica = |replica, epoch, committed| {
-            let leader = Leader { epoch, node: String::new(), instance: 1, url: String::new(), next: 0 };
-            let checkpoint = NatsCheckpoint { leader: Some(leader), ..NatsCheckpoint::default() };
-            let rank = checkpoint.nats_rank().expect("it has had a leader").ending_at(committed);
+            let file = serde_json::json!({ "log_id": 1, "leader": { "epoch": epoch, "instance": 1 } });
+            let file: ReplicaFile = serde_json::from_value(file).expect("valid");
+            let rank = file.nats_rank().expect("it has had a leader").ending_at(committed);
             Standing { replica, past: Past::Nats(rank), committed, ..Standing::default() }
         };
         let ranked = replica(1, 7, 100);
@@ -164,7 +162,7 @@ mod tests {
             all_nodes: 3,
             min_founders: 2,
             connected: 2,
-            named_in_settings: 3,
+            expected: 3,
             expects_events: false,
             waited: Duration::ZERO,
         };

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `election` | Does a replica without a leader follow, stand or wait? |
 //! | `founding` | Which replicas begin a group's log? |
+//! | `seeds` | Which nodes found a cluster that has no `peers`? |
 //! | `voters` | Which change of the members comes next? |
 //! | `rivals` | Does a second history have a leader, and which side stops? |
 //! | `conflict` | Does the leader lack an entry that this replica has committed? |
@@ -19,4 +20,5 @@ pub(super) mod heal;
 pub(super) mod recovery;
 pub(super) mod resolution;
 pub(super) mod rivals;
+pub(super) mod seeds;
 pub(super) mod voters;

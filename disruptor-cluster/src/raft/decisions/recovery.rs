@@ -37,7 +37,7 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
 
 /// Whether the group is moving from NATS to Raft: some replica's events come from NATS, no replica knows of a
 /// Raft log, and no replica has events from elsewhere.
-pub(crate) fn is_migrating(all: &[Standing]) -> bool {
+pub(crate) fn comes_from_nats(all: &[Standing]) -> bool {
     let is_from_nats = |it: &Standing| matches!(it.past, Past::Nats(_));
     let has_log = all.iter().any(|it| it.known_history().is_some() || it.last.is_some());
     let has_other_events = all.iter().any(|it| !is_from_nats(it) && it.end > 0);
@@ -47,7 +47,7 @@ pub(crate) fn is_migrating(all: &[Standing]) -> bool {
 /// Returns the replica that should continue a group that has lost its majority: the one that has lost the
 /// least.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
-    if is_migrating(all) {
+    if comes_from_nats(all) {
         // The group is moving from NATS, so `past` holds each replica's rank in the elections on NATS. The
         // replica with the highest rank has everything that was acknowledged. The number of events alone
         // can't decide: a deposed leader may have extra events that were never committed.

@@ -183,8 +183,7 @@ impl Facts<'_> {
 
     /// Whether the absent voter on this server may be removed from `voters`.
     fn may_remove_absent(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
-        // An older release may have given a server two voters. If the other one is present, the absent one
-        // can always go.
+        // A log of dd7a798a may give a server two voters. If the other one is present, the absent one can go.
         if self.has_present_voter_on(server, voters) {
             return true;
         }

@@ -1,10 +1,9 @@
-//! What nodes say to each other, encoded with `postcard`. New variants go last, and a node refuses those that
-//! it doesn't know.
+//! What nodes say to each other, encoded with `postcard`. Any change needs a new `wire::VERSION`.
 //!
 //! A `History` is the id of a Raft log, and holds no events. It includes a *generation*, which grows whenever
-//! an operator makes one replica authoritative. A replica *comes from NATS* if its stream was replicated
-//! through NATS before the cluster migrated to Raft.
+//! an operator makes one replica authoritative.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -12,9 +11,9 @@ use bytes::Bytes;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
-use super::types::{Applied, Ballot, Events, History, Id, Key, Member, ReplicaId, StoredEntry};
-use crate::replication::checkpoint::NatsRank;
+use super::types::{Applied, Ballot, DiskId, Events, History, Id, Key, Member, ReplicaId, StoredEntry};
 use crate::replication::consumers::ConsumerProgress;
+use crate::replication::replica_file::NatsRank;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -32,6 +31,8 @@ pub(crate) enum Request {
     IsLeaving,
     /// Asks for the groups of which the node has a replica.
     Groups,
+    /// Asks what the node has found at its seeds.
+    Seeds,
 }
 
 /// What a damaged replica needs.
@@ -141,6 +142,15 @@ pub(crate) enum Reply {
     /// The name and the contents of each file.
     Files(Vec<(String, Bytes)>),
     Groups(Vec<Key>),
+    Seeds(Seeds),
+}
+
+/// What a node has found at its seeds, apart from itself.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Seeds {
+    pub(crate) connected: BTreeSet<DiskId>,
+    /// The addresses at which no node of the cluster responds.
+    pub(crate) silent: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -214,6 +224,7 @@ pub(crate) enum Past {
     Nothing,
     /// The stream wasn't replicated.
     Local,
+    /// A cluster on NATS wrote the stream, in a release up to c84ff104.
     Nats(NatsRank),
     Raft(History),
 }

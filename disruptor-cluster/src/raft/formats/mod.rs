@@ -1,5 +1,4 @@
-//! The data on the disk and on the wire. Other releases read all of it, so `docs/reference/formats.md` limits
-//! how it may change.
+//! The data on the disk and on the wire. `docs/reference/formats.md` describes what is stored.
 //!
 //! | module | content |
 //! |---|---|

@@ -202,9 +202,7 @@ impl From<Members> for Membership {
 
 /// What an entry does to a stream.
 ///
-/// A variant is encoded as its position, so a new one goes last. A cluster upgrades one server at a time, so
-/// one release must decode and apply a variant before the next release may propose it. `CHANGES` in
-/// `ci/promises/raft_files.py` lists the variants too.
+/// A variant is encoded as its position, so a new one goes last. It also needs a new `wire::VERSION`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
     /// One batch, as the publishers have filled it.

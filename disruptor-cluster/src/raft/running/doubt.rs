@@ -36,7 +36,7 @@ impl Node {
             // voting if every voter vouches for its disk. A voter vouches when it connects, unless it
             // remembers a later state of this disk.
             let connected = peers.all();
-            let is_vouched = self.has_all_peers(&connected)
+            let is_vouched = self.has_all_peers(&connected).await
                 && registry.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
             if !is_vouched {
                 vouched_since = None;
@@ -51,14 +51,15 @@ impl Node {
         }
     }
 
-    /// Whether every configured peer is connected, or an operator has said that the absent ones are lost.
+    /// Whether every peer and every seed is connected, or an operator has said that the absent ones are lost.
     ///
-    /// This relies on `settings.peers`, because the list of voters on this node's disk may be outdated, and
+    /// This relies on the settings, because the list of voters on this node's disk may be outdated, and
     /// lack the newest voters.
-    fn has_all_peers(&self, connected: &[Arc<Peer>]) -> bool {
+    async fn has_all_peers(&self, connected: &[Arc<Peer>]) -> bool {
         let Endpoint { identity, settings, .. } = &*self.endpoint;
         let is_connected =
             |name: &String| *name == settings.node || connected.iter().any(|it| it.member.name == *name);
-        identity.has_lost_peers() || settings.peers.keys().all(is_connected)
+        identity.has_lost_peers()
+            || settings.peers.keys().all(is_connected) && self.endpoint.dial_seeds().await.silent.is_empty()
     }
 }

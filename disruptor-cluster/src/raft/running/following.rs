@@ -233,8 +233,7 @@ impl Replica {
                 }
             });
         }
-        // The call has failed, but the leader may be fine: an earlier release fails every `WatchLag`. So stop
-        // updating `end`, but let `watch_leader` go on.
+        // `watch_leader` decides whether the leader is lost.
         std::future::pending().await
     }
 }

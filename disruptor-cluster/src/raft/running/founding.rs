@@ -9,21 +9,28 @@
 //! log. Any other group is founded by an entry in that list, so replicas that have lost their logs can't
 //! begin a second history.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
+
+use futures_util::future::join_all;
 
 use super::node::Node;
 use super::replica::{Order, Replica};
 use crate::raft::decisions::founding::{Census, PATIENCE, Step, decide, founding_generation};
+use crate::raft::decisions::seeds::{self, Obstacle};
 use crate::raft::formats::edit::Founding;
-use crate::raft::formats::message::{Past, Standing};
-use crate::raft::formats::types::{History, Key, Member, ReplicaId};
+use crate::raft::formats::message::{Past, Reply, Request, Standing};
+use crate::raft::formats::types::{DiskId, History, Key, Member, ReplicaId};
 use crate::raft::storage::store::{Repair, Seed};
 use crate::raft::transport::link::not_connected;
+use crate::replication::replica_file::ReplicaFile;
 
 /// A node that could found a cluster alone first gives the nodes of an existing one time to dial it.
 const DIAL_TIME: Duration = Duration::from_secs(1);
+
+/// How long a node may take to look up its seeds.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the error for a group whose replicas come from NATS, if only an operator can choose among them.
 pub(super) fn undecidable(key: &Key) -> io::Error {
@@ -78,13 +85,18 @@ impl Replica {
         others: &[Standing],
         waited: Duration,
     ) -> io::Result<()> {
-        // Count only the peers that the settings name. Otherwise two nodes that are joining a cluster could
+        // Count only the nodes that the settings lead to. Otherwise two nodes that are joining a cluster could
         // found a second cluster together.
         let settings = &self.endpoint.settings;
-        let named_others: Vec<_> =
-            others.iter().filter(|it| settings.peers.contains_key(&it.member.name)).cloned().collect();
-        // This count includes this node, as `settings.peers` does.
-        let expected_nodes = settings.bootstrap_expect.unwrap_or(settings.peers.len());
+        let mut named_others = others.to_vec();
+        let expected_nodes = if settings.seeds.is_some() {
+            let founders = self.founders_by_seeds(own, others).await?;
+            named_others.retain(|it| founders.contains(&it.member.disk));
+            founders.len()
+        } else {
+            named_others.retain(|it| settings.peers.contains_key(&it.member.name));
+            settings.nodes_to_found()
+        };
 
         // A node that could found a cluster alone first gives an existing cluster time to dial it.
         if expected_nodes == 1 && self.turns.started.elapsed() < DIAL_TIME {
@@ -95,9 +107,43 @@ impl Replica {
         // If all replicas are empty, all of the expected nodes must be among the first voters.
         let min_founders = expected_nodes;
         let census = self.census(expected_nodes, min_founders, waited);
-        let Some(voters) = self.choose_founders(own, &named_others, census)? else { return Ok(()) };
+        let Some(voters) = self.choose_founders(own, &named_others, census, &[])? else { return Ok(()) };
         let history = history_of_list(node, own).await?;
         self.begin_log_if_chosen(&Founding { history, voters }, own, &named_others).await
+    }
+
+    /// Returns the nodes that found the cluster, including this one. An error says what the founding waits for.
+    async fn founders_by_seeds(&self, own: &Standing, others: &[Standing]) -> io::Result<BTreeSet<DiskId>> {
+        let ask = |disk| async move {
+            let peer = self.endpoint.peers.connected_by_disk(disk).ok()?;
+            let reply = tokio::time::timeout(LOOKUP_TIMEOUT, peer.link.call(&Request::Seeds)).await;
+            if let Ok(Ok(Reply::Seeds(seeds))) = reply { Some((disk, seeds)) } else { None }
+        };
+        let replies = join_all(others.iter().map(|it| it.member.disk).map(ask)).await;
+        let mut reports: BTreeMap<_, _> = replies.into_iter().flatten().collect();
+        reports.insert(own.member.disk, self.endpoint.dial_seeds().await);
+
+        let needed = self.endpoint.settings.nodes_to_found();
+        let problem = match seeds::founders(own.member.disk, &reports) {
+            Ok(founders) if reports.len() >= needed => return Ok(founders),
+            Ok(_) => format!(
+                "it begins once {needed} servers are up; start more with this server as their `--seed`, or set \
+                 `server.cluster.bootstrap_expect` to {} if there are no others",
+                reports.len()
+            ),
+            Err(Obstacle::SilentSeed(seed)) => {
+                format!("it begins once the seed {seed} responds, because that server may have its data")
+            }
+            Err(Obstacle::OthersFound) => "it waits for the servers at its seeds to begin it".to_owned(),
+            Err(Obstacle::Unrelated(disk)) => {
+                let other = others.iter().find(|it| it.member.disk == disk).expect("it has reported");
+                format!(
+                    "the seeds of `{}` don't lead to this server; give all servers the same seeds",
+                    other.member.name
+                )
+            }
+        };
+        Err(io::Error::other(self.endpoint.with_causes(problem)))
     }
 
     /// Waits until `DIAL_TIME` is over, and then makes the search for a leader repeat its survey at once.
@@ -116,16 +162,7 @@ impl Replica {
         waited: Duration,
     ) -> io::Result<()> {
         // Bring this node's copy of the list up to date, because it may lack the group's founders.
-        if let Err(error) = node.refresh_list().await {
-            // During a migration from NATS, the list doesn't exist until all servers have moved to Raft. In
-            // that case, add a hint to the error.
-            let is_migrating = matches!(own.past, Past::Nats(_)) && node.cluster_id().is_none();
-            if !is_migrating {
-                return Err(error);
-            }
-            let fix = "if a server still runs on NATS, repeat `disruptor cluster migrate`";
-            return Err(io::Error::other(format!("{error}; {fix}")));
-        }
+        node.refresh_list().await?;
         if let Some(founding) = node.registry.founding(&self.key) {
             return self.begin_log_if_chosen(&founding, own, others).await;
         }
@@ -133,13 +170,25 @@ impl Replica {
         let list_voters = node.replica(&Key::REGISTRY)?.members().voting().count();
         // If all replicas are empty, the group needs at least `majority` founders.
         let majority = list_voters / 2 + 1;
-        let census = self.census(list_voters, majority, waited);
-        let Some(voters) = self.choose_founders(own, others, census)? else { return Ok(()) };
+        let mut census = self.census(list_voters, majority, waited);
+        let nats_voters = self.nats_voters(node).await?;
+        census.expected = census.expected.max(nats_voters.len());
+        let Some(voters) = self.choose_founders(own, others, census, &nats_voters)? else { return Ok(()) };
         let generation = founding_generation(own, others);
         let history = History::begin(node.cluster_id().ok_or_else(not_connected)?, generation);
         // If another node has recorded its choice first, that choice counts, and is returned here.
         let founding = node.record_founding(&self.key, Founding { history, voters }).await?;
         self.begin_log_if_chosen(&founding, own, others).await
+    }
+
+    /// Returns the servers that last voted, if the stream comes from NATS. Any of them may have the only copy
+    /// of an event, whether or not the settings name it.
+    async fn nats_voters(&self, node: &Node) -> io::Result<Vec<String>> {
+        if !matches!(self.past, Past::Nats(_)) {
+            return Ok(Vec::new());
+        }
+        let file = node.site(&self.key)?.unblock(|site| ReplicaFile::read(&site.directory)).await?;
+        Ok(file.map(ReplicaFile::nats_voters).unwrap_or_default())
     }
 
     /// Collects the numbers from which `choose_founders` decides. All counts include this node. `waited` is
@@ -150,7 +199,7 @@ impl Replica {
             all_nodes,
             min_founders,
             connected: connected_others + 1,
-            named_in_settings: self.endpoint.settings.peers.len(),
+            expected: self.endpoint.settings.expected_nodes(),
             expects_events: self.expects_events,
             waited,
         }
@@ -163,6 +212,7 @@ impl Replica {
         own: &Standing,
         others: &[Standing],
         census: Census,
+        nats_voters: &[String],
     ) -> io::Result<Option<BTreeMap<ReplicaId, Member>>> {
         let founders: Vec<_> = match decide(&self.key, own, others, census) {
             // This replica begins with the contents of its stream, which the others then copy.
@@ -176,7 +226,11 @@ impl Replica {
                 return Ok(None);
             }
             Step::LacksResponses(missing) => {
-                return Err(io::Error::other(self.why_not_founded(missing, census, own, others)));
+                let has_responded =
+                    |name: &&String| others.iter().chain([own]).any(|it| it.member.name == **name);
+                let named = self.endpoint.settings.peers.keys().chain(nats_voters);
+                let silent = named.filter(|name| !has_responded(name)).map(String::as_str).collect();
+                return Err(io::Error::other(self.why_not_founded(missing, census, silent)));
             }
             Step::Undecidable => {
                 return Err(undecidable(&self.key));
@@ -186,32 +240,25 @@ impl Replica {
     }
 
     /// Returns a message for the operator that says why the group can't be founded. `missing` is how many
-    /// more nodes must respond.
-    fn why_not_founded(&self, missing: usize, census: Census, own: &Standing, others: &[Standing]) -> String {
+    /// more nodes must respond, and `silent` has the names of those that are known.
+    fn why_not_founded(&self, missing: usize, census: Census, silent: BTreeSet<&str>) -> String {
         if missing == 0 {
             // No response is missing, so the founding is blocked for another reason: the pipeline is known to
             // have had events, and no node has them.
             return "no server has the pipeline's events; run `disruptor cluster recover`".to_owned();
         }
-        let Census { min_founders: needed, named_in_settings: named, .. } = census;
-        if self.key == Key::REGISTRY && needed > named {
+        let Census { min_founders: needed, expected: named, .. } = census;
+        if self.key == Key::REGISTRY && self.endpoint.settings.seeds.is_none() && needed > named {
             return format!(
                 "`bootstrap_expect` is {needed}, but `peers` names only {named} servers; lower it, or add \
                  the others"
             );
         }
-        let silent = self.names_without_response(own, others).join(", ");
+        let silent = Vec::from_iter(silent).join(", ");
         self.endpoint.with_causes(format!(
             "it begins once {missing} more of the servers {silent} respond, because one of them may have its \
              data"
         ))
-    }
-
-    /// Returns the peers that the settings name, except for this node and `others`, which have responded.
-    fn names_without_response(&self, own: &Standing, others: &[Standing]) -> Vec<&str> {
-        let has_responded = |name: &str| others.iter().chain([own]).any(|it| it.member.name == name);
-        let names = self.endpoint.settings.peers.keys().map(String::as_str);
-        names.filter(|&name| !has_responded(name)).collect()
     }
 
     /// Begins the Raft log, if this replica is chosen to do so. The candidates are the *founders*, the first

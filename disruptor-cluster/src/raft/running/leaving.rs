@@ -185,6 +185,6 @@ async fn says_it_stays(peer: &Peer) -> bool {
     let reply = timeout(LEADER_TIMEOUT, peer.link.call(&Request::IsLeaving).raw()).await;
     let Ok(Ok(reply)) = reply else { return false };
     // A leaving peer accepts `IsLeaving`, and a staying peer refuses it. `decode_reply` turns a refusal into
-    // an error. A peer on an earlier release refuses the request too, and so counts as staying.
+    // an error.
     decode_reply(&reply).is_err()
 }

@@ -14,12 +14,12 @@
 //! | `respond`, `leader_calls`, `list` | responds to other nodes, calls leaders, and edits the list |
 //! | `following`, `founding`, `election` | watches a leader, begins a group, and searches for a leader |
 //! | `group` | a replica's life, which starts the tasks above |
-//! | `start`, `embedded` | starts a node, and runs it on a thread of its own |
+//! | `start`, `cluster` | starts a node, and runs it on a thread of its own |
 
 mod catch_up;
+pub(super) mod cluster;
 mod doubt;
 mod election;
-pub(super) mod embedded;
 mod following;
 mod founding;
 mod group;

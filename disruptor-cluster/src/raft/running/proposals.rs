@@ -120,7 +120,6 @@ fn into_change(update: Update) -> Change {
         Update::State(state) => Change::State(part(state)),
         Update::DeadLetter(letter) => Change::DeadLetter(part(letter)),
         Update::Removed(consumer) => Change::Removed(consumer),
-        Update::Names(_) => unreachable!("only a leader on NATS queues the names"),
     }
 }
 
@@ -303,11 +302,8 @@ impl Replica {
     /// because the disk may block.
     async fn fill_backlog(&self, mut backlog: Backlog) -> io::Result<Backlog> {
         let filling = self.machine.unblock(|machine| {
-            // No limit. `gather` uses this value to leave out large saved states, which only replication by
-            // NATS needs.
-            let log_retention_bytes = u64::MAX;
             let filled = machine.read(|source| match backlog.is_empty() {
-                true => backlog.gather(source, PART_BYTES, log_retention_bytes),
+                true => backlog.gather(source, PART_BYTES),
                 // An earlier `gather` has left dead letters unread, so read their next page.
                 false => backlog.refill_dead_letters(source, PART_BYTES),
             });

@@ -29,7 +29,7 @@ use super::founding::undecidable;
 use super::node::Node;
 use super::replica::{Following, Phase, Replica};
 use crate::raft::decisions::recovery::{
-    best_survivor, is_led, is_led_with_majority, is_migrating, longer_of_unknown_generation,
+    best_survivor, comes_from_nats, is_led, is_led_with_majority, longer_of_unknown_generation,
 };
 use crate::raft::decisions::resolution::{Findings, Resolution};
 use crate::raft::formats::message::{Call, Reply, Request, Standing};
@@ -48,9 +48,6 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the chosen replica has to begin its history.
 const LEADING_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long an intact replica may take to close and open again.
-const REOPENING_TIME: Duration = Duration::from_secs(5);
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -108,9 +105,9 @@ fn check_choice_is_safe(key: &Key, standings: &[Standing], best: &Standing) -> i
     if *key == Key::REGISTRY {
         return Ok(());
     }
-    // In a migration from NATS to Raft, all events come from NATS. If another replica may have events that
+    // All events come from NATS. If another replica may have events that
     // were acknowledged there, and that `best` lacks, the operator must choose.
-    if is_migrating(standings) && standings.iter().any(|it| it.may_exceed_on_nats(best)) {
+    if comes_from_nats(standings) && standings.iter().any(|it| it.may_exceed_on_nats(best)) {
         return Err(undecidable(key));
     }
     // A replica that has lost its checkpoint may not know which earlier recoveries it has been through. If it
@@ -184,21 +181,6 @@ impl Node {
                 return resolution;
             }
             earlier = Some(resolution);
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Whether this node has founded or joined a cluster. Only its open replica of the list can tell, so this
-    /// waits up to [`REOPENING_TIME`] for that replica, which reopens when it steps down as leader.
-    pub(crate) async fn has_joined_cluster(&self) -> bool {
-        let deadline = Instant::now() + REOPENING_TIME;
-        loop {
-            if let Ok(list) = self.replica(&Key::REGISTRY) {
-                return list.history().is_some();
-            }
-            if Instant::now() >= deadline {
-                return false;
-            }
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -567,10 +549,10 @@ impl Node {
         disregard_leaders_log(&mut standings);
         self.fail_if_lost_node_responds(key, &plan.lost).await?;
         let Some(best) = best_survivor(&standings) else { return Ok(()) };
-        // In a migration from NATS, the cluster has no id until the list of pipelines is recovered. If the
+        // A cluster that comes from NATS has no id until the list of pipelines is recovered. If the
         // check failed before then, it would prevent that recovery. Its error might also advise `cluster
         // resolve`, which needs the id. So skip the check until then.
-        let must_recover_list_first = self.cluster_id().is_none() && is_migrating(&standings);
+        let must_recover_list_first = self.cluster_id().is_none() && comes_from_nats(&standings);
         if !must_recover_list_first {
             check_choice_is_safe(key, &standings, best)?;
         }
@@ -594,7 +576,7 @@ impl Node {
         let mut sites: Vec<_> = lock(&self.sites).values().filter_map(Weak::upgrade).collect();
         sites.retain(|site| groups.contains(&site.key));
         let mut results = Vec::new();
-        // Recover the list of pipelines first if the cluster has no id yet, as in a migration from NATS. The
+        // Recover the list of pipelines first if the cluster has no id yet, as when it comes from NATS. The
         // list's recovery gives the cluster an id, which each pipeline's new history must contain.
         if self.cluster_id().is_none()
             && let Some(index) = sites.iter().position(|site| site.key == Key::REGISTRY)

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use disruptor_engine::{Options, Scrub, Sequence, Start, Stream, lock};
 
@@ -48,10 +47,12 @@ pub(super) struct LocalCopy {
 }
 
 impl LocalCopy {
-    fn apply(&mut self, edit: Edit, metadata: EditMetadata) {
+    /// Applies the next edit. Revisions begin at 1, because 0 stands for a name that isn't in the list.
+    fn apply(&mut self, edit: Edit, sequence: Sequence) {
+        self.next = sequence + 1;
         match edit {
-            Edit::Put { name, listing, revision } => self.put(name, listing, revision, metadata),
-            Edit::Delete { name, id } => self.delete(name, id, metadata),
+            Edit::Put { name, listing, revision } => self.put(name, listing, revision),
+            Edit::Delete { name, id } => self.delete(name, id),
             Edit::Found { group, founding } => {
                 // A founding says how a Raft group begins, such as with which voters. Only a group's first
                 // founding counts. Foundings aren't part of the list, so `has_changed` stays as it is.
@@ -61,22 +62,24 @@ impl LocalCopy {
     }
 
     /// Stores `listing` under `name`, unless another edit has changed that entry since `expected_revision`.
-    fn put(&mut self, name: String, listing: Listing, expected_revision: u64, metadata: EditMetadata) {
+    fn put(&mut self, name: String, listing: Listing, expected_revision: u64) {
         // A name that isn't in the list has revision 0.
         let revision = self.list.slots.get(&name).map_or(0, |slot| slot.revision);
         if revision == expected_revision {
-            self.list.slots.insert(name, metadata.into_slot(Content::Declared(listing)));
+            self.list
+                .slots
+                .insert(name, Slot { content: Content::Declared(listing), revision: self.next as u64 });
         }
         self.has_changed = true;
     }
 
     /// Records that the pipeline with this `name` and `id` is deleted.
-    fn delete(&mut self, name: String, id: u64, metadata: EditMetadata) {
+    fn delete(&mut self, name: String, id: u64) {
         // The name may belong to another pipeline by now, so compare the id.
         if let Some(slot) = self.list.slots.get_mut(&name)
             && slot.listing().is_some_and(|listing| listing.id == id)
         {
-            *slot = metadata.into_slot(Content::Deleted(Some(id)));
+            *slot = Slot { content: Content::Deleted, revision: self.next as u64 };
         }
         self.list.tombstones.insert((name, id));
         self.has_changed = true;
@@ -88,24 +91,6 @@ fn decode_edit(payload: &[u8]) -> io::Result<Edit> {
     serde_json::from_slice(payload).map_err(|_| {
         io::Error::other("a newer version has changed the list of pipelines, so upgrade this server")
     })
-}
-
-/// What a slot records about the edit that writes it.
-struct EditMetadata {
-    revision: u64,
-    written_micros: u64,
-}
-
-impl EditMetadata {
-    fn new(sequence: Sequence, written: SystemTime) -> Self {
-        let written_micros = written.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
-        // Revisions begin at 1, because 0 stands for a name that isn't in the list.
-        Self { revision: sequence as u64 + 1, written_micros }
-    }
-
-    fn into_slot(self, content: Content) -> Slot {
-        Slot { content, written_micros: self.written_micros, revision: self.revision, ..Slot::default() }
-    }
 }
 
 impl Host for Arc<Registry> {
@@ -136,10 +121,7 @@ impl Registry {
         let Some(mut events) = events else { return Ok(None) };
         while let Some(event) = events.try_next().map_err(io::Error::other)? {
             let edit = decode_edit(event.payload())?;
-            let metadata = EditMetadata::new(event.sequence, event.time());
-            let mut copy = lock(&self.copy);
-            copy.next = event.sequence + 1;
-            copy.apply(edit, metadata);
+            lock(&self.copy).apply(edit, event.sequence);
         }
         Ok(Some(lock(&self.copy).next))
     }

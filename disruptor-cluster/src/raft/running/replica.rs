@@ -197,7 +197,7 @@ impl Replica {
     fn is_surely_sole_voter(&self) -> bool {
         // If the disk is an old copy, `members` lacks the peers that have joined since. So also require that
         // the settings name no peer, or that an operator has declared the peers lost.
-        let settings_name_only_this_node = self.endpoint.settings.peers.len() == 1;
+        let settings_name_only_this_node = self.endpoint.settings.expected_nodes() == 1;
         let has_no_peers = settings_name_only_this_node || self.endpoint.identity.has_lost_peers();
         has_no_peers && self.members().is_majority(|id| id == self.id)
     }

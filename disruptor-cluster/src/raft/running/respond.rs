@@ -68,6 +68,7 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
         // `Done` means yes.
         Request::IsLeaving if *lock(&node.leave_attempts) > 0 => Reply::Done,
         Request::IsLeaving => refusal("it stays"),
+        Request::Seeds => Reply::Seeds(node.endpoint.dial_seeds().await),
         Request::Groups => Reply::Groups(node.undeleted_groups().await),
         Request::Group(key, history, call) => match (replica_for_call(&node, &key, history, &call), call) {
             (Err(refused), _) => refused,

@@ -86,7 +86,7 @@ impl Node {
         host: Box<dyn Host>,
     ) -> Replication {
         let runtime = &self.endpoint.runtime;
-        let (replication, commands, status_publisher) = Replication::new(runtime.clone(), None);
+        let (replication, commands, status_publisher) = Replication::new(runtime.clone());
         // A `Site` says where the replica's files are. A recovery of the cluster finds the replicas through
         // `sites`, even those that aren't open.
         let site = Arc::new(Site::new(Arc::clone(&self.storage), key.clone(), directory.to_owned(), options));

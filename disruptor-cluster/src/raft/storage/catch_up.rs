@@ -97,7 +97,7 @@ impl Shared {
         {
             for letter in &letters {
                 if let Some(id) = id_of(letter) {
-                    // An earlier release may have stored a letter twice.
+                    // A leader of dd7a798a may have stored a letter twice.
                     numbers.entry(id.to_owned()).or_insert(next_number);
                 }
                 next_number += 1;

@@ -1,8 +1,7 @@
 //! Checks and repairs the files that a replica has beside its stream, while the replica is open. Everything
 //! here waits for the disk.
 //!
-//! These files are Raft's log, Raft's checkpoint, and `replica.json`. The type of `replica.json` is
-//! `NatsCheckpoint`, because the NATS backend stores its state there. A `Site` is the replica's directory.
+//! These files are Raft's log, Raft's checkpoint, and `replica.json`. A `Site` is the replica's directory.
 //! Each `report` callback takes a message about damage that was found.
 
 use std::io;
@@ -14,7 +13,7 @@ use super::log::Log;
 use super::machine::Shared;
 use super::site::Site;
 use super::wal;
-use crate::replication::checkpoint::NatsCheckpoint;
+use crate::replication::replica_file::ReplicaFile;
 
 /// Checks an open Raft log, and reports any damage. Returns true if the replica must be opened again.
 fn scrub_log(
@@ -59,8 +58,8 @@ impl Site {
     /// The new file has the stream's id, which is all that a replica on Raft needs from it. It doesn't say
     /// where the stream's events come from, so call this only after Raft's checkpoint has stored that origin.
     pub(super) fn rewrite_replica_file_if_damaged(&self, report: &mut dyn FnMut(String)) -> io::Result<()> {
-        let Some(path) = NatsCheckpoint::find_damaged(&self.directory) else { return Ok(()) };
-        NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
+        let Some(path) = ReplicaFile::find_damaged(&self.directory) else { return Ok(()) };
+        ReplicaFile::create(&self.directory, self.key.id)?;
         report(format!("{} was damaged, and is rewritten", path.display()));
         Ok(())
     }
@@ -79,10 +78,9 @@ impl Site {
             report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
         }
         self.rewrite_replica_file_if_damaged(report)?;
-        // `NatsCheckpoint` is the type of `replica.json`, and is unrelated to Raft's `checkpoint`.
-        let is_replica_file_missing = matches!(NatsCheckpoint::read_if_exists(&self.directory), Ok(None));
+        let is_replica_file_missing = matches!(ReplicaFile::read(&self.directory), Ok(None));
         if is_replica_file_missing {
-            NatsCheckpoint::create(&self.directory, self.key.id).map_err(io::Error::other)?;
+            ReplicaFile::create(&self.directory, self.key.id)?;
             report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
         }
         let log_directory = self.log_directory(checkpoint.replica);

@@ -26,8 +26,8 @@ use super::wal::OpenLogs;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{Key, ReplicaId};
 use crate::raft::world::World;
-use crate::replication::checkpoint::RAFT_DIRECTORY;
 use crate::replication::repair::is_broken_file;
+use crate::replication::replica_file::RAFT_DIRECTORY;
 
 /// How long a recovery waits for damaged replicas to open.
 pub(crate) const HEALING_TIME: Duration = Duration::from_secs(10);

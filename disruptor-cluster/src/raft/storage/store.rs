@@ -10,7 +10,6 @@
 //! - A replica's *past* says where its events come from: a local stream, NATS, or a history.
 //! - A *replacement* prepares an empty replica, moves the stream aside, and puts the empty one in its place.
 //! - To *salvage* is to read events from a *former log*, which the replica wrote under an earlier id.
-//! - `NatsCheckpoint` is the file `replica.json`, which a replica on Raft has too, for the pipeline's id.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -33,7 +32,7 @@ use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{
     Applied, Ballot, DiskId, History, Id, Member, Members, ReplicaId, next_index,
 };
-use crate::replication::checkpoint::{NatsCheckpoint, NatsRank, RAFT_DIRECTORY};
+use crate::replication::replica_file::{NatsRank, RAFT_DIRECTORY, ReplicaFile};
 use crate::replication::{REPLICATE, is_blank, move_aside, try_moved_aside};
 
 /// Where a replacement prepares the empty replica, inside the old one's directory of Raft.
@@ -126,7 +125,7 @@ impl Site {
     /// only if an operator's recovery has begun the Raft log that the events come from.
     ///
     /// That file, the history mark, can be outdated after a crash, after the stream was replaced with an
-    /// empty one, or if an earlier release has written the checkpoint.
+    /// empty one, or if dd7a798a has written the checkpoint.
     fn update_history_mark(&self, checkpoint: &Checkpoint) {
         // Only log a failure, because a replica on a full disk must still open. The next opening tries again.
         if let Err(error) = history_mark::write(&self.raft_directory(), checkpoint.past) {
@@ -135,10 +134,10 @@ impl Site {
     }
 
     /// Returns the contents of `replica.json`, or `None` if the file is missing or damaged.
-    fn read_replica_file(&self) -> io::Result<Option<NatsCheckpoint>> {
-        match NatsCheckpoint::read_if_exists(&self.directory) {
-            Err(_) if NatsCheckpoint::find_damaged(&self.directory).is_some() => Ok(None),
-            read => read.map_err(io::Error::other),
+    fn read_replica_file(&self) -> io::Result<Option<ReplicaFile>> {
+        match ReplicaFile::read(&self.directory) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => Ok(None),
+            read => read,
         }
     }
 
@@ -148,7 +147,7 @@ impl Site {
     fn load_checkpoint(
         &self,
         repair: Repair,
-        replica_file: Option<&NatsCheckpoint>,
+        replica_file: Option<&ReplicaFile>,
         report: &mut dyn FnMut(Line),
     ) -> io::Result<Checkpoint> {
         // `inferred` is built from the other files, and is the basis for starting over.
@@ -185,7 +184,7 @@ impl Site {
 
     /// Builds a checkpoint without reading the stored one, and creates Raft's directory if it is missing.
     /// `replica_file` has the contents of `replica.json`.
-    fn infer_checkpoint(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Checkpoint> {
+    fn infer_checkpoint(&self, replica_file: Option<&ReplicaFile>) -> io::Result<Checkpoint> {
         // `past` says where the stream's events come from.
         let past = self.infer_past(replica_file)?;
         files::create_directories(&self.raft_directory())?;
@@ -198,13 +197,11 @@ impl Site {
 
     /// Returns where the stream's events come from, judging by all files but the checkpoint. `replica_file`
     /// has the contents of `replica.json`, or is `None` if that file is missing or damaged.
-    fn infer_past(&self, replica_file: Option<&NatsCheckpoint>) -> io::Result<Past> {
+    fn infer_past(&self, replica_file: Option<&ReplicaFile>) -> io::Result<Past> {
         if let Some(history) = history_mark::read(&self.raft_directory())? {
             return Ok(Past::Raft(history));
         }
         if let Some(file) = replica_file {
-            // The file has a rank if the replica has had a leader on NATS. The rank shows how up to date the
-            // replica is, for the cluster's move from NATS to Raft.
             return Ok(file.nats_rank().map_or(Past::Nothing, Past::Nats));
         }
         if !self.directory.join("journal").try_exists()? {
@@ -246,7 +243,7 @@ impl Site {
     /// Opens the stream and the Raft log. If either has lost data since `checkpoint` was stored, or the log
     /// is damaged, the replica gets a new id and an empty log.
     fn open_from(&self, mut checkpoint: Checkpoint, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
-        NatsCheckpoint::read_or_create(&self.directory, self.key.id).map_err(io::Error::other)?;
+        ReplicaFile::create_if_missing(&self.directory, self.key.id)?;
         let stream = self.open_stream()?;
         if stream.committed() < checkpoint.applied.next {
             checkpoint = self.take_new_id(&checkpoint, Some("its journal has lost events"), report)?;
@@ -512,8 +509,7 @@ impl Site {
     /// begins at `first`. The replica's id and vote come from `stored`.
     fn create_empty(&self, directory: &Path, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
         let empty = self.in_directory(directory.to_owned());
-        // This creates `replica.json`, which holds the pipeline's id on Raft too.
-        NatsCheckpoint::read_or_create(directory, self.key.id).map_err(io::Error::other)?;
+        ReplicaFile::create_if_missing(directory, self.key.id)?;
         // Opening the stream creates its files.
         drop(self.options.clone().first_sequence(first).open(directory).map_err(io::Error::other)?);
         files::create_directories(&empty.raft_directory())?;

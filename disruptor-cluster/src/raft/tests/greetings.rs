@@ -1,8 +1,9 @@
-//! A node takes a new id if a peer calls its greeting outdated, unless its own later stamps explain that.
+//! What a node makes of the response to its greeting.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
@@ -58,4 +59,23 @@ async fn only_a_greeting_that_is_still_current_can_cost_a_disk_its_id() {
 
     Greeted::accept(&peer).await.call_outdated().await;
     assert_ne!(identity.id(), original_id);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_with_another_wire_version_is_refused_with_the_step_to_take() {
+    let directory = tempfile::tempdir().expect("created");
+    let network = Arc::<Network>::default();
+    let peer = network.boot("b", 0);
+    let settings = settings("a", &["b"], directory.path());
+    let (node, _list) = Node::start(settings, network.boot("a", 0), Handle::current()).expect("started");
+
+    let mut greeted = Greeted::accept(&peer).await;
+    greeted.socket.write_all(b"DPRaft\0\x02").await.expect("written");
+    sleep(STEP_TIME).await;
+    assert!(node.endpoint.peers.all().is_empty());
+    let [refusal] = &node.endpoint.peers.refusals()[..] else { panic!("one peer is refused") };
+    assert!(
+        refusal.contains("version is 2") && refusal.contains("stop all servers, then start all"),
+        "{refusal}"
+    );
 }

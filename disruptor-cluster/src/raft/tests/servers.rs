@@ -6,21 +6,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{Error, Options, Publisher, Retention, Sequence, Start, Stream, lock};
+use disruptor_engine::{Error, Options, Publisher, Retention, Sequence, Start, Stream, files, lock};
 use rustix::io::Errno;
+use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::machines::{Disk, Machine, Network, Weather};
+use crate::raft::RaftSettings;
 use crate::raft::formats::message::Call;
+use crate::raft::formats::types::Key;
 use crate::raft::running::node::Node;
-use crate::raft::{Key, RaftSettings};
-use crate::replication::checkpoint::NatsCheckpoint;
-use crate::replication::checkpoint::term::{Divergence, Leader};
 use crate::replication::{Host, REPLICATE, Replication, Role};
 
 const TICK: Duration = Duration::from_millis(40);
+pub(super) const REPLICA_FILE: &str = "orders/replica.json";
 pub(super) const CONSUMER: &str = "billing";
 
 pub(super) fn options() -> Options {
@@ -104,18 +105,25 @@ impl Image {
         drop(stream.named(REPLICATE, Start::First).expect("added"));
         stream.publisher().publish(payload).expect("published").wait().expect("synced");
         stream.close();
-        let leader = Leader { epoch, node: "a".to_owned(), instance: 1, url: String::new(), next: 0 };
-        let checkpoint = NatsCheckpoint { id: key().id, leader: Some(leader), ..NatsCheckpoint::default() };
-        checkpoint.write(&directory).expect("written");
+        let ballot = json!({ "generation": 0, "epoch": epoch });
+        let leader = json!({ "epoch": epoch, "instance": 1 });
+        let term = json!({ "ballot": ballot, "id": epoch, "voters": ["a", "b", "c"] });
+        self.write_replica_file(
+            &json!({ "log_id": key().id, "leader": leader, "term": term, "rank": ballot }),
+        );
     }
 
     /// Records that the replica on NATS has acknowledged other events than another replica.
     pub(super) fn diverge_on_nats(&self) {
-        let directory = self.directory.join("orders");
-        let mut checkpoint = NatsCheckpoint::read_or_create(&directory, key().id).expect("read");
-        let nodes = ["a".to_owned(), "b".to_owned()];
-        checkpoint.divergence = Some(Divergence { nodes, from: 0, ballot: checkpoint.accepted_ballot() });
-        checkpoint.write(&directory).expect("written");
+        let text = fs::read(self.directory.join(REPLICA_FILE)).expect("read");
+        let mut file: Value = serde_json::from_slice(&text).expect("valid");
+        file["divergence"] = json!({ "nodes": ["a", "b"], "from": 0 });
+        self.write_replica_file(&file);
+    }
+
+    fn write_replica_file(&self, file: &Value) {
+        fs::write(self.directory.join(REPLICA_FILE), files::seal(file.to_string().as_bytes()))
+            .expect("written");
     }
 
     /// Whether a stream was moved aside in the data directory.
@@ -199,9 +207,27 @@ impl Servers {
     }
 
     pub(super) fn start(&mut self, name: &str, peers: &[&str], image: Image) {
+        self.start_with(name, settings(name, peers, &image.directory), image);
+    }
+
+    pub(super) fn start_with_seeds(&mut self, name: &str, seeds: &[&str], image: Image) {
+        let seeds = Some(seeds.iter().map(|&seed| seed.to_owned()).collect());
+        self.start_with(name, RaftSettings { seeds, ..settings(name, &[], &image.directory) }, image);
+    }
+
+    /// Ends the cluster, so that a scenario can begin another one.
+    pub(super) async fn forget_cluster(&mut self) {
+        for name in Vec::from_iter(self.running.keys().cloned()) {
+            self.crash(&name);
+        }
+        // Let its clients give up.
+        self.rest(Duration::from_secs(4)).await;
+        *lock(&self.model) = Model::default();
+    }
+
+    fn start_with(&mut self, name: &str, settings: RaftSettings, image: Image) {
         let machine = self.network.boot(name, image.birth);
         let application = Arc::<Mutex<Application>>::default();
-        let settings = settings(name, peers, &image.directory);
         let (node, _list) = Node::start(settings, machine.clone(), Handle::current()).expect("started");
         let host = Box::new(Arc::clone(&application));
         let replication = node.replicate(key(), &image.directory.join("orders"), options(), host);
@@ -225,7 +251,7 @@ impl Servers {
 
     /// Stops a server's replica of the stream. Its node and its list keep running.
     pub(super) fn stop_replica(&mut self, name: &str) {
-        let (stopped, ..) = Replication::new(Handle::current(), None);
+        let (stopped, ..) = Replication::new(Handle::current());
         self.running.get_mut(name).expect("it runs").replication = stopped;
     }
 

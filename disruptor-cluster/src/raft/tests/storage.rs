@@ -14,8 +14,8 @@ use tokio::runtime::Handle;
 
 use super::machines::Network;
 use super::servers::{options, settings};
-use crate::raft::Key;
 use crate::raft::formats::message::Past;
+use crate::raft::formats::types::Key;
 use crate::raft::formats::types::{Change, Content, Events, History, Id, StoredEntry, Types};
 use crate::raft::running::node::Node;
 use crate::raft::storage::log::Log;

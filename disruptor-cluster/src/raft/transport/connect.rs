@@ -64,11 +64,14 @@ impl Endpoint {
             self.ensure_dialling(address);
         }
         self.spawn(Arc::clone(self).keep_saving_learned_addresses());
+        if self.settings.seeds.is_some() {
+            self.spawn(Arc::clone(self).keep_dialling_seeds());
+        }
     }
 
     /// Starts a task that keeps a connection to this address. Does nothing if the address has such a task
     /// already, or is this node's own.
-    fn ensure_dialling(self: &Arc<Self>, address: &str) {
+    pub(super) fn ensure_dialling(self: &Arc<Self>, address: &str) {
         let mut addresses = lock(&self.peers.addresses);
         if address == self.address || addresses.contains_key(address) {
             return;
@@ -208,7 +211,8 @@ impl Endpoint {
             if is_other_server && self.identity.is_in_doubt() {
                 self.identity.replace_disk_id(peer.lineage.disk);
             }
-            return Err(io::Error::other("it is this server, or a clone of it"));
+            let kind = if is_other_server { ErrorKind::Other } else { ErrorKind::AlreadyExists };
+            return Err(io::Error::new(kind, "it is this server, or a clone of it"));
         }
         Ok(())
     }

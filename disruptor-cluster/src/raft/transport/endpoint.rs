@@ -3,6 +3,7 @@
 //! A `DiskId` identifies a node by its directory. A *learned* address is that of a peer which this node has
 //! been connected to, but which its settings don't name.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex};
 
@@ -33,6 +34,8 @@ pub(crate) struct Endpoint {
     pub(crate) identity: Arc<Identity>,
     pub(crate) peers: Peers,
     pub(super) learned_addresses: Mutex<Learned>,
+    /// The seeds of the settings, and those that an operator has added since the start.
+    pub(super) seeds: Mutex<BTreeSet<String>>,
     may_be_member: MayBeMember,
     pub(crate) runtime: Handle,
     is_closed: watch::Sender<bool>,
@@ -52,6 +55,7 @@ impl Endpoint {
             address,
             has_few_cores: world.has_few_cores(),
             identity: Arc::new(Identity::open(&settings.directory, &*world)?),
+            seeds: Mutex::new(settings.seeds.iter().flatten().cloned().collect()),
             settings,
             world,
             peers: Peers::default(),

@@ -9,9 +9,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::raft::formats::types::{Member, encode};
 use crate::raft::storage::identity::Lineage;
 use crate::raft::world::Socket;
+use crate::wire;
 
 /// The protocol and its version.
-const MAGIC: [u8; 8] = *b"DPRaft\0\x02";
+const MAGIC: [u8; 8] = [b'D', b'P', b'R', b'a', b'f', b't', 0, wire::VERSION];
 
 const MAX_GREETING_BYTES: u32 = 1 << 20;
 
@@ -67,11 +68,14 @@ pub(crate) async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
 async fn read_magic(socket: &mut Socket) -> io::Result<()> {
     // Check each byte as it arrives, so that a mismatch is noticed without waiting for more. For example, a
     // peer that speaks TLS differs in its first byte, and is itself waiting for a response.
-    for expected in MAGIC {
+    for (index, expected) in MAGIC.into_iter().enumerate() {
         let byte = socket.read_u8().await?;
         if byte != expected {
             // Send `MAGIC`, so that the peer notices the mismatch, too.
             let _ = socket.write_all(&MAGIC).await;
+            if index == MAGIC.len() - 1 {
+                return Err(io::Error::new(ErrorKind::InvalidData, wire::describe_mismatch(byte, expected)));
+            }
             return Err(other_protocol());
         }
     }
@@ -79,7 +83,7 @@ async fn read_magic(socket: &mut Socket) -> io::Result<()> {
 }
 
 fn other_protocol() -> io::Error {
-    let reason = "it speaks another protocol; check the port, the version, and that both servers have \
-                  `secrets` or neither";
+    let reason =
+        "it speaks another protocol; check the port, and that both servers have `secrets` or neither";
     io::Error::new(ErrorKind::InvalidData, reason)
 }

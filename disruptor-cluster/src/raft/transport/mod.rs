@@ -5,6 +5,7 @@
 //! | `frames`, `link` | the frames on one connection, and its calls and replies |
 //! | `greeting` | how a connection begins |
 //! | `peers`, `addresses` | the nodes that are connected, and the addresses that outlast a restart |
+//! | `seeds` | finds the other nodes, if the settings name no peers |
 //! | `endpoint`, `connect` | this node's end of all connections, and how it dials and accepts them |
 //! | `watchers` | the followers that have a call open to a leader |
 //! | `network`, `appends` | openraft's calls to the other replicas |
@@ -20,4 +21,5 @@ pub(super) mod link;
 pub(super) mod network;
 pub(super) mod origin;
 pub(super) mod peers;
+mod seeds;
 pub(super) mod watchers;

@@ -31,6 +31,11 @@ pub(crate) trait World: Send + Sync {
     /// timeout covers only the `Opening`, so the lookup may take as long as the name server does.
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Opening>>;
 
+    /// Returns the address of each node that has this `HOST:PORT`. There is at least one.
+    fn addresses_of<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
+        Box::pin(async { Ok(vec![name.to_owned()]) })
+    }
+
     fn accept(&self) -> BoxFuture<'_, io::Result<Opening>>;
 
     /// Returns why other nodes can't dial this one, if the machine can tell.

@@ -85,6 +85,20 @@ impl World for Os {
         })
     }
 
+    fn addresses_of<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
+        Box::pin(async move {
+            self.look_up(name).await?;
+            // A node with addresses of both families listens on only one, and all nodes on the same.
+            let is_ipv4 = self.listener.local_addr()?.is_ipv4();
+            let mut found = lock(&self.resolved)[name].clone();
+            found.retain(|address| address.is_ipv4() == is_ipv4);
+            if found.is_empty() {
+                return Err(io::Error::other("it has no address of this server's IP version"));
+            }
+            Ok(found.iter().map(SocketAddr::to_string).collect())
+        })
+    }
+
     /// Returns why the peers can't dial this node, if it listens on loopback while a peer is on another
     /// machine.
     fn obstacle(&self) -> Option<String> {
@@ -98,7 +112,7 @@ impl World for Os {
         }
         Some(format!(
             "this server listens on the loopback address {own}, which other machines can't reach; make its \
-             name in `peers` resolve to its network address, for example in /etc/hosts"
+             name in `peers` resolve to its network address, for example in /etc/hosts, or set `--cluster-bind`"
         ))
     }
 

@@ -23,55 +23,16 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The response of a server that has failed to act on the change.
 const NOT_APPLIED: [u8; 1] = [wire::ANNOUNCE];
 
-/// The responses to an announcement.
-pub(super) struct Announced {
-    /// The servers that have acted on the change, including this one. `None` if no server was asked.
-    confirmed: Option<BTreeSet<String>>,
-}
-
-impl Announced {
-    /// Whether this server may not have acted on the change yet.
-    pub(super) fn lacks(&self, node: &str) -> bool {
-        self.confirmed.as_ref().is_some_and(|confirmed| !confirmed.contains(node))
-    }
-}
-
 impl Cluster {
-    /// Tells all connected servers that a pipeline's entry in the cluster's list has changed, and waits for
-    /// their responses.
+    /// Tells all connected servers that a pipeline's entry in the cluster's list has changed, and returns
+    /// the servers that have acted on that, including this one.
     ///
     /// Don't call this while holding `lock_changes`. A server needs that lock to respond, so two servers that
     /// announce at the same time would wait for each other.
-    pub(super) fn announce(&self, name: &str) -> Announced {
-        // On NATS, a paused server looks like a busy one, so every announcement would wait for it. There, the
-        // servers act on the change when they see it in the list, and `has_applied` asks only the leader.
-        if !self.is_raft() {
-            return Announced { confirmed: None };
-        }
-        let mut confirmed = BTreeSet::from([self.node().to_owned()]);
-        for (peer, response) in self.ask_connected(&announcement(name), TIMEOUT) {
-            // An earlier release may not know this request, and responds with some other error. Count that as
-            // confirmed, so that changes keep working during an upgrade.
-            if response != NOT_APPLIED {
-                confirmed.insert(peer);
-            }
-        }
-        Announced { confirmed: Some(confirmed) }
-    }
-
-    /// Whether `leader` has acted on the change of a pipeline that was `announced`. On NATS, this first tells
-    /// that server of the change, and waits for its response.
-    pub(super) fn has_applied(&self, leader: &str, name: &str, announced: &Announced) -> bool {
-        if self.is_raft() {
-            return !announced.lacks(leader);
-        }
-        match self.backend().request(leader, announcement(name), TIMEOUT) {
-            Ok(Some(response)) => response != NOT_APPLIED,
-            // Nobody listens. The server may run a release that knows no requests, and changes must keep
-            // working during an upgrade. Otherwise it is down or cut off, and its successor reads the list.
-            Ok(None) => true,
-            Err(_) => false,
-        }
+    pub(super) fn announce(&self, name: &str) -> BTreeSet<String> {
+        let responses = self.ask_connected(&[&[wire::ANNOUNCE], name.as_bytes()].concat(), TIMEOUT);
+        let confirmed = responses.into_iter().filter(|(_, response)| response.is_empty());
+        confirmed.map(|(peer, _)| peer).chain([self.node().to_owned()]).collect()
     }
 
     /// Handles another server's announcement: brings the pipeline `name` in line with the cluster's list of
@@ -112,8 +73,4 @@ impl Cluster {
         }
         Ok(())
     }
-}
-
-fn announcement(name: &str) -> Vec<u8> {
-    [&[wire::ANNOUNCE], name.as_bytes()].concat()
 }

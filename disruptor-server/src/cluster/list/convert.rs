@@ -6,8 +6,7 @@
 //!
 //! *The list* is the cluster's shared list of pipelines, and a *slot* is what it holds under one name. A
 //! *record* is this server's copy of a pipeline's entry, on disk. In each *round* of reconciliation, this
-//! server makes its replicas match the list. The *replicated log* carries a pipeline's events through NATS.
-//! On Raft, there is no such log to create or remove.
+//! server makes its replicas match the list.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +17,7 @@ use disruptor_cluster::replication::Role;
 use disruptor_cluster::{Listing, Slot};
 use disruptor_engine::{Reader, Sequence, Stream};
 
-use super::bootstrap::Creator;
+use super::namesakes::Creator;
 use crate::cluster::disk::{Record, remove_replication_files};
 use crate::cluster::listing::text_for_list;
 use crate::cluster::service::{forget_origin, remove_progress_notes};
@@ -61,16 +60,15 @@ impl Cluster {
         let slot = self.unused_slot(name)?;
         let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
         let local_spec = local.pipeline.spec().clone();
-        let mut listing = self.new_listing(text);
+        let mut listing = Listing::new(text);
         listing.has_events = local.pipeline.stream().committed() > 0;
-        self.create_log_and_stop(name, listing.id, &local, limit)?;
+        self.pipelines.stop_local(&local, limit)?;
         let prepared = self.prepare_notes(name, &local_spec, local.pipeline.stream());
         // Close the stream before checking `prepared`, because `undo_conversion` needs a closed stream too.
         let local_end = close_stream(local);
 
         let undo_and_refuse = |refusal: Refusal| -> Result<(), Refusal> {
             self.undo_conversion(name, listing.id, &local_spec, local_end)?;
-            self.queue_log_removal(name, listing.id);
             Err(refusal)
         };
         if let Err(refusal) = prepared {
@@ -82,7 +80,7 @@ impl Cluster {
         // Add the pipeline to the list. `is_listed` is false if the name's entry has changed since `slot` was
         // read. After an error, the list may have added the pipeline anyway. So the conversion isn't undone
         // then, and `reconcile` finishes it later.
-        let is_listed = self.backend().put_listing(name, &listing, &slot)?;
+        let is_listed = self.raft.put_listing(name, &listing, &slot)?;
         if is_listed { Ok(()) } else { undo_and_refuse(self.name_taken(name)) }
     }
 
@@ -95,23 +93,6 @@ impl Cluster {
         // The list may have lost the entry of a pipeline of which a server still has a replica.
         self.ensure_no_replica_remains(name, &slot)?;
         Ok(slot)
-    }
-
-    /// Creates the replicated log with this id, and stops the local pipeline. If either fails, the log is
-    /// discarded.
-    fn create_log_and_stop(
-        &self,
-        name: &str,
-        id: u64,
-        local: &Hosted,
-        limit: Duration,
-    ) -> Result<(), Refusal> {
-        let created = self.backend().create_log(name, id).map_err(Refusal::from);
-        let stopped = created.and_then(|()| self.pipelines.stop_local(local, limit));
-        if stopped.is_err() {
-            self.queue_log_removal(name, id);
-        }
-        stopped
     }
 
     /// Prepares the stream's notes, which are replicated with it, so that another server can take over as the
@@ -202,7 +183,7 @@ impl Cluster {
         let help = if self.has_service(name) {
             "to join the cluster, empty this server's data directory; or, to drop all calls that the cluster has \
              answered and continue from this server's data, stop all servers, and empty the other servers' \
-             data directories, and remove `cluster.raft` from this server's, or empty the NATS stores"
+             data directories, and remove `cluster.raft` from this server's"
         } else {
             "delete that pipeline through a server that has it, and retry"
         };
@@ -224,7 +205,7 @@ impl Cluster {
     fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
-        // An earlier release may have left a replica's files in this directory, with another pipeline's id.
+        // 63fbeac may have left a replica's files in a local pipeline's directory, with another pipeline's id.
         remove_replication_files(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
         // Even a failed write may leave the record on disk. `undo_conversion` insists on removing the record
         // only if the replica is registered. So register the replica first.

@@ -8,20 +8,18 @@
 //! | `requests` | creates, changes and deletes pipelines |
 //! | `wanted` | declares the pipelines of the configuration |
 //! | `convert` | makes a local or a restored pipeline a replicated one |
-//! | `bootstrap` | whether this server may create a pipeline that the list lacks |
+//! | `namesakes` | whether this server may create a pipeline that the list lacks |
 //! | `consent` | whether enough servers can run a changed definition |
 //! | `announce` | makes the other servers act on a change before it is answered |
 //! | `confirm` | keeps a new leader from acting on an outdated definition |
 
 mod announce;
-mod bootstrap;
 mod confirm;
 mod consent;
 mod convert;
+mod namesakes;
 mod reconcile;
 mod requests;
 mod rounds;
 mod step;
 mod wanted;
-
-pub(super) use bootstrap::Bootstrap;

@@ -1,7 +1,7 @@
 //! Reconciles the cluster's pipeline list with this server's replicas.
 //!
 //! Either side may be out of date. A server that was down has missed changes, and the list may have lost
-//! entries, as when NATS loses its data. So the list isn't simply obeyed: for each name, [`Facts::step`]
+//! entries, as when it is founded again. So the list isn't simply obeyed: for each name, [`Facts::step`]
 //! compares both sides and chooses one [`Step`], which changes either the list or this server.
 //!
 //! A `Slot` is what the list holds for one name. A `Listing` describes a declared pipeline: its id and its
@@ -9,8 +9,8 @@
 //! the pipeline with a given name and id was deleted. A *local* pipeline is one that isn't replicated. The
 //! *change lock* keeps other threads from creating, changing or deleting pipelines.
 //!
-//! - **A missing entry is no deletion.** Only a tombstone deletes a replica, or an entry that an earlier
-//!   release has marked as deleted. Tombstones name ids, so they never hit a later pipeline with the same
+//! - **A missing entry is no deletion.** Only a tombstone deletes a replica.
+//!   Tombstones name ids, so they never hit a later pipeline with the same
 //!   name. Every server keeps the tombstones, and puts back those that the list has lost, before it looks at
 //!   any entry.
 //! - **A recovery drops what only the lost servers knew.** Their deletions and edits must not hit a pipeline
@@ -34,7 +34,7 @@ use disruptor_engine::replica::Mirror;
 use super::step::{Facts, Step};
 use crate::cluster::disk::Record;
 use crate::cluster::listing::definition_of;
-use crate::cluster::warnings::{Warning, foreign};
+use crate::cluster::warnings::Warning;
 use crate::cluster::{Cluster, INTERVAL, Replica, one_line};
 use crate::pipeline::restore_mark;
 use crate::pipelines::{Refusal, is_unfinished_restore};
@@ -140,7 +140,7 @@ impl Cluster {
             // A local pipeline needs no list.
             return Ok(());
         }
-        self.backend().wait_for_connection(action)?;
+        self.raft.refresh_list(action)?;
         self.ensure_running()?;
         let list = self.read_list(Some(name))?;
         if self.is_behind(name, &list) { self.reconcile_and_await_replica(name) } else { Ok(()) }
@@ -169,7 +169,7 @@ impl Cluster {
                 own.listing.definition != listing.definition
             }
             Step::Delete(_) | Step::MoveAside => true,
-            Step::Nothing | Step::Resume(_) | Step::Foreign => false,
+            Step::Nothing | Step::Resume(_) => false,
         }
     }
 
@@ -202,15 +202,11 @@ impl Cluster {
         // `note_reconciled` ends that. So call it only once all records agree with the list and are on the
         // disk. Otherwise a restart would bring back outdated records.
         if list.is_authoritative && setbacks.unreconciled.is_empty() && self.is_all_saved() {
-            self.backend().note_reconciled(&list);
+            self.raft.note_reconciled(&list);
         }
         lock(&self.state).findings.missing_replica_warnings = setbacks.missing_replica_warnings;
         lock(&self.state).unreconciled = Some(setbacks.unreconciled);
-        let removal_result = self.remove_unused_logs();
-        match setbacks.first_error {
-            Some(refusal) => Err(refusal),
-            None => removal_result,
-        }
+        setbacks.first_error.map_or(Ok(()), Err)
     }
 
     /// Compares one name in `list` with this server, and reconciles them if they differ. Adds what goes wrong
@@ -225,7 +221,7 @@ impl Cluster {
         match step {
             // The list and this server agree.
             Step::Nothing => {}
-            Step::Follow(listing) if self.already_follows(&name, &listing, &slot) => {
+            Step::Follow(listing) if self.already_follows(&name, &listing) => {
                 if let Err(refusal) = self.remove_returned_stages(&name) {
                     setbacks.first_error.get_or_insert(refusal);
                 }
@@ -234,7 +230,6 @@ impl Cluster {
             Step::Follow(_) if self.has_local(&name) => {
                 setbacks.missing_replica_warnings.push(Warning::LocalNamesake { pipeline: name });
             }
-            Step::Foreign => setbacks.missing_replica_warnings.push(Warning::Foreign { pipeline: name }),
             // The list or this server must change.
             _ => {
                 let _one_at_a_time = self.pipelines.lock_changes();
@@ -277,7 +272,7 @@ impl Cluster {
         // Clone this server's tombstones before reading the list. In the other order, a deletion between the
         // two steps would look like a tombstone that the list has lost.
         let own = lock(&self.tombstones).all.clone();
-        let list = self.backend().list(only)?;
+        let list = self.raft.list(only)?;
 
         let only_in_list = list.tombstones.difference(&own);
         lock(&self.tombstones).add(only_in_list.cloned());
@@ -294,7 +289,7 @@ impl Cluster {
         }
         self.put_back_tombstones(&own, &list)?;
         // The list has changed, so read it again.
-        Ok(self.backend().list(only)?)
+        Ok(self.raft.list(only)?)
     }
 
     /// Forgets each of this server's `own` tombstones (records of deletions) that `list` lacks. Call this
@@ -316,7 +311,7 @@ impl Cluster {
                 continue;
             }
             tracing::debug!(pipeline = name, id, "putting back a tombstone that the list has lost");
-            self.backend().put_tombstone(name, *id)?;
+            self.raft.put_tombstone(name, *id)?;
         }
         Ok(())
     }
@@ -333,9 +328,8 @@ impl Cluster {
             tracing::debug!(pipeline = name, step = step.name(), "reconciling with the list");
             match step {
                 Step::Nothing => return Ok(slot),
-                Step::Foreign => return Err(Refusal::Conflict(foreign(name))),
                 Step::Follow(listing) => {
-                    self.follow_entry(name, listing, slot.written_micros)?;
+                    self.follow_entry(name, listing)?;
                     return Ok(slot);
                 }
                 Step::Resume(record) => {
@@ -355,8 +349,8 @@ impl Cluster {
         ))
     }
 
-    /// Replicates a pipeline that the list has. Its entry in the list was written at `written_micros`.
-    fn follow_entry(&self, name: &str, listing: Listing, written_micros: u64) -> Result<(), Refusal> {
+    /// Replicates a pipeline that the list has.
+    fn follow_entry(&self, name: &str, listing: Listing) -> Result<(), Refusal> {
         if self.has_local(name) {
             // A local pipeline has the name, so there can be no replica. Only make the local pipeline refuse
             // events.
@@ -370,7 +364,7 @@ impl Cluster {
         if previous.is_converting {
             restore_mark::remove(&self.pipelines.directory().join(name));
         }
-        let record = Record { listing, seen_micros: written_micros, is_converting: false, ..previous };
+        let record = Record { listing, is_converting: false, ..previous };
         self.run_replica(name, record)
     }
 
@@ -381,11 +375,7 @@ impl Cluster {
         let facts = Facts {
             own: own.as_ref(),
             listed: &slot.content,
-            entry_written_micros: slot.written_micros,
-            is_entry_from_old_release: slot.is_legacy,
-            list_created_micros: list.created_micros,
             is_list_authoritative: list.is_authoritative,
-            fingerprints: &self.fingerprints,
             is_deleted: &|id| lock(&self.tombstones).has(name, id),
         };
         let usual = facts.step();
@@ -428,62 +418,25 @@ impl Cluster {
         Mirror::new(local.pipeline.stream()).refuse_events(refusal);
     }
 
-    /// Whether [`Step::Follow`] would change nothing: the replica is running, and its record already has both
-    /// `listing` and the write time of `slot`, the list's entry.
-    fn already_follows(&self, name: &str, listing: &Listing, slot: &Slot) -> bool {
+    /// Whether [`Step::Follow`] would change nothing: the replica is running, and its record already has
+    /// `listing`.
+    fn already_follows(&self, name: &str, listing: &Listing) -> bool {
         lock(&self.replicas).get(name).is_some_and(|Replica { record, replication, .. }| {
-            replication.is_some() && record.listing == *listing && record.seen_micros == slot.written_micros
+            replication.is_some() && record.listing == *listing
         })
     }
 
     /// Writes this server's `listing` to the pipeline list, unless the list's entry has changed since it was
     /// read as `slot`.
     fn restore_entry(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
-        let is_stored = self.backend().put_listing(name, listing, slot)?;
-        if !is_stored {
-            // Another server has changed the slot. The caller reads it again.
-            return Ok(());
-        }
-        let log_restored = || {
+        let is_stored = self.raft.put_listing(name, listing, slot)?;
+        // `slot` still shows what the list had before this write. A change of `has_events` needs no line.
+        let was_listed =
+            slot.listing().is_some_and(|it| it.id == listing.id && it.definition == listing.definition);
+        if is_stored && !was_listed {
             log(format_args!(
                 "pipeline `{name}`: restored its entry in the pipeline list from this server's disk"
             ));
-        };
-        // `slot` still shows what the list had before this write.
-        match slot.listing() {
-            None => log_restored(),
-            Some(replaced) if replaced.id != listing.id => {
-                log_restored();
-                // `replaced` is another pipeline with the same name. It can lose its entry only if it is
-                // deleted or has no events, so its log can be removed.
-                self.queue_log_removal(name, replaced.id);
-            }
-            Some(replaced) if replaced.definition != listing.definition => log_restored(),
-            // Only details have changed, such as `has_events`.
-            Some(_) => {}
-        }
-        Ok(())
-    }
-
-    pub(in crate::cluster) fn queue_log_removal(&self, name: &str, id: u64) {
-        lock(&self.state).unused_logs.insert((name.to_owned(), id));
-    }
-
-    /// Removes the replication logs that are queued in `unused_logs`, so that they no longer reserve storage
-    /// in NATS. A log is kept if the list has a pipeline with the log's name and id.
-    fn remove_unused_logs(&self) -> Result<(), Refusal> {
-        let unused = lock(&self.state).unused_logs.clone();
-        for (name, id) in unused {
-            let _one_at_a_time = self.pipelines.lock_changes();
-            // A log is queued, among other cases, when adding its pipeline to the list has failed. But
-            // perhaps only the response from NATS was lost, and the pipeline exists. So check the list first.
-            let list = self.backend().list(Some(&name))?;
-            let listing = list.slots.get(&name).and_then(Slot::listing);
-            let is_listed = listing.is_some_and(|listing| listing.id == id);
-            if !is_listed {
-                self.backend().remove_log(&name, id)?;
-            }
-            lock(&self.state).unused_logs.remove(&(name, id));
         }
         Ok(())
     }

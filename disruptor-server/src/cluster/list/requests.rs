@@ -5,6 +5,7 @@
 //! exists on one server only, and isn't in the list. The *change lock* lets one thread of this server at a
 //! time create, change or delete a pipeline.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -14,8 +15,7 @@ use disruptor_cluster::membership::State;
 use disruptor_cluster::replication::Status;
 use disruptor_cluster::{Content, Error, Listing, Slot};
 
-use super::announce::Announced;
-use super::bootstrap::Creator;
+use super::namesakes::Creator;
 use crate::cluster::listing::{definition_of, text_for_list};
 use crate::cluster::{Cluster, POLL_INTERVAL, one_line};
 use crate::pipeline::Pipeline;
@@ -36,10 +36,7 @@ pub(super) struct Declared {
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
-        let problem = Problem::new(error.to_string());
-        // Every error except `NoRoom` counts as temporary, including a rejected NATS login. The request
-        // itself is valid, and will succeed once the operator has fixed the login.
-        if matches!(error, Error::NoRoom { .. }) { Self::NoRoom(problem) } else { Self::Later(problem) }
+        Self::Later(Problem::new(error.to_string()))
     }
 }
 
@@ -50,7 +47,7 @@ impl Cluster {
         let name = &definition.name;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         // Wait before taking the lock, so that concurrent requests wait in parallel.
-        self.backend().wait_for_connection("create the pipeline")?;
+        self.raft.refresh_list("create the pipeline")?;
         if !self.has_replica(name) && !self.has_local(name) {
             self.ensure_majority_can_run(name, &text_for_list(definition)?)?;
         }
@@ -83,7 +80,7 @@ impl Cluster {
     /// has the name afterwards. The caller must hold `lock_changes`.
     pub(super) fn declare(&self, definition: &Definition, creator: Creator) -> Result<Declared, Refusal> {
         let name = &definition.name;
-        let new = self.new_listing(&text_for_list(definition)?);
+        let new = Listing::new(&text_for_list(definition)?);
         loop {
             // Read what the list has under `name`. If the list has lost a pipeline of which this server has a
             // replica, this first restores that pipeline's entry.
@@ -96,33 +93,8 @@ impl Cluster {
             self.ensure_no_peer_has_data(definition, creator)?;
             self.ensure_no_replica_remains(name, &slot)?;
             // Another server may take the name first. Either way, the next iteration reads the entry.
-            self.try_declare(name, &new, &slot)?;
+            self.raft.put_listing(name, &new, &slot)?;
         }
-    }
-
-    /// Writes the entry `new` to the list of pipelines, unless `slot` has changed since it was read. Returns
-    /// `Ok` in both cases.
-    fn try_declare(&self, name: &str, new: &Listing, slot: &Slot) -> Result<(), Error> {
-        // On NATS, a pipeline needs a log there. Create it first, so that no entry is written if NATS has no
-        // room. With Raft, `create_log` does nothing.
-        let created = self.backend().create_log(name, new.id);
-        let written = created.and_then(|()| self.backend().put_listing(name, new, slot));
-        // `put_listing` returns `Ok(false)` if the slot has changed.
-        let is_stored = matches!(written, Ok(true));
-        if !is_stored {
-            // Remove the unused log. After an error, the entry may be stored after all, so the queued removal
-            // checks the list first, and keeps the log of a listed pipeline.
-            self.queue_log_removal(name, new.id);
-        }
-        written.map(|_| ())
-    }
-
-    /// Returns the list entry for a new pipeline.
-    pub(super) fn new_listing(&self, definition: &str) -> Listing {
-        let mut listing = Listing::new(definition);
-        // Two clusters can have the same name. The fingerprints of their secrets tell their pipelines apart.
-        listing.fingerprints.clone_from(&self.fingerprints);
-        listing
     }
 
     /// Fails if a server still has a replica called `name`, although the list has no such pipeline. The list
@@ -160,7 +132,7 @@ impl Cluster {
         let name = &definition.name;
         let text = text_for_list(definition)?;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
-        self.backend().wait_for_connection("change the pipeline")?;
+        self.raft.refresh_list("change the pipeline")?;
         self.ensure_majority_can_run(name, &text)?;
         let one_at_a_time = self.pipelines.lock_changes();
         if self.has_local(name) {
@@ -181,19 +153,18 @@ impl Cluster {
     /// Makes the other servers act on a change, and waits for the pipeline's leader. The caller must not hold
     /// `lock_changes`.
     pub(in crate::cluster) fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
-        let announced = self.announce(name);
+        let confirmed = self.announce(name);
         let hosted = self.wait_for_leader(name)?;
         let Some(leader) = self.other_leader(name) else { return Ok(hosted) };
         // The leader runs the stages, so fail if it doesn't confirm the change.
-        if !self.has_applied(&leader, name, &announced) {
+        if !confirmed.contains(&leader) {
             let text =
                 format!("the pipeline has this definition, but its leader `{leader}` may not use it yet");
             return Err(Refusal::Later(
                 Problem::new(text).help("retry the request to check whether it does"),
             ));
         }
-        // On NATS, the leader may only now have restarted its replica.
-        if self.is_raft() { Ok(hosted) } else { self.wait_for_leader(name) }
+        Ok(hosted)
     }
 
     /// Writes the definition `text` to the pipeline's entry in the list. The caller must hold `lock_changes`.
@@ -219,7 +190,7 @@ impl Cluster {
                 return Err(Refusal::Outdated);
             }
             // This stores nothing if the slot has changed since it was read. The loop then checks again.
-            let is_stored = self.backend().put_listing(name, &listed.changed_to(text), &slot)?;
+            let is_stored = self.raft.put_listing(name, &listed.changed_to(text), &slot)?;
             if is_stored {
                 return Ok(());
             }
@@ -228,7 +199,7 @@ impl Cluster {
 
     /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
-        self.backend().wait_for_connection("delete the pipeline")?;
+        self.raft.refresh_list("delete the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         // Delete by the id of this server's replica rather than by name, because another server may have
         // created a new pipeline with the same name in the meantime.
@@ -252,7 +223,7 @@ impl Cluster {
 
     /// Reads the list, and returns whether the pipeline with this id was deleted and another has its name.
     fn was_recreated(&self, name: &str, id: u64) -> Result<bool, Refusal> {
-        let list = self.backend().list(Some(name))?;
+        let list = self.raft.list(Some(name))?;
         let was_deleted = list.tombstones.contains(&(name.to_owned(), id));
         let listed = list.slots.get(name).and_then(Slot::listing);
         Ok(was_deleted && listed.is_some_and(|listed| listed.id != id))
@@ -318,8 +289,8 @@ impl Cluster {
 }
 
 /// Fails if the voters of a deleted pipeline that haven't confirmed the deletion could still commit events.
-fn ensure_no_majority_remains(voters: &[String], announced: &Announced) -> Result<(), Refusal> {
-    let silent: Vec<&str> = voters.iter().map(String::as_str).filter(|it| announced.lacks(it)).collect();
+fn ensure_no_majority_remains(voters: &[String], confirmed: &BTreeSet<String>) -> Result<(), Refusal> {
+    let silent: Vec<&str> = voters.iter().map(String::as_str).filter(|it| !confirmed.contains(*it)).collect();
     if silent.len() <= voters.len() / 2 {
         return Ok(());
     }
@@ -332,7 +303,6 @@ fn ensure_no_majority_remains(voters: &[String], announced: &Announced) -> Resul
 /// Returns the refusal for a name that is missing from the list, while the server `holder` has its replica.
 fn still_held(name: &str, holder: &str) -> Refusal {
     let text = format!("`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list");
-    let help = "retry once that server has restored the list entry; if the server runs an earlier release, \
-                upgrade it first";
+    let help = "retry once that server has restored the list entry";
     Refusal::Later(Problem::new(text).help(help))
 }

@@ -13,13 +13,11 @@ use crate::util::{lock, log};
 impl Cluster {
     /// Runs one round: reconciles this server with the list, declares the configured pipelines, and waits for
     /// the next round.
-    ///
-    /// Before `join_deadline`, a starting server declares pipelines only if it has heard from another server.
-    pub(in crate::cluster) fn run_round(&self, join_deadline: Instant) {
+    pub(in crate::cluster) fn run_round(&self) {
         let mut result = self.reconcile();
-        let is_reconciled = result.is_ok();
-        self.look_for_warnings(is_reconciled);
-        if self.may_declare(join_deadline, is_reconciled) {
+        self.look_for_warnings();
+        // Declaring needs a readable list. `reconcile` can also fail because of a single pipeline.
+        if result.is_ok() || self.raft.list(None).is_ok() {
             let declared = self.declare_pending();
             result = result.and(declared);
         }
@@ -27,45 +25,16 @@ impl Cluster {
         self.wait_for_next_round();
     }
 
-    /// Whether this round may add pipelines to the cluster's list. `is_reconciled` says that this round's
-    /// `reconcile` has succeeded.
-    fn may_declare(&self, join_deadline: Instant, is_reconciled: bool) -> bool {
-        // Other servers may have the pipelines already, so wait until `join_deadline` to hear from one. The
-        // count includes this server.
-        let is_alone = self.update_servers_heard() <= 1;
-        if is_alone && Instant::now() < join_deadline {
-            return false;
-        }
-        // The list must be readable. `reconcile` can also fail because of a single pipeline, so after a
-        // failure, try to read the list directly.
-        is_reconciled || self.backend().list(None).is_ok()
-    }
-
     /// Reports the `result` of a round. An error becomes this server's problem, and a success clears the
     /// problem.
     fn report_round(&self, result: Result<(), Refusal>) {
-        let problem = result.err().map(|refusal| self.describe_round_error(refusal));
+        let problem = result.err().map(|refusal| one_line(&refusal.problems()));
         // Log only a change, so that a lasting problem isn't logged in every round. `ensure_running` fails
         // while the server is stopping or leaving the cluster. The problem then stays as it is.
         if self.ensure_running().is_ok() && self.problem() != problem {
             self.log_and_set_problem(problem);
         }
         lock(&self.state).has_tried_to_reconcile = true;
-    }
-
-    /// Returns the text of a round's error, with a hint if the operator may not have meant to use NATS.
-    fn describe_round_error(&self, refusal: Refusal) -> String {
-        let mut text = one_line(&refusal.problems());
-        let uses_default_nats_address = !self.is_raft() && self.settings.nats.is_empty();
-        if uses_default_nats_address && !self.has_ever_read_list() {
-            text.push_str("; to replicate without NATS, use `--node` and `--peers` instead of `--cluster`");
-        }
-        text
-    }
-
-    fn has_ever_read_list(&self) -> bool {
-        // This stays `None` until a round has read the list.
-        lock(&self.state).unreconciled.is_some()
     }
 
     /// Logs this server's new problem, or the end of its problem, and stores it.
@@ -82,14 +51,14 @@ impl Cluster {
 
     /// Waits until the list changes, the pause between two rounds is over, or the server begins to stop.
     fn wait_for_next_round(&self) {
-        // On Raft, a change of the list ends the wait at once, so the pause can be long. It must stay short
+        // A change of the list ends the wait at once, so the pause can be long. It must stay short
         // if the last round or a pipeline has failed, because the next round is the retry.
-        let is_idle = self.is_raft() && self.problem().is_none() && self.pipelines.failures().is_empty();
+        let is_idle = self.problem().is_none() && self.pipelines.failures().is_empty();
         let pause = if is_idle { self.idle_pause() } else { INTERVAL };
         let until = Instant::now() + pause;
         loop {
             // Wait for only one `INTERVAL` at a time, so that a stop is noticed during a long pause.
-            let has_changed = self.backend().wait_for_declarations(INTERVAL);
+            let has_changed = self.raft.wait_for_list(INTERVAL);
             if has_changed || Instant::now() >= until || self.ensure_running().is_err() {
                 return;
             }

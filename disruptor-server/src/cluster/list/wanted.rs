@@ -9,7 +9,7 @@ use std::sync::Arc;
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::Listing;
 
-use super::bootstrap::Creator;
+use super::namesakes::Creator;
 use crate::cluster::listing::text_for_list;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
 use crate::cluster::{Cluster, one_line};

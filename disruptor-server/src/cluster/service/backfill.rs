@@ -15,7 +15,7 @@
 //! - A source that fails is forgotten, and the next step asks all voters again.
 //!
 //! A request is [`wire::BACKFILL`] and a [`Request`], and a response is that byte and a [`Response`], both
-//! encoded with `postcard`. Earlier releases respond with an error that begins with another byte.
+//! encoded with `postcard`.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -165,10 +165,7 @@ impl Backfill {
     ) -> Result<BackfillStep, BoxError> {
         let next = outputs.next_sequence();
         let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
-        // A server with an earlier release can't send its outputs until it is upgraded. Wait for that upgrade
-        // only if this replica lacks outputs that it can't compute itself.
-        let waits_for_old_releases = self.has_hole(own);
-        let survey = cluster.survey(service, waits_for_old_releases);
+        let survey = cluster.survey(service);
         let leader = cluster.status(service).and_then(|status| status.leader);
         let step = match self.best_offer(survey.offers, own, leader.as_deref()) {
             // `outputs` is empty and would begin at `next`, but the offer begins at another sequence. A
@@ -258,30 +255,24 @@ impl Cluster {
 
     /// Asks the other voters which outputs they could send, and returns each offer with its server's name.
     fn collect_offers(&self, service: &str) -> Vec<(String, Offer)> {
-        let waits_for_old_releases = false;
-        self.survey(service, waits_for_old_releases).offers
+        self.survey(service).offers
     }
 
     /// Asks the other voters which outputs they have. Returns their offers, and whether any voter is
     /// *silent*: it may have outputs, but can't say so now.
-    fn survey(&self, service: &str, waits_for_old_releases: bool) -> Survey {
+    fn survey(&self, service: &str) -> Survey {
         let Some(details) = self.details(service) else {
             // This server has no running replica of the service's log, so it doesn't know whom to ask.
             return Survey { offers: Vec::new(), is_anyone_silent: true };
         };
         // A replica that has just joined doesn't know the voters yet.
-        let are_voters_unknown = self.is_raft() && details.voters.is_empty();
+        let are_voters_unknown = details.voters.is_empty();
         let mut survey = Survey { offers: Vec::new(), is_anyone_silent: are_voters_unknown };
         for node in details.voters.into_iter().filter(|node| node != self.node()) {
             match self.ask(&node, &Request { service, wanted: None }, OFFER_TIMEOUT) {
-                Some(Response::Outputs(offer)) => survey.offers.push((node, offer)),
-                Some(Response::Nothing) => {}
-                // `ask` also returns `Later` if the server doesn't respond.
-                Some(Response::Later) => survey.is_anyone_silent = true,
-                // The server runs an earlier release, which can't send its outputs. It counts as silent only
-                // if the caller wants to wait for its upgrade.
-                None if waits_for_old_releases => survey.is_anyone_silent = true,
-                None => {}
+                Response::Outputs(offer) => survey.offers.push((node, offer)),
+                Response::Nothing => {}
+                Response::Later => survey.is_anyone_silent = true,
             }
         }
         survey
@@ -294,7 +285,7 @@ impl Cluster {
         let source_end = loop {
             let byte_offset = bytes.len();
             let request = Request { service, wanted: Some((from, byte_offset)) };
-            let Response::Outputs(offer) = self.ask(node, &request, COPY_TIMEOUT)? else { return None };
+            let Response::Outputs(offer) = self.ask(node, &request, COPY_TIMEOUT) else { return None };
             bytes.extend(offer.part);
             if offer.is_last_part {
                 break offer.next;
@@ -313,13 +304,12 @@ impl Cluster {
         Some(Fetched { batch, source_end })
     }
 
-    /// Sends a request to a server. A missing or undecodable response counts as [`Response::Later`]. Returns
-    /// `None` if the server runs an earlier release, whose response begins with another byte than `BACKFILL`.
-    fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Option<Response> {
-        let result = self.backend().request(node, wire::message(wire::BACKFILL, request), timeout);
-        let Ok(Some(bytes)) = result else { return Some(Response::Later) };
-        let [wire::BACKFILL, response @ ..] = bytes.as_slice() else { return None };
-        Some(postcard::from_bytes(response).unwrap_or(Response::Later))
+    /// Sends a request to a server. A missing or undecodable response counts as [`Response::Later`].
+    fn ask(&self, node: &str, request: &Request<'_>, timeout: Duration) -> Response {
+        let result = self.raft.request(node, wire::message(wire::BACKFILL, request), timeout);
+        let bytes = result.ok().flatten().unwrap_or_default();
+        let [wire::BACKFILL, response @ ..] = bytes.as_slice() else { return Response::Later };
+        postcard::from_bytes(response).unwrap_or(Response::Later)
     }
 
     /// Responds to another server's request, which is given without its first byte.
@@ -365,7 +355,7 @@ impl Cluster {
     /// Encodes the first few `wanted` outputs, and returns the part of the encoding that begins at the byte
     /// `offset` and fits in one response. The second result is true if this is the last part.
     fn read_part(&self, outputs: &Stream, wanted: Range<Sequence>, offset: usize) -> Option<(Vec<u8>, bool)> {
-        let part_bytes = MAX_PART_BYTES.min(self.backend().max_request_bytes() / 2);
+        let part_bytes = MAX_PART_BYTES.min(wire::MAX_BYTES / 2);
         // Each part is fetched by its own request, and each request encodes the outputs again. New outputs
         // can arrive between two requests, and the parts of a list wouldn't match then. So a list of several
         // outputs must fit in one part. Only a single large output is ever split, and it can't change.

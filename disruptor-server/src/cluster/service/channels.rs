@@ -42,7 +42,7 @@ impl Cluster {
         let leader = self.other_leader(service).ok_or("the receiver has no leader")?;
         let mut bytes = wire::message(wire::CHANNELS, &service);
         bytes.extend_from_slice(request);
-        match self.backend().request(&leader, bytes, TIMEOUT) {
+        match self.raft.request(&leader, bytes, TIMEOUT) {
             // Only a response that begins with `wire::CHANNELS` comes from the receiving service.
             Ok(Some(response)) if response.first() == Some(&wire::CHANNELS) => Ok(response[1..].to_vec()),
             Ok(Some(_)) => {

@@ -489,7 +489,7 @@ impl Keeper {
     }
 
     /// Checks, once per `OLDER_OUTPUTS_INTERVAL`, whether another server has older outputs that this server
-    /// should have too. A replica that an earlier release created can lack the outputs before a snapshot.
+    /// should have too. A replica that bfcde3e created can lack the outputs before a snapshot.
     fn look_for_older_outputs(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
         let keeps_all = turn.outputs.spec().retention.unwrap_or_default() == Retention::All;
         // Older outputs matter only if retention keeps everything, or if a stage needs one of them.

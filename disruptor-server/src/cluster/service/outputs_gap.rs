@@ -9,7 +9,7 @@
 //! patch takes effect only once it is complete, and keeps the damaged file.
 //!
 //! A request is [`wire::OUTPUTS_GAP`] and a [`Request`], and a response is that byte and a list of outputs,
-//! both encoded with `postcard`. Earlier releases respond with an error that begins with another byte.
+//! both encoded with `postcard`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -102,8 +102,7 @@ impl Cluster {
         let voters = self.details(service).map(|it| it.voters).unwrap_or_default();
         for node in voters.iter().filter(|node| *node != self.node()) {
             let message = wire::message(wire::OUTPUTS_GAP, &request);
-            let Ok(Some(response)) = self.backend().request(node, message, TIMEOUT) else { continue };
-            // A server with an earlier release responds with another first byte.
+            let Ok(Some(response)) = self.raft.request(node, message, TIMEOUT) else { continue };
             let [wire::OUTPUTS_GAP, encoded @ ..] = response.as_slice() else { continue };
             if let Ok(outputs) = postcard::from_bytes::<Vec<Vec<u8>>>(encoded)
                 && !outputs.is_empty()

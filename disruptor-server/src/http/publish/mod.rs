@@ -31,7 +31,7 @@ use disruptor_decode::{Events, Options};
 
 use super::access::Caller;
 use super::body::{BodyMemory, read_all, verify_compression};
-use super::commits::ensure_replica_is_current;
+use super::commits::catch_up_with_leader;
 use super::encoding::BodyDecompressor;
 use super::extract::{Path, Query};
 use super::headers::{DRY_RUN, prefers_ndjson};
@@ -135,7 +135,7 @@ pub(super) async fn publish_to(
         // sure that this server is up to date.
         //
         // Box this future, so that the futures of all other requests stay small.
-        Box::pin(ensure_replica_is_current(app, pipeline)).await?;
+        Box::pin(catch_up_with_leader(app, pipeline)).await?;
         // The pipeline may have been reopened meanwhile.
         hosted = find_writable(app, pipeline)?;
     }

@@ -9,7 +9,7 @@ use disruptor_api::{Code, ServicePhase};
 
 use crate::http::Shared;
 use crate::http::access::Caller;
-use crate::http::commits::ensure_replica_is_current;
+use crate::http::commits::catch_up_with_leader;
 use crate::http::forward::Leader;
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::last_event::LastEvent;
@@ -78,7 +78,7 @@ impl LastEvent {
         self.check_absent_here(app, hosted, source_service)?;
         // A new leader that this server doesn't know of yet may have the event. This call rules that out,
         // waits for that leader's events, or fails.
-        ensure_replica_is_current(app, source_service.unwrap_or(name)).await?;
+        catch_up_with_leader(app, source_service.unwrap_or(name)).await?;
         // The event may have arrived meanwhile, so check again.
         let current = find(app, name)?;
         self.check_absent_here(app, &current, source_service)

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use axum::http::StatusCode;
 use disruptor_service::CallError;
 
 use crate::app::App;
@@ -33,9 +32,7 @@ pub(super) async fn read_index(
         tokio::time::timeout_at((limits.arrived + limits.timeout).into(), cluster.read_index(&service.name));
     match reading.await {
         Ok(Ok(sequence)) => Ok(sequence),
-        Ok(Err(error)) if cluster.is_raft() => Err(ApiError::later(error.to_string())),
-        // A cluster on NATS has no linearizable queries, so a retry wouldn't help.
-        Ok(Err(error)) => Err(ApiError::new(StatusCode::CONFLICT, error.to_string())),
+        Ok(Err(error)) => Err(ApiError::later(error.to_string())),
         Err(_) => Err(ApiError::later("no majority has confirmed the leader within the timeout")),
     }
 }

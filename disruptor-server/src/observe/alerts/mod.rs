@@ -494,7 +494,7 @@ mod tests {
         observed.moved_aside.push(("orders".to_owned(), "aside/1".into()));
         rig.update(&observed, 0);
         observed.moved_aside.push(("orders".to_owned(), "aside/2".into()));
-        observed.warnings = vec![(None, "one NATS replica".to_owned())];
+        observed.warnings = vec![(None, "a voter is away".to_owned())];
         let found = rig.update(&observed, 5);
         let [first, second, warning] = &found[..] else { panic!("{found:?}") };
         assert!(first.text.contains("aside/1") && second.text.contains("aside/2"), "{found:?}");

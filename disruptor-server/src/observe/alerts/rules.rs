@@ -71,7 +71,7 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
         Cause::Replication => critical(
             if name == CLUSTER { AlertKind::Cluster } else { AlertKind::Replication },
             "Replication doesn't work on this server",
-            "Check that the other servers are running, and NATS if you use it. Replication then resumes by itself.",
+            "Check that the other servers are running. Replication then resumes by itself.",
         ),
     };
     Some(if name == CLUSTER { finding } else { finding.of(name) })
@@ -165,12 +165,7 @@ pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
 /// Reports that this server can't reach a part of the cluster.
 pub(super) fn cluster_unreachable(reason: &str) -> Finding {
     let text = format!("A part of the cluster can't be reached: {reason}");
-    Finding::new(
-        Warning,
-        AlertKind::Cluster,
-        text,
-        "Check the network between the servers, and NATS if you use it.",
-    )
+    Finding::new(Warning, AlertKind::Cluster, text, "Check the network between the servers.")
 }
 
 /// Reports a problem of replication that doesn't prevent publishing yet. Without a `pipeline`, the problem

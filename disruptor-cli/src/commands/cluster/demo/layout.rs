@@ -19,8 +19,6 @@ struct Ports {
     http: u16,
     /// For Raft over TCP, and gossip over UDP.
     peer: u16,
-    nats: u16,
-    route: u16,
 }
 
 pub(super) struct Layout<'a> {
@@ -45,7 +43,7 @@ impl<'a> Layout<'a> {
                 let mut free = (0..MAX_PORT_ATTEMPTS).filter_map(|_| take(0).ok());
                 let peer = free.find(|port| UdpSocket::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
                 let peer = peer.ok_or(io::ErrorKind::AddrInUse)?;
-                io::Result::Ok(Ports { http: take(http)?, peer, nats: take(0)?, route: take(0)? })
+                io::Result::Ok(Ports { http: take(http)?, peer })
             };
             choose().map_err(|error| {
                 CommandError::new(Code::Failed, format!("cannot listen on port {http}: {error}"))
@@ -55,53 +53,21 @@ impl<'a> Layout<'a> {
         Ok(Self { directory, ports: (0..NODES.len() as u16).map(node).collect::<Result<_, _>>()? })
     }
 
-    /// Writes the configurations, and returns the nats-servers, if any, followed by the servers.
-    pub(super) fn configure(
-        &self,
-        program: Option<&Path>,
-        nats_server: Option<&Path>,
-    ) -> io::Result<Vec<Process>> {
-        let indexes = || 0..NODES.len();
-        let nats =
-            nats_server.into_iter().flat_map(|it| indexes().map(move |index| self.nats_server(index, it)));
-        nats.chain(indexes().map(|index| self.server(index, program, nats_server.is_some()))).collect()
+    /// Writes the configurations, and returns the servers.
+    pub(super) fn configure(&self, program: Option<&Path>) -> io::Result<Vec<Process>> {
+        (0..NODES.len()).map(|index| self.server(index, program)).collect()
     }
 
-    fn server(&self, index: usize, program: Option<&Path>, uses_nats: bool) -> io::Result<Process> {
-        let (node, peers) = (NODES[index], self.addresses(index, "", |it| it.peer));
-        let cluster = if uses_nats {
-            let nats = self.addresses(index, "nats://", |it| it.nats);
-            json!({"node": node, "bind": peers[0], "seeds": peers[1..], "nats": nats, "keep": "64 MiB"})
-        } else {
-            let peers: Value = NODES.into_iter().cycle().skip(index).zip(peers).collect();
-            json!({"node": node, "peers": peers})
-        };
+    fn server(&self, index: usize, program: Option<&Path>) -> io::Result<Process> {
+        let node = NODES[index];
+        let addresses = self.ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer));
+        let peers: Value = NODES.into_iter().zip(addresses).collect();
+        let cluster = json!({"node": node, "peers": peers});
         let mut command = command(program.unwrap_or(&std::env::current_exe()?))?;
         command.args(program.is_none().then_some("serve")).args(["--data", node]);
         let bind = format!("127.0.0.1:{}", self.ports[index].http);
         let config = json!({"server": {"bind": bind, "cluster": cluster}});
         Process::new(self.directory, node, format!("http://{bind}"), command, &config)
-    }
-
-    fn nats_server(&self, index: usize, program: &Path) -> io::Result<Process> {
-        let (name, routes) =
-            (format!("nats-{}", NODES[index]), self.addresses(index, "nats://", |it| it.route));
-        let Ports { nats, route, .. } = self.ports[index];
-        let config = json!({
-            "server_name": name, "listen": format!("127.0.0.1:{nats}"),
-            "jetstream": {"store_dir": name},
-            "cluster": {
-                "name": "trial", "listen": format!("127.0.0.1:{route}"), "routes": routes[1..],
-                "ping_interval": "1s", "ping_max": 2,
-            },
-        });
-        Process::new(self.directory, &name, format!("nats://127.0.0.1:{nats}"), command(program)?, &config)
-    }
-
-    /// Returns one address of each node, beginning with that of the node `first`.
-    fn addresses(&self, first: usize, scheme: &str, port: fn(&Ports) -> u16) -> Vec<String> {
-        let from_here = self.ports.iter().cycle().skip(first).take(self.ports.len());
-        from_here.map(|ports| format!("{scheme}127.0.0.1:{}", port(ports))).collect()
     }
 }
 

@@ -32,7 +32,7 @@ impl Drop for Group {
     }
 }
 
-/// A server or a nats-server.
+/// A server.
 pub(super) struct Process {
     pub(super) name: String,
     pub(super) url: String,
@@ -63,8 +63,6 @@ impl Process {
             let text = format!("cannot start {}: {error}", self.command.get_program().display());
             let failure = CommandError::new(Code::Failed, text);
             match error.kind() {
-                ErrorKind::NotFound if self.url.starts_with("nats:") => failure
-                    .help("install nats-server (https://nats.io/download), or name it with `--nats-server`"),
                 ErrorKind::NotFound => failure.help("build the service, and pass its path to `--program`"),
                 _ => failure,
             }

@@ -242,7 +242,7 @@ impl Group {
     /// Returns a warning if the group has too few voters, although the cluster has enough servers.
     fn warning_of_few_voters(&self, voters: usize) -> Option<String> {
         let has_few_voters = voters > 0 && voters < MIN_VOTERS;
-        let has_enough_servers = self.node.endpoint.settings.peers.len() >= MIN_VOTERS;
+        let has_enough_servers = self.node.endpoint.settings.expected_nodes() >= MIN_VOTERS;
         let text = "fewer than three replicas vote, so the loss of one server stops the pipeline; start or \
                     add a server";
         if has_few_voters && has_enough_servers { Some(text.to_owned()) } else { None }

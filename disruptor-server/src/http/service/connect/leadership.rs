@@ -16,12 +16,12 @@ use crate::services::ServiceHost;
 use crate::util::lock;
 
 /// Fails if this server has waited for `silence / 4` for a Raft majority to confirm that it still leads.
-/// Without a Raft cluster, this always succeeds.
+/// Without a cluster, this always succeeds.
 ///
 /// `silence` is a time limit that the calling connection derives from its heartbeat timeouts. Call this
 /// regularly, because it also starts the background checks that ask the majority.
 pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
-    let Some(cluster) = peer.app.cluster.as_ref().filter(|cluster| cluster.is_raft()) else { return Ok(()) };
+    let Some(cluster) = &peer.app.cluster else { return Ok(()) };
     // All connections to the service share the checks.
     let mut check = lock(&peer.service.leader_check);
     let now = Instant::now();

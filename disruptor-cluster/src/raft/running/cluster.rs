@@ -1,8 +1,4 @@
 //! A node on a thread of its own, with blocking methods.
-//!
-//! A *node* is this server's part of the Raft cluster, with all its replicas. The *list* is the cluster's
-//! list of pipelines, which is a replicated stream with the key `Key::REGISTRY`. A *job* is blocking work,
-//! such as a sync, that the node runs on a pool of threads.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,8 +12,9 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::node::{Node, Relay};
+use super::node::Node;
 use super::recovery::{Recovered, RecoveryPlan};
+use crate::Error;
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
 use crate::raft::decisions::resolution::Resolution;
@@ -27,8 +24,7 @@ use crate::raft::settings::RaftSettings;
 use crate::raft::transport::link::unexpected;
 use crate::raft::world::os::Os;
 use crate::raft::world::tls::Tls;
-use crate::replication::{Details, Host, Replication};
-use crate::{Error, Settings};
+use crate::replication::{Consistency, Details, Host, Replication};
 
 const JOB_THREAD_NAME: &str = "raft-disk";
 
@@ -39,8 +35,11 @@ const JOB_THREAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node that is dropped waits for its replicas to close their files.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct Embedded {
-    settings: Settings,
+/// A node's part in a cluster, which its replicated streams share.
+///
+/// It has its own tokio runtime. Its methods block, and may be called on any thread, even inside another
+/// runtime. Unless a method says otherwise, it fails with [`Error::Unavailable`] if too few nodes respond.
+pub struct Cluster {
     runtime: Handle,
     /// `None` only while this is dropped.
     node: Option<Arc<Node>>,
@@ -90,9 +89,9 @@ impl Thread {
     }
 }
 
-impl std::fmt::Debug for Embedded {
+impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Raft").field(&self.settings.node).finish()
+        f.debug_tuple("Cluster").field(&self.name()).finish()
     }
 }
 
@@ -115,13 +114,21 @@ fn build_runtime() -> Result<Runtime, Error> {
 fn listen(runtime: &Runtime, address: SocketAddr) -> Result<TcpListener, Error> {
     runtime.block_on(TcpListener::bind(address)).map_err(|error| Error::Unavailable {
         action: "listen for the other servers",
-        reason: format!("{address}: {error}; check this server's address in `peers`"),
+        reason: format!("{address}: {error}; check this server's address in the cluster"),
     })
 }
 
-impl Embedded {
-    /// Listens for the other servers, opens the cluster's directory, and runs the node on a new thread.
-    pub(crate) fn start(settings: RaftSettings) -> Result<Self, Error> {
+impl Cluster {
+    /// Starts a node. It connects to its peers in the background, so the nodes may start in any order.
+    ///
+    /// # Errors
+    /// Returns [`Error::Setting`] for an invalid setting, and [`Error::Unavailable`] if the node's address or
+    /// directory can't be used.
+    pub fn start(settings: RaftSettings) -> Result<Arc<Self>, Error> {
+        outside_runtime(|| Self::start_here(settings)).map(Arc::new)
+    }
+
+    fn start_here(settings: RaftSettings) -> Result<Self, Error> {
         settings.check()?;
         let address = match settings.bind {
             Some(address) => address,
@@ -130,7 +137,6 @@ impl Embedded {
         let runtime = build_runtime()?;
         let listener = listen(&runtime, address)?;
         let handle = runtime.handle().clone();
-        let common = settings.common();
         let directory = settings.directory.clone();
         let world = Os::new(listener, Tls::new(&settings.secrets), handle.clone());
         let (node, list) =
@@ -140,7 +146,6 @@ impl Embedded {
             })?;
         let thread = Thread::spawn(runtime, Arc::clone(&node))?;
         Ok(Self {
-            settings: common,
             runtime: handle,
             node: Some(node),
             list_replica: Mutex::new(Some(list)),
@@ -158,53 +163,54 @@ impl Embedded {
         outside_runtime(|| self.runtime.block_on(future))
     }
 
-    pub(crate) fn settings(&self) -> &Settings {
-        &self.settings
+    /// Returns this node's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.node().endpoint.settings.node
     }
 
-    pub(crate) fn replicate(
-        &self,
-        key: Key,
-        directory: &Path,
-        options: Options,
-        host: Box<dyn Host>,
-    ) -> Replication {
-        self.node().replicate(key, directory, options, host)
+    /// Adds to the [seeds](RaftSettings::seeds) until this node stops. Does nothing unless it has that setting.
+    pub fn add_seed(&self, seed: &str) {
+        self.block_on(self.node().endpoint.add_seed(seed));
     }
 
-    /// Brings this node's copy of the list up to date. `action` names the caller's purpose, for the error.
-    pub(crate) fn refresh_list(&self, action: &'static str) -> Result<(), Error> {
+    /// Brings this node's copy of the list of pipelines up to date. `action` completes "cannot …" in the error.
+    pub fn refresh_list(&self, action: &'static str) -> Result<(), Error> {
         self.block_on(self.node().refresh_list()).map_err(unavailable(action))
     }
 
-    pub(crate) fn list(&self, only: Option<&str>) -> Result<List, Error> {
+    /// Reads the whole list of pipelines, or just the entry for the name in `only`.
+    pub fn list(&self, only: Option<&str>) -> Result<List, Error> {
         self.block_on(self.node().list(only)).map_err(unavailable("read the list of pipelines"))
     }
 
-    pub(crate) fn note_reconciled(&self, list: &List) {
+    /// Records that this node has brought its own stored copy of the pipelines into line with `list`. The list
+    /// is then not [authoritative](List::is_authoritative) until the next recovery.
+    pub fn note_reconciled(&self, list: &List) {
         self.node().note_reconciled(list.generation);
     }
 
-    /// Stores `listing` under `name` in the cluster's list of pipelines, as a compare-and-swap. `slot` is the
-    /// entry for `name` that the caller has read. If the entry has changed since, nothing is stored. Returns
-    /// whether the entry holds `listing` afterwards.
-    pub(crate) fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
+    /// Stores `listing` under `name` in the list of pipelines, as a compare-and-swap. `slot` is the name's
+    /// entry as the caller has read it. Returns false, and does nothing, if that entry has changed since.
+    /// After an error, the listing may still have been stored.
+    pub fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
         self.block_on(self.node().put_listing(name, listing, slot))
             .map_err(unavailable("declare the pipeline"))
     }
 
-    /// Records in the list that the pipeline with this id is deleted.
-    pub(crate) fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
+    /// Deletes the pipeline with this id on all nodes. A pipeline with the same name but another id is kept.
+    /// After an error, repeating the call completes the deletion.
+    pub fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
         self.block_on(self.node().put_tombstone(name, id)).map_err(unavailable("delete the pipeline"))
     }
 
     /// Waits up to `limit` for the list to change. Returns whether it has changed since the last call.
-    pub(crate) fn wait_for_list(&self, limit: Duration) -> bool {
+    pub fn wait_for_list(&self, limit: Duration) -> bool {
         self.block_on(async { timeout(limit, self.node().wait_for_list_change()).await.is_ok() })
     }
 
     /// Returns the problems that an operator must fix.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         // The group `REGISTRY` replicates the list of pipelines. Warn if another node has a conflicting Raft
         // log for that group, a `rival`.
@@ -226,13 +232,14 @@ impl Embedded {
         warnings
     }
 
-    pub(crate) fn list_details(&self) -> Option<Details> {
+    /// Returns the state of this node's replica of the list of pipelines, or `None` once it has left.
+    pub fn list_details(&self) -> Option<Details> {
         lock(&self.list_replica).as_ref().map(Replication::details)
     }
 
     /// Begins to check this node's replica of the list of pipelines for damage. Returns a `Scrub` with which
     /// the caller checks the replica's stream, or `None` while the replica is closed.
-    pub(crate) fn scrub_list(&self) -> Option<Scrub> {
+    pub fn scrub_list(&self) -> Option<Scrub> {
         if let Some(list) = &*lock(&self.list_replica) {
             // The replica checks its other files, such as its checkpoint, by itself in the background.
             list.scrub();
@@ -241,7 +248,7 @@ impl Embedded {
     }
 
     /// Fails if this node is still joining, or if the list or a pipeline would have no majority without it.
-    pub(crate) fn check_leave(&self) -> Result<(), Error> {
+    pub fn check_leave(&self) -> Result<(), Error> {
         self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
     }
 
@@ -249,46 +256,50 @@ impl Embedded {
     ///
     /// Fails if this node is still joining, or if a Raft group would have no majority without it. The node
     /// then isn't marked.
-    pub(crate) fn begin_leave(&self) -> Result<(), Error> {
+    pub fn begin_leave(&self) -> Result<(), Error> {
         self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
     }
 
-    /// Removes the named server from the list's voters. Returns false if there is no such voter.
-    pub(crate) fn remove_voter(&self, node: &str) -> Result<bool, Error> {
+    /// Removes a node that is lost for good from the voters of the list of pipelines. Each stream then removes
+    /// it from its own voters, within seconds. Returns false if no voter has this name, and fails if the node
+    /// is running.
+    pub fn remove_voter(&self, node: &str) -> Result<bool, Error> {
         self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
     }
 
-    /// Returns the time until which this node may act as the stream's leader.
-    pub(crate) fn confirm_lead(&self, key: &Key) -> Result<Instant, Error> {
-        let confirmed = self.node().replica(key).and_then(|replica| self.block_on(replica.confirm_lead()));
+    /// Checks that a majority confirms this node as a stream's leader, within 2 s. Call this before causing an
+    /// effect outside the stream, such as a write to a file.
+    ///
+    /// Returns the time until which the caller may act without asking again. While events are being
+    /// committed, this returns at once.
+    pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
+        let confirmed = self
+            .node()
+            .replica(&Key::new(name, id))
+            .and_then(|replica| self.block_on(replica.confirm_lead()));
         confirmed.map(Into::into).map_err(unavailable("act as the leader"))
     }
 
-    /// Sets the function that answers what other nodes send with `request`.
-    pub(crate) fn serve(&self, relay: Relay) {
-        *lock(&self.node().relay) = Some(relay);
+    /// Responds to the [requests](Self::request) of other nodes, until the cluster is dropped. `respond` may
+    /// block, and several calls may run at once.
+    pub fn serve(&self, respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
+        *lock(&self.node().relay) = Some(Arc::new(respond));
     }
 
-    pub(crate) fn has_joined(&self) -> bool {
-        self.block_on(self.node().has_joined_cluster())
-    }
-
-    pub(crate) fn is_connected(&self, node: &str) -> bool {
+    /// Whether this node has a connection to the node with this name.
+    pub fn is_connected(&self, node: &str) -> bool {
         self.node().endpoint.peers.connected_by_name(node).is_some()
     }
 
-    pub(crate) fn connected_nodes(&self) -> Vec<String> {
+    /// Returns the names of the nodes to which this one has a connection.
+    pub fn connected_nodes(&self) -> Vec<String> {
         self.node().endpoint.peers.all().iter().map(|peer| peer.member.name.clone()).collect()
     }
 
     /// Sends a request to the named node, and waits up to `limit` for its response. Returns `None` if that
-    /// node isn't connected, or doesn't serve requests.
-    pub(crate) fn request(
-        &self,
-        node: &str,
-        request: Vec<u8>,
-        limit: Duration,
-    ) -> Result<Option<Vec<u8>>, Error> {
+    /// node isn't connected, or doesn't [serve](Self::serve) requests. After a timeout, the node may still
+    /// have received the request.
+    pub fn request(&self, node: &str, request: Vec<u8>, limit: Duration) -> Result<Option<Vec<u8>>, Error> {
         let Some(peer) = self.node().endpoint.peers.connected_by_name(node) else { return Ok(None) };
         // `number` pairs the request with its reply on the shared connection.
         let (number, reply) = peer.link.begin_call();
@@ -304,11 +315,14 @@ impl Embedded {
         self.block_on(call).map_err(unavailable("reach another node"))
     }
 
-    /// Asks the stream's leader how many events are committed. A majority must confirm that leader.
-    pub(crate) fn read_index(
+    /// Returns how many of a stream's events are committed, according to a leader that a majority confirms
+    /// within 2 s. A read that waits for these events is linearizable. The future needs no particular executor.
+    pub fn read_index(
         &self,
-        key: Key,
+        name: &str,
+        id: u64,
     ) -> impl Future<Output = Result<Sequence, Error>> + Send + use<> {
+        let key = Key::new(name, id);
         let node = Arc::clone(self.node());
         // The call runs on the node's runtime, so that any executor can poll the future.
         let reading = self.runtime.spawn(async move { node.call_leader(&key, || Call::ReadIndex).await });
@@ -317,28 +331,72 @@ impl Embedded {
         }
     }
 
-    pub(crate) fn plan_resolution(&self, key: &Key) -> Resolution {
-        self.block_on(self.node().plan_resolution(key))
+    /// Returns how this node can make its replica of a stream authoritative. This waits up to 2 s for an
+    /// election, and for silent nodes.
+    #[doc(hidden)]
+    pub fn plan_resolution(&self, name: &str, id: u64) -> Resolution {
+        self.block_on(self.node().plan_resolution(&Key::new(name, id)))
     }
 
-    pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {
+    /// Returns what a recovery would do, and changes nothing. Without `lost`, it finds the lost nodes as
+    /// [`recover`](Self::recover) does.
+    pub fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {
         self.block_on(self.node().plan_recovery(lost)).map_err(unavailable("recover the cluster"))
     }
 
-    pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Error> {
-        self.block_on(self.node().recover(lost)).map_err(unavailable("recover the cluster"))
+    /// Like [`recover_without`](Self::recover_without), but finds the lost nodes itself.
+    ///
+    /// If any node is absent, the call first waits for it, until 10 s after this node last lost a connection
+    /// (or started, if it never lost one). The nodes that are still absent then count as lost.
+    pub fn recover(&self) -> Result<Vec<Recovered>, Error> {
+        self.block_on(self.node().recover(None)).map_err(unavailable("recover the cluster"))
     }
 
-    /// Gives up this node's vote in the Raft group that replicates the list of pipelines. Returns false if
-    /// that takes longer than `limit`. Any later call does nothing, and returns true.
-    pub(crate) fn leave(&self, limit: Duration) -> bool {
+    /// Recovers after a majority of the nodes is lost for good. **Events that only the lost nodes had are
+    /// dropped.**
+    ///
+    /// Each stream that has no leader continues from its best remaining replica. The recovery covers the list
+    /// of pipelines, and the streams that this node replicates.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unavailable`] if a remaining node doesn't respond, if it is unclear which replica is
+    /// best, or if the chosen replica can't lead. Repeating the call is harmless.
+    pub fn recover_without(&self, lost: &[String]) -> Result<Vec<Recovered>, Error> {
+        self.block_on(self.node().recover(Some(lost))).map_err(unavailable("recover the cluster"))
+    }
+
+    /// Gives up this node's vote on the list of pipelines, for good. Call this after each stream has been
+    /// [left](Replication::leave). Returns false on timeout. Any later call does nothing, and returns true.
+    #[must_use]
+    pub fn leave(&self, limit: Duration) -> bool {
         let list = lock(&self.list_replica).take();
         let Some(list) = list else { return true };
         list.leave(limit)
     }
 }
 
-impl Drop for Embedded {
+impl Replication {
+    /// Replicates the named stream into this directory. This node becomes the leader if no other node is.
+    ///
+    /// - `id` distinguishes the stream from an earlier stream with the same name. A replica of the earlier
+    ///   stream is [moved aside](crate::replication::move_aside).
+    /// - A stream that wasn't replicated before keeps its events if no other node has any.
+    ///
+    /// Problems are reported in the [status](Self::status), while the node retries.
+    pub fn start(
+        cluster: &Arc<Cluster>,
+        (name, id): (&str, u64),
+        directory: &Path,
+        options: Options,
+        _: Consistency,
+        host: impl Host,
+    ) -> Result<Self, Error> {
+        let started = cluster.node().replicate(Key::new(name, id), directory, options, Box::new(host));
+        Ok(started.keeping(Arc::<Cluster>::clone(cluster)))
+    }
+}
+
+impl Drop for Cluster {
     fn drop(&mut self) {
         let thread = lock(&self.thread).take();
         let list_replica = lock(&self.list_replica).take();

@@ -3,12 +3,9 @@
 
 use std::time::Duration;
 
-use disruptor_engine::lock;
-
-use super::servers::{Image, Model, Servers, key};
+use super::servers::{Image, REPLICA_FILE, Servers, key};
 use super::simulation::{LIST_CHECKPOINT, PEERS, simulate};
 
-const REPLICA_FILE: &str = "orders/replica.json";
 const ACKNOWLEDGED: [&str; 2] = ["under the first leader", "under the second leader"];
 
 /// Longer than any wait of a founding.
@@ -24,13 +21,7 @@ struct Disks {
 
 /// Ends the cluster that the simulation has begun with, and returns other disks for its servers.
 async fn disks_from_nats(servers: &mut Servers) -> Disks {
-    for name in PEERS {
-        servers.crash(name);
-    }
-    // Let the clients of that cluster give up.
-    servers.rest(FOUNDING_TIME).await;
-    *lock(&servers.model) = Model::default();
-
+    servers.forget_cluster().await;
     let deposed = servers.empty_disk();
     deposed.append_on_nats(1, ACKNOWLEDGED[0]);
     let leader = servers.copy_of(&deposed);
@@ -59,6 +50,30 @@ fn a_replica_shows_no_event_until_the_cluster_has_settled_which_are_committed() 
         servers.start("c", &PEERS, leader);
         servers.rest(FOUNDING_TIME).await;
         assert_eq!(servers.events("a"), ACKNOWLEDGED);
+    });
+}
+
+#[test]
+fn a_voter_on_nats_is_awaited_even_if_the_settings_leave_it_out() {
+    type Start = fn(&mut Servers, &str, Image);
+    let ways: [Start; 2] = [
+        |servers, name, disk| servers.start(name, &["a", "b"], disk),
+        |servers, name, disk| servers.start_with_seeds(name, &["a"], disk),
+    ];
+    simulate(0..1, async |servers| {
+        for start in ways {
+            let Disks { deposed, leader, .. } = disks_from_nats(servers).await;
+            let also_deposed = servers.copy_of(&deposed);
+            start(servers, "a", deposed);
+            start(servers, "b", also_deposed);
+            servers.rest(FOUNDING_TIME).await;
+            let problem = servers.running["a"].replication.status().problem.expect("it doesn't begin");
+            assert!(problem.contains("1 more of the servers c"), "{problem}");
+
+            start(servers, "c", leader);
+            servers.rest(FOUNDING_TIME).await;
+            assert_eq!(servers.events("a"), ACKNOWLEDGED);
+        }
     });
 }
 
@@ -114,7 +129,7 @@ fn an_operator_chooses_if_most_replicas_have_lost_their_rank_or_have_diverged() 
 }
 
 #[test]
-fn a_recovery_during_a_migration_prefers_acknowledged_events_to_more_events() {
+fn a_recovery_before_the_founding_prefers_acknowledged_events_to_more_events() {
     simulate(0..1, async |servers| {
         let Disks { deposed, standby, .. } = disks_from_nats(servers).await;
         servers.start("a", &PEERS, deposed);
@@ -131,7 +146,7 @@ fn a_recovery_during_a_migration_prefers_acknowledged_events_to_more_events() {
 }
 
 #[test]
-fn a_recovery_during_a_migration_lets_an_operator_choose_if_a_survivor_has_lost_its_rank() {
+fn a_recovery_before_the_founding_lets_an_operator_choose_if_a_survivor_has_lost_its_rank() {
     simulate(0..1, async |servers| {
         let Disks { deposed, standby, .. } = disks_from_nats(servers).await;
         standby.remove(REPLICA_FILE);
@@ -153,7 +168,7 @@ fn a_recovery_during_a_migration_lets_an_operator_choose_if_a_survivor_has_lost_
 }
 
 #[test]
-fn a_lost_server_does_not_replace_a_group_that_is_founded_after_a_recovery_during_a_migration() {
+fn a_lost_server_does_not_replace_a_group_that_is_founded_after_a_recovery_before_the_founding() {
     simulate(0..1, async |servers| {
         let Disks { leader, standby, .. } = disks_from_nats(servers).await;
         servers.start("a", &PEERS, leader);
