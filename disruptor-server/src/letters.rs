@@ -619,7 +619,8 @@ mod tests {
         let directory = stream.directory().to_owned();
         let note = stream.note(&note_name(4)).expect("read");
         drop((stream, letters));
-        disruptor_engine::replica::cut(&directory, &disruptor_engine::Options::new(), 4).expect("cut");
+        let plan = disruptor_journal::tools::Truncation::plan(&directory.join("journal"), Some(4));
+        plan.expect("planned").apply().expect("truncated");
         let stream = Stream::open(directory).expect("opened");
         stream.save_note(&note_name(4), &note.expect("saved")).expect("saved");
         stream.publisher().publish("{}").expect("published").wait().expect("committed");

@@ -38,7 +38,7 @@ impl Mirror {
         self.0.refuse_events(reason);
     }
 
-    /// Reads committed events like [`Source::read_from`](super::Source::read_from), to send them to a machine
+    /// Reads the committed events in this range, to send them to a machine
     /// that can't compute these events itself. It reads up to `max_bytes`, but at least one event.
     ///
     /// # Errors

@@ -31,7 +31,6 @@
 //! # }
 //! ```
 
-mod cut;
 mod mirror;
 mod progress;
 mod source;
@@ -42,7 +41,6 @@ pub use crate::registry::inspect::ConsumerFiles;
 pub use crate::stream::batch::Batch;
 pub use crate::stream::notes::NoteWatch;
 pub use crate::stream::write_ahead::WriteAhead;
-pub use cut::cut;
 pub use mirror::Mirror;
 pub use progress::{Progress, SavedState};
 pub use source::Source;

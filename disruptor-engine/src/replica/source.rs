@@ -14,8 +14,6 @@
 //! state.
 
 use std::collections::HashMap;
-use std::ops::Range;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -120,12 +118,6 @@ impl Source {
         self.consumer.next = next;
     }
 
-    /// Applies backpressure: blocks the journal, and so the publishers, whenever more than `events` are
-    /// unconfirmed.
-    pub fn hold(&mut self, events: u32) {
-        self.consumer.hold(events);
-    }
-
     /// Waits in an async task until there is an event to read. Returns false if no more events will arrive.
     ///
     /// # Errors
@@ -143,34 +135,9 @@ impl Source {
         read_events(&mut self.consumer, NO_END, into, max_bytes)
     }
 
-    /// Like [`read`](Self::read), but never splits the events of a
-    /// [conditional append](crate::Publisher::publish_if), even if they exceed `max_bytes`.
-    ///
-    /// Store the batch with [`Replica::append_whole`](super::Replica::append_whole), so that a failover keeps
-    /// all events of an append or none.
-    ///
-    /// # Errors
-    /// Fails like [`Consumer::next`].
-    pub fn read_whole(&mut self, into: &mut Batch, max_bytes: usize) -> Result<(), ConsumeError> {
-        read_whole_appends(&mut self.consumer, NO_END, into, max_bytes)
-    }
-
-    /// Reads the committed events in this range, up to `max_bytes`, regardless of this source's position. If
-    /// retention has removed the start of the range, the batch begins with the oldest remaining event.
-    ///
-    /// # Errors
-    /// Fails like [`Consumer::next`].
-    pub fn read_from(
-        &self,
-        events: Range<Sequence>,
-        into: &mut Batch,
-        max_bytes: usize,
-    ) -> Result<(), ConsumeError> {
-        read_events(&mut reader_at(&self.consumer.core, events.start)?, events.end, into, max_bytes)
-    }
-
-    /// Like [`read_from`](Self::read_from), but reads from `from` onwards, and never splits a conditional
-    /// append. The batch may therefore exceed `max_bytes`: see [`read_whole`](Self::read_whole).
+    /// Reads the committed events from `from` on, regardless of this source's position. If retention has
+    /// removed that event, the batch begins with the oldest remaining one. The batch exceeds `max_bytes` rather
+    /// than split the events of a [conditional append](crate::Publisher::publish_if).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].
@@ -181,49 +148,6 @@ impl Source {
         max_bytes: usize,
     ) -> Result<(), ConsumeError> {
         read_whole_appends(&mut reader_at(&self.consumer.core, from)?, NO_END, into, max_bytes)
-    }
-
-    /// Like [`read_from`](Self::read_from), but includes events that are on disk and not yet committed.
-    ///
-    /// # Errors
-    /// Fails like [`Consumer::next`].
-    pub fn read_stored(
-        &self,
-        events: Range<Sequence>,
-        into: &mut Batch,
-        max_bytes: usize,
-    ) -> Result<(), ConsumeError> {
-        read_events(&mut self.uncommitted_reader_at(events.start)?, events.end, into, max_bytes)
-    }
-
-    /// Reads the events in this range that are on disk, committed or not. Unlike
-    /// [`read_stored`](Self::read_stored), this exceeds `max_bytes` rather than split a conditional append:
-    /// see [`read_whole`](Self::read_whole).
-    ///
-    /// # Errors
-    /// Fails like [`Consumer::next`].
-    pub fn read_stored_whole(
-        &self,
-        events: Range<Sequence>,
-        into: &mut Batch,
-        max_bytes: usize,
-    ) -> Result<(), ConsumeError> {
-        read_whole_appends(&mut self.uncommitted_reader_at(events.start)?, events.end, into, max_bytes)
-    }
-
-    /// Like `reader_at`, but the consumer also gets the events that are on disk and not yet committed.
-    fn uncommitted_reader_at(&self, from: Sequence) -> Result<Consumer, Error> {
-        let mut reader = reader_at(&self.consumer.core, from)?;
-        reader.reads_uncommitted = true;
-        Ok(reader)
-    }
-
-    /// Makes publishers reject events larger than this, replacing any limit from an earlier call.
-    /// [`Options::max_event`](crate::Options::max_event) still applies.
-    pub fn limit_event_size(&self, bytes: usize) {
-        let core = &self.consumer.core;
-        // Relaxed: the limit guards no other data.
-        core.max_event_bytes.store(bytes.min(core.options.max_event), Ordering::Relaxed);
     }
 
     /// Makes publishers reject all events with this reason, until a call with `None`.
@@ -342,16 +266,6 @@ impl Source {
         // back to `end` too.
         let was_rewound = position < reported;
         if was_rewound { Some(end) } else { None }
-    }
-
-    /// Makes [`progress`](Self::progress) start at the current positions. Call this when the stream becomes
-    /// the leader, because its replicas already have all earlier progress.
-    pub fn skip_progress(&mut self) {
-        for named in self.consumer.core.consumers.all() {
-            if let Some(position) = named.position() {
-                self.reported_positions.insert(named.name.clone(), position);
-            }
-        }
     }
 
     /// Makes [`progress`](Self::progress) resume from the positions that the replicas have. For a consumer

@@ -11,7 +11,6 @@
 //! leads. A *note* is stored as the saved state of a consumer named `_note-NAME`.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use disruptor_runtime::Sequence;
 
@@ -66,25 +65,6 @@ impl Replica {
     /// Returns [`PublishError::Unavailable`] if the journal has failed or the sequence doesn't match. In that
     /// case, create a new replica and continue at its next sequence.
     pub fn append(&mut self, batch: &Batch) -> Result<(), PublishError> {
-        let is_atomic = false;
-        self.write(batch, is_atomic)
-    }
-
-    /// Like [`append`](Self::append), but a crash or a full disk keeps all of these events or none. A batch
-    /// can have up to nearly 1 GiB.
-    ///
-    /// # Errors
-    /// Fails like [`append`](Self::append).
-    pub fn append_whole(&mut self, batch: &Batch) -> Result<(), PublishError> {
-        // A single event is all or nothing anyway.
-        let event_count = batch.ends().len();
-        let is_atomic = event_count > 1;
-        self.write(batch, is_atomic)
-    }
-
-    /// Appends the batch, and remembers the ids of its events. If `is_atomic`, the journal stores all of the
-    /// events or none.
-    fn write(&mut self, batch: &Batch, is_atomic: bool) -> Result<(), PublishError> {
         let first = batch.first();
         if first != self.next {
             let reason =
@@ -98,10 +78,9 @@ impl Replica {
             self.next = batch.end();
             return Ok(());
         };
-        // `options.ring` is the queue's capacity in events. Split a larger batch, unless it is atomic.
-        let max_part_events = if is_atomic { usize::MAX } else { self.core.options.ring };
-        for part in Encoded::new(batch.bytes(), batch.ends()).parts(max_part_events) {
-            self.write_part(queue, part, is_atomic)?;
+        // `options.ring` is the queue's capacity in events. Split a larger batch.
+        for part in Encoded::new(batch.bytes(), batch.ends()).parts(self.core.options.ring) {
+            self.write_part(queue, part)?;
         }
         self.next = batch.end();
         Ok(())
@@ -109,17 +88,17 @@ impl Replica {
 
     /// Appends a part of a batch, and remembers the ids of its events. The ids are added for each part, and
     /// not after the whole batch, because this part may be stored although a later one fails.
-    fn write_part(&self, queue: &Queue, part: Encoded<'_>, is_atomic: bool) -> Result<(), PublishError> {
+    fn write_part(&self, queue: &Queue, part: Encoded<'_>) -> Result<(), PublishError> {
         let may_have_ids = part.iter().any(Event::is_timer_or_has_id);
         if !may_have_ids {
-            self.enqueue(queue, part, is_atomic)?;
+            self.enqueue(queue, part)?;
             return Ok(());
         }
         // Lock `ids` before enqueuing. The journal can fail and lose the events, and its recovery then takes
         // this lock to forget their ids. The ids must have been added by then, or they would stay known
         // without their events.
         let mut ids = lock(&self.core.ids);
-        let first = self.enqueue(queue, part, is_atomic)?;
+        let first = self.enqueue(queue, part)?;
         for (sequence, stored) in (first..).zip(part.iter()) {
             // An id is one of an event's optional fields, so an event without such fields has none.
             if let Some(event) = Event::decode(sequence, stored)
@@ -132,9 +111,9 @@ impl Replica {
     }
 
     /// Copies events into the queue, and returns the sequence of the first.
-    fn enqueue(&self, queue: &Queue, part: Encoded<'_>, is_atomic: bool) -> Result<Sequence, PublishError> {
+    fn enqueue(&self, queue: &Queue, part: Encoded<'_>) -> Result<Sequence, PublishError> {
         // This waits for room, so it fails only if the queue is closed. The stream's state may say why.
-        self.core.append_copy(queue, part, is_atomic).map_err(|_| {
+        self.core.append_copy(queue, part).map_err(|_| {
             let reason = match &*self.core.state() {
                 State::Unavailable(reason) => reason.clone(),
                 _ => "the stream is closed, or its journal has failed".to_owned(),
@@ -290,11 +269,5 @@ impl Replica {
     #[must_use]
     pub fn outcome(&self, consumer: &str, sequence: Sequence) -> Option<Outcome> {
         self.core.consumers.outcome(consumer, sequence)
-    }
-
-    /// Waits for at most this time, or until the stream is closed.
-    pub fn pause(&self, time: Duration) {
-        let deadline = std::time::Instant::now().checked_add(time);
-        self.core.signal.wait_until(deadline, || self.core.signal.has_ended());
     }
 }

@@ -313,23 +313,14 @@ impl StreamCore {
     }
 
     /// Waits for room in the queue, copies the events into it, and returns the sequence of the first. There
-    /// must be at least one event. If `is_atomic`, the journal stores all of the events or none.
-    pub(crate) fn append_copy(
-        &self,
-        queue: &Queue,
-        events: Encoded<'_>,
-        is_atomic: bool,
-    ) -> Result<Sequence, Refusal> {
+    /// must be at least one event.
+    pub(crate) fn append_copy(&self, queue: &Queue, events: Encoded<'_>) -> Result<Sequence, Refusal> {
         let waits = true;
         let mut appender = self.reserve_and_lock(queue, events, waits)?;
         let first = appender.next_sequence();
         // Conditional appends must see these keys before the events are committed.
         self.in_flight.record_keys(events, queue.epoch, first, &self.signal);
-        let batch = appender.batch();
-        batch.extend(events);
-        if is_atomic {
-            batch.join(first..batch.end());
-        }
+        appender.batch().extend(events);
         Ok(appender.finish(events.ends.len(), Duration::ZERO))
     }
 }

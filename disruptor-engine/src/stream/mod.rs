@@ -49,7 +49,7 @@ use disruptor_runtime::Sequence;
 
 pub use condition::Condition;
 pub(crate) use ids::Ids;
-pub(crate) use journal::{append_event, open_journal};
+pub(crate) use journal::append_event;
 use notes::Notes;
 pub use position::Position;
 pub use publisher::Publisher;
@@ -123,8 +123,6 @@ pub(crate) struct StreamCore {
     pub(crate) groups: Mutex<LoadedGroups>,
     /// The stream of dead letters, once it is opened.
     pub(crate) dead: Mutex<Option<Stream>>,
-    /// The maximum size of an event. Replication can lower it below the value in the options.
-    pub(crate) max_event_bytes: AtomicUsize,
     /// Why replication makes publishers reject all events, and whether there is such a reason.
     pub(crate) refusal: Mutex<Option<String>>,
     pub(crate) has_refusal: AtomicBool,

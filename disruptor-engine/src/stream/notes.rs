@@ -21,7 +21,6 @@ pub(crate) struct Notes {
     replicated: AtomicU64,
     /// Whether the replication code has created a `NoteWatch`. Without one, `wait_for_notes` doesn't wait.
     has_replicas: AtomicBool,
-    saves_whole_groups: AtomicBool,
     changed: Event,
 }
 
@@ -56,13 +55,6 @@ impl NoteWatch {
         }
     }
 
-    /// Sets whether every consumer group saves its whole state instead of only its changes. Turn this on
-    /// while a replica runs an earlier release, which ignores the saved changes.
-    pub fn save_whole_groups(&self, is_on: bool) {
-        // Relaxed: the flag guards no other data.
-        self.0.notes.saves_whole_groups.store(is_on, Ordering::Relaxed);
-    }
-
     /// Confirms that the first `count` saves of notes are replicated. `count` is an earlier result of
     /// `saved`.
     pub fn confirm(&self, count: u64) {
@@ -78,11 +70,6 @@ impl NoteWatch {
 }
 
 impl Notes {
-    pub(crate) fn saves_whole_groups(&self) -> bool {
-        // Relaxed: the flag guards no other data.
-        self.saves_whole_groups.load(Ordering::Relaxed)
-    }
-
     /// Tells the replication code that a note or a group has been saved. Returns the number of saves.
     pub(crate) fn announce_save(&self) -> u64 {
         // Release: pairs with the Acquire in `saved`.

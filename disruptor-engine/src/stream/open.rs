@@ -192,7 +192,6 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         retention: Default::default(),
         groups: Mutex::default(),
         dead: Mutex::default(),
-        max_event_bytes: options.max_event.into(),
         refusal: Mutex::default(),
         has_refusal: AtomicBool::new(false),
         confirmer,

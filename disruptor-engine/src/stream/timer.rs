@@ -225,7 +225,7 @@ impl Timers {
     }
 
     /// Forgets the timers that were set by events from `to` on, and rewrites the file. The journal has lost
-    /// those events, or is about to be truncated at `to`.
+    /// those events.
     pub(crate) fn roll_back_and_save(&self, to: Sequence) -> Result<(), Error> {
         let mut pending = lock(&self.pending);
         pending.schedule.remove_from(to);

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use disruptor_engine::backup;
-use disruptor_engine::replica::{Batch, Mirror, Replica, Source, cut};
+use disruptor_engine::replica::{Batch, Mirror, Replica, Source};
 use disruptor_engine::{
     Event, Group, GroupError, GroupOptions, Message, Options, PullChoice, Pulled, Retention, Sequence, Start,
     Stream,
@@ -265,7 +265,7 @@ fn retention_keeps_what_a_group_has_not_finished() {
 }
 
 #[test]
-fn a_standby_continues_with_the_leaders_groups_and_a_cut_forgets_only_the_lost_events() {
+fn a_standby_continues_with_the_leaders_groups() {
     let scratch = tempfile::tempdir().expect("a directory");
     let (leader, group) = open(&scratch.path().join("leader"), "abab", &patient().attempts(9));
     let directory = scratch.path().join("standby");
@@ -282,13 +282,6 @@ fn a_standby_continues_with_the_leaders_groups_and_a_cut_forgets_only_the_lost_e
         assert_eq!(standby.groups()[0].lag, 4 - acknowledged.len() as u64);
     }
     assert!(matches!(standby.group("work").expect("replicated").pull(1), Err(GroupError::Standby)));
-
-    drop((replica, standby));
-    cut(&directory, &Options::new(), 3).expect("cut");
-    let stream = Stream::open(&directory).expect("opened");
-    publish(&stream, "c");
-    let group = stream.group("work").expect("kept");
-    assert_eq!((pull(&group, 9), group.info().pending, group.info().options.attempts), (vec![3], 2, 9));
 }
 
 #[test]
@@ -479,26 +472,6 @@ fn the_changes_of_a_recreated_group_are_replicated() {
     standby.lead();
     let group = standby.group("work").expect("replicated");
     assert_eq!(group.ack(&[101, 103], None).expect("answered"), [103]);
-}
-
-#[test]
-fn a_group_saves_its_whole_state_while_a_replica_runs_an_earlier_release() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (leader, group) = open(&scratch.path().join("leader"), &"-".repeat(4_000), &patient());
-    let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
-    let mut source = Source::new(&leader, "replicate").expect("a source");
-    let mut replica = Replica::new(&standby).expect("a replica");
-    let even: Vec<_> = pull(&group, 4_000).into_iter().step_by(2).collect();
-    group.ack(&even, None).expect("acknowledged");
-    let whole_bytes = replicate(&mut source, &mut replica);
-    let watch = source.watch_notes();
-    // Otherwise each acknowledgement would wait for a confirmation.
-    watch.confirm(u64::MAX);
-    for (sequence, is_whole) in [(101, false), (103, true), (105, true), (107, false)] {
-        watch.save_whole_groups(is_whole);
-        group.ack(&[sequence], None).expect("acknowledged");
-        assert_eq!(replicate(&mut source, &mut replica) > whole_bytes / 2, is_whole, "{sequence}");
-    }
 }
 
 #[test]

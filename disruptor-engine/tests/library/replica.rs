@@ -1,4 +1,4 @@
-//! Replication of streams: standbys, commits that wait for a replica, and truncation.
+//! Replication of streams: standbys, and commits that wait for a replica.
 
 use std::path::Path;
 use std::pin::pin;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, SystemTime};
 
-use disruptor_engine::replica::{Batch, Mirror, Progress, Replica, Source, cut};
+use disruptor_engine::replica::{Batch, Mirror, Progress, Replica, Source};
 use disruptor_engine::{
     CommitError, Condition, Consumer, Message, Options, Outcome, PublishError, Retention, Sequence, Start,
     Stream,
@@ -177,45 +177,6 @@ fn the_receipt_of_a_retry_covers_all_its_events() {
 }
 
 #[test]
-fn a_cut_stream_goes_on_with_other_events() {
-    let cut_at = |to: Sequence| {
-        let (_scratch, here, _) = directories();
-        let stream = small().open(&here).expect("opened");
-        publish(&stream, 0..1000);
-        let mut risk = stream.named("risk", Start::First).expect("named");
-        take(&mut risk, 900);
-        risk.reject("too late").expect("rejected");
-        let mut early = stream.named("early", Start::First).expect("named");
-        take(&mut early, 10);
-        early.reject("too early").expect("rejected");
-        early.done().expect("done");
-        drop((risk, early));
-        close(stream, &here);
-
-        cut(&here, &small(), to).expect("cut");
-        let stream = small().open(&here).expect("opened again");
-        assert_eq!(stream.committed(), to);
-        publish(&stream, 5000..5010);
-        assert_eq!(
-            take(&mut stream.consumer(Start::First), to as usize + 10),
-            [numbers(0..to), numbers(5000..5010)].concat()
-        );
-        assert_eq!(take(&mut stream.named("risk", Start::First).expect("named"), 3), numbers(5000..5003));
-        let early = Replica::new(&stream).expect("created").outcome("early", 9);
-        assert_eq!(early, Some(Outcome::Rejected("too early".to_owned())));
-    };
-    within("a cut stream goes on with other events", move || {
-        [899, 777, 500, 11].into_iter().for_each(cut_at)
-    });
-}
-
-/// Closes a stream, and waits until its files are unlocked.
-fn close(stream: Stream, directory: &Path) {
-    drop(stream);
-    assert!(small().open(directory).is_ok());
-}
-
-#[test]
 fn timers_of_a_standby_fire_once_it_leads() {
     within("timers of a standby fire once it leads", || {
         let (_scratch, here, there) = directories();
@@ -282,18 +243,18 @@ fn a_reader_of_a_stream_that_was_closed_and_cut_gets_an_error() {
         publish(&stream, 0..900);
         let mut reader = stream.consumer(Start::At(800));
         drop(stream);
-        cut(&here, &small(), 5).expect("cut");
+        Truncation::plan(&here.join("journal"), Some(5)).expect("planned").apply().expect("truncated");
         let error = reader.next().expect_err("the event is gone");
         assert!(error.to_string().contains("the stream was closed"), "{error}");
     });
 }
 
 #[test]
-fn a_conditional_append_is_read_and_replicated_whole() {
+fn a_conditional_append_is_read_whole() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let (here, there) = (scratch.path().join("here"), scratch.path().join("there"));
+    let here = scratch.path().join("here");
     let leader = Options::new().open(&here).expect("opened");
-    let mut source = Source::new(&leader, COPY).expect("created");
+    let source = Source::new(&leader, COPY).expect("created");
     // While a consumer waits, the source finds new events in memory.
     let mut live = leader.consumer(Start::Live);
     assert!(live.next_within(Duration::ZERO).expect("readable").is_none());
@@ -302,29 +263,20 @@ fn a_conditional_append_is_read_and_replicated_whole() {
     let receipt = leader.publisher().publish_if(Condition::stream(Some(0)), &[Message::new(&text); 100]);
     receipt.expect("published").wait().expect("committed");
     publish(&leader, 101..102);
-    let read_all = |source: &mut Source| {
-        source.seek(0);
-        let batches = [(); 3].map(|()| {
+    let read_all = |source: &Source| {
+        let batches = [0, 1, 101].map(|from| {
             let mut batch = Batch::default();
-            source.read_whole(&mut batch, 80_000).expect("readable");
+            source.read_whole_from(from, &mut batch, 80_000).expect("readable");
             batch
         });
         assert_eq!(batches.each_ref().map(Batch::end), [1, 101, 102]);
         batches
     };
-    let batches = read_all(&mut source);
+    let batches = read_all(&source);
 
-    // The append has more events than this ring has slots.
-    let standby = small().standby().open(&there).expect("opened");
-    let mut replica = Replica::new(&standby).expect("created");
-    batches.iter().for_each(|batch| replica.append_whole(batch).expect("appended"));
-    replica.wait(102).expect("synced");
-    drop((replica, standby, source, live, leader));
-    assert_eq!(Truncation::plan(&there.join("journal"), Some(100)).expect("planned").end(), 1);
-    for directory in [here, there] {
-        let reopened = Stream::open(directory).expect("opened");
-        assert!(read_all(&mut Source::new(&reopened, COPY).expect("created")) == batches);
-    }
+    drop((source, live, leader));
+    let reopened = Stream::open(here).expect("opened");
+    assert!(read_all(&Source::new(&reopened, COPY).expect("created")) == batches);
 }
 
 #[test]

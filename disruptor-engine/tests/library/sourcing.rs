@@ -7,11 +7,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
 use disruptor_engine::memory::Budget;
-use disruptor_engine::replica::{Batch, Replica, Source, cut};
+use disruptor_engine::replica::{Batch, Replica, Source};
 use disruptor_engine::{
     Attributes, Condition, ConsumeError, Consumer, IdempotencyKey, IdlePolicy, Message, Next, Options,
     PublishError, Retention, Sequence, Start, Stream,
 };
+use disruptor_journal::tools::Truncation;
 use testkit::{LONG, until, within};
 
 const KEYS: [&str; 7] = ["a", "b", "c", "d", "e", "f", ""];
@@ -124,9 +125,9 @@ fn an_index_of_other_events_is_not_used() {
     fs::rename(here.join("index"), there.join("index")).expect("moved");
     check_lookups(&small().open(&there).expect("opened"));
 
-    cut(&there, &small(), 777).expect("cut");
+    Truncation::plan(&there.join("journal"), Some(777)).expect("planned").apply().expect("truncated");
     let stream = small().open(&there).expect("opened");
-    fill(&stream, 777..2_500, 3);
+    fill(&stream, stream.committed()..2_500, 3);
     check_lookups(&stream);
 }
 

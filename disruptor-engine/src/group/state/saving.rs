@@ -76,8 +76,7 @@ impl GroupState {
         // `base_frontier` is how far the group had read when it saved the base. Once all earlier events are
         // finished, the base only holds back retention. So replace it with a whole save.
         let is_base_finished = self.dispatcher.position() >= changes.base_frontier;
-        // `saves_whole_groups` is set while a replica runs an earlier release, which ignores saved changes.
-        if is_base_finished || self.core.notes.saves_whole_groups() {
+        if is_base_finished {
             return None;
         }
         let new_entries = stored::encode(head, self.dispatcher.changed_states(changes), now, time);

@@ -25,13 +25,6 @@ impl StreamCore {
         Ok(())
     }
 
-    /// Returns the size of the largest event that the stream accepts now.
-    #[inline]
-    pub(super) fn max_accepted_bytes(&self) -> usize {
-        // Relaxed: the limit guards no other data.
-        self.max_event_bytes.load(Ordering::Relaxed)
-    }
-
     /// Returns the size of the largest event that fits into a segment.
     pub(super) fn max_storable_bytes(&self) -> usize {
         journal_options(&self.options).max_event_bytes()

@@ -31,7 +31,7 @@ impl<'a> Encoder<'a> {
         ends.clear();
         let now = nanos(SystemTime::now());
         core.check_accepts_events()?;
-        let max_bytes = core.max_accepted_bytes();
+        let max_bytes = core.options.max_event;
         Ok(Self { stored, ends, now, max_bytes })
     }
 

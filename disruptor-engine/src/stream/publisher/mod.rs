@@ -292,7 +292,7 @@ impl Publisher {
     ) -> Result<Sequence, PublishError> {
         let Self { core, inlet, .. } = self;
         core.check_accepts_events()?;
-        let max_event_bytes = core.max_accepted_bytes();
+        let max_event_bytes = core.options.max_event;
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
         let waits = false;

@@ -131,7 +131,6 @@ fn send_in_parts(
     // The stream must not go idle between the parts.
     let _held = core.hold_active();
     let waits = true;
-    let is_atomic = false;
     let mut sent_events = 0_usize;
     let mut receipt: Option<Receipt> = None;
     let queue_capacity = core.options.ring;
@@ -139,7 +138,7 @@ fn send_in_parts(
         // Passing the preceding part's receipt makes this part fail if an earlier part was lost.
         let previous = receipt.as_ref().or(previous);
         let (epoch, first) =
-            inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part, is_atomic))?;
+            inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part))?;
         let part_events = part.ends.len();
         // Record this part's ids now, because the part can be stored even if a later part fails. If the
         // journal loses this part, its recovery removes the ids again. `ids` holds the lock that the recovery
