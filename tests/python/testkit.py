@@ -168,18 +168,6 @@ class Process:
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-class Nats(Process):
-    """A nats-server with JetStream."""
-
-    def options(self) -> list[object]:
-        """Let it choose a free port."""
-        return ["--addr", HOST, "--port", -1, "--jetstream", "--store_dir", self.data]
-
-    def await_ready(self) -> None:
-        """Wait until it accepts clients, and find its `url`."""
-        self.url = "nats://" + self.await_log(r"(?s)client connections on ([\d.:]+).*Server is ready")[1]
-
-
 @dataclass
 class Response:
     """The response to a request."""

@@ -6,7 +6,7 @@ import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 
 import { browser, withServer } from "./browser.mjs";
-import { Server, Target, freePort, history, startNats, startProxy } from "./server.mjs";
+import { Server, Target, freePort, history, startProxy } from "./server.mjs";
 import { Tab } from "./tab.mjs";
 
 /** All alerts but one: the disk of the machine that runs the tests may be nearly full. */
@@ -358,14 +358,11 @@ describe("dashboard", { concurrency: 4 }, () => {
     });
   });
 
-  const nats = process.env.NATS_SERVER ?? "";
-  it("a cluster: who leads what, and what to do while a server is down", { skip: !nats }, async () => {
-    const ports = [await freePort(), await freePort()];
-    const carrier = await startNats(nats);
+  it("a cluster: who leads what, and what to do while a server is down", async () => {
+    const peers = `node-0=127.0.0.1:${await freePort()},node-1=127.0.0.1:${await freePort()}`;
     const [first, second] = await Promise.all(
-      ports.map((port, index) => {
-        const words = ["--cluster", "--node", `node-${index}`, "--nats", carrier.url];
-        words.push("--cluster-bind", `127.0.0.1:${port}`, "--seed", `127.0.0.1:${ports[1 - index]}`);
+      ["node-0", "node-1"].map((name) => {
+        const words = ["--node", name, "--peers", peers];
         // Only the test may move the leadership, however slow the machine is.
         return Server.start({ server: { cluster: { lease: "1 min", balance: false } } }, {}, words);
       }),
@@ -378,7 +375,7 @@ describe("dashboard", { concurrency: 4 }, () => {
         "#members tr",
         (rows) => rows.length === 2 && rows.every((row) => row.includes("alive")),
       );
-      const orders = { name: "orders", consistency: "async", stages: { check: { filter: ".quantity > 0" } } };
+      const orders = { name: "orders", consistency: "quorum", stages: { check: { filter: "true" } } };
       await first.call("/api/v1/disruptor", JSON.stringify(orders));
       const led = await tab.see("#copies tr", "orders");
       if (led.includes("node-1")) {
@@ -397,7 +394,6 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.close();
     } finally {
       await Promise.all([first?.stop(), second?.stop()]);
-      await carrier.stop();
     }
   });
 

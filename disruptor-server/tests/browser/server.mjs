@@ -188,14 +188,6 @@ export class Server {
   }
 }
 
-/** Starts the NATS server that carries the events of a cluster. @param {string} program */
-export async function startNats(program) {
-  const data = await mkdtemp(join(tmpdir(), "dashboard-nats-"));
-  const words = ["--addr", "127.0.0.1", "--port", "-1", "--jetstream", "--store_dir", data];
-  const { found, stop } = await launch(program, words, /Listening for client connections on ([\d.:]+)/);
-  return { url: `nats://${found}`, stop: () => stop("SIGKILL").then(() => rm(data, { recursive: true })) };
-}
-
 /** Listens on a free port, and returns it. @param {import("node:http").Server} server */
 async function listen(server) {
   await once(server.listen(0, "127.0.0.1"), "listening");

@@ -5,7 +5,7 @@ import unittest
 from collections.abc import Mapping
 from pathlib import Path
 
-from testkit import Nats, RestartableServer, free_port
+from testkit import RestartableServer, free_port
 
 # The directory with the manual's programs, which that script has extracted and compiled.
 PROGRAMS = Path(os.environ["CLIENTS"])
@@ -22,11 +22,6 @@ def serve(
 def start_cluster(
     test: unittest.TestCase, config: Mapping[str, object] | None = None
 ) -> dict[str, RestartableServer]:
-    """Start a nats-server and three servers, and return the servers by name."""
-    nats = test.enterContext(Nats([os.environ["NATS_SERVER"]]))
-    gossip = {name: f"127.0.0.1:{free_port()}" for name in "abc"}
-    options = ["--cluster", f"--nats={nats.url}", *(f"--seed={it}" for it in gossip.values())]
-    return {
-        name: serve(test, *options, f"--node={name}", f"--cluster-bind={address}", config=config)
-        for name, address in gossip.items()
-    }
+    """Start three servers, and return them by name."""
+    peers = ",".join(f"{name}=127.0.0.1:{free_port()}" for name in "abc")
+    return {name: serve(test, f"--node={name}", f"--peers={peers}", config=config) for name in "abc"}
