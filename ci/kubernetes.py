@@ -1,4 +1,4 @@
-"""Runs the StatefulSet of disruptor-cli/packaging/kubernetes.yaml the way Kubernetes would: `kubernetes.py PROGRAM`.
+"""Runs the StatefulSet of the packages the way Kubernetes would: `kubernetes.py PROGRAM`.
 
 Each pod has a network namespace, gets a new address at each start, and is started before its name resolves to
 that address. Run this in network and mount namespaces of its own, as ci/quickstart does.
@@ -24,6 +24,7 @@ sys.path.append(str(ROOT / "tests/python"))
 
 from testkit import NETWORK_ERRORS, Process, require, until  # noqa: E402
 
+PACKAGING = ROOT / "disruptor-cli/packaging"
 NETWORK = "10.88.0"
 CREDENTIAL = "only for this test"
 EVENTS = "/api/v1/disruptor/orders/events"
@@ -45,12 +46,12 @@ class Kubernetes:
 
     def __init__(self, program: str, directory: Path, stack: ExitStack) -> None:
         """Read the manifests, and create the network."""
-        manifests = yaml.safe_load_all((ROOT / "disruptor-cli/packaging/kubernetes.yaml").read_text())
+        manifests = yaml.safe_load_all((PACKAGING / "kubernetes.yaml").read_text())
         stateful_set = next(it for it in manifests if it["kind"] == "StatefulSet")
         self.spec: dict[str, Any] = stateful_set["spec"]
         self.container: dict[str, Any] = self.spec["template"]["spec"]["containers"][0]
         self.names = [f"{stateful_set['metadata']['name']}-{it}" for it in range(self.spec["replicas"])]
-        entrypoint = re.findall(r"(?m)^ENTRYPOINT (.*)", (ROOT / "disruptor-cli/packaging/Containerfile").read_text())
+        entrypoint = re.findall(r"(?m)^ENTRYPOINT (.*)", (PACKAGING / "Containerfile").read_text())
         require(entrypoint == ['["disruptor"]'], f"the arguments don't fit the entry point {entrypoint}")
         self.program, self.directory, self.stack = program, directory, stack
         self.pods: dict[str, Process] = {}

@@ -118,23 +118,20 @@ class Types:
     def fields(schema: Json) -> Json:
         """Return the fields of an object, or the keys that select a variant of a union."""
         variants = {
-            key: {"description": part.get("description", ""), "deprecated": part.get("deprecated"), **field}
+            key: {"description": part.get("description", ""), **field}
             for part in alternatives(schema)
             for key, field in part.get("properties", {}).items()
         }
         return {**variants, **schema.get("properties", {})}
 
     def table(self, schema: Json) -> str:
-        """Return the table of an object's fields. Old names come last, with only their description."""
-        rows, old_names = [], []
+        """Return the table of an object's fields."""
+        rows = []
         for key, field in self.fields(schema).items():
-            if field.get("deprecated"):
-                old_names.append((f"`{key}`", "", "", inline(field.get("description", ""))))
-                continue
             default, meaning = describe(field)
             required = " (required)" if key in schema.get("required", []) else ""
             rows.append((f"`{key}`{required}", self.name(field), default, meaning))
-        return table(("key", "type", "default", "meaning"), rows + old_names)
+        return table(("key", "type", "default", "meaning"), rows)
 
     def sections(self) -> Iterator[str]:
         """Yield a section for each linked object, including those that these sections link to."""
@@ -188,10 +185,6 @@ class ConfigTypes(Types):
 def config_blocks() -> Iterator[str]:
     """Yield the keys of both configuration files."""
     yield "[Configuration](../operating/configuration.md) explains the file formats, durations and sizes."
-    yield paragraph(
-        "Some keys have been renamed. Their old names, listed at the end of each table, are still accepted. "
-        "API responses use the old names, so that older clients can read them."
-    )
     for title, name in (("The server", "server"), ("Engines", "engine")):
         schema = load(f"disruptor-{name}/schemas/{name}.schema.json")
         types = ConfigTypes(schema)

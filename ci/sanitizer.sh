@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Shared by the sanitizer scripts. The stable toolchain contains the sanitizers, but their compiler option is
 # unstable and the standard library isn't instrumented.
 
@@ -5,7 +6,7 @@ target=x86_64-unknown-linux-gnu
 export RUSTC_BOOTSTRAP=1 STRESS=1
 
 cannot_run() {
-  echo "$name: can't run: $1" >&2
+  echo "${0##*/}: can't run: $1" >&2
   exit 1
 }
 
@@ -23,14 +24,14 @@ works() {
   if "$built/seeded" >"$built/said" 2>&1 || ! grep -q "$words" "$built/said"; then
     cannot_run "the seeded fault of ci/seeded/$program is not reported here: $(head -n 1 "$built/said")"
   fi
-  echo "$name: the seeded fault of ci/seeded/$program is reported"
+  echo "${0##*/}: the seeded fault of ci/seeded/$program is reported"
 }
 
 # Runs tests with a sanitizer, in a directory that all checks share, so that the macros are built only once.
 sanitized() {
   local kind=$1
   shift
-  # ci/tsan.awk needs line numbers in the reports, which the gate's builds may lack.
+  # ci/tsan.awk needs line numbers in the reports, which other builds lack.
   CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/checked \
     CARGO_PROFILE_DEV_DEBUG=line-tables-only CARGO_PROFILE_TEST_DEBUG=line-tables-only \
     RUSTFLAGS="-Zsanitizer=$kind -Cunsafe-allow-abi-mismatch=sanitizer --cfg=sanitized" \

@@ -1,8 +1,72 @@
 # shellcheck shell=bash
-# The steps of .ci/run that are too short for a script of their own.
+# What .ci/run and ci/slow share: how a step is run, and the steps that have no script of their own. A step is
+# a function `step_NAME` of this file, or else the script ci/NAME.
 #
-# Cargo compiles dependencies again for each set of packages and features. So the steps keep to three sets:
-# everything with all features, which is only checked; the default members; and the packages with features.
+# Cargo compiles dependencies again for each set of packages and features. So the gate keeps to three sets:
+# everything with all features, which is only checked; the default members; and those of ci/feature-tests.
+
+export CI=true    # snapshots are compared, not written
+export NO_SKIPS=1 # a test that can't run fails
+export STRESS=1   # stress tests run at their full length
+# .cargo/config.toml chooses more threads than cores, which only suits steps whose tests wait a lot.
+RUST_TEST_THREADS=$(nproc)
+export RUST_TEST_THREADS
+# No source changes during a run, so incremental compilation would be wasted.
+export CARGO_INCREMENTAL=0
+# These variables would change what a step checks.
+unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS LOOM_MAX_PREEMPTIONS SHUTTLE_SECONDS EVENTS PROPTEST_CASES
+unset FUZZ_RUNS SEEDS ROUNDS IDLE_ROUNDS UPDATE INSTA_UPDATE TRYBUILD DISRUPTOR_PROGRAM
+unset KILLS SERVICE_KILLS LARGE ALONE MIRIFLAGS RUSTC RUSTDOC
+unset DISRUPTOR_SEEDS DISRUPTOR_FUZZ_RUNS DISRUPTOR_CRASH_RUNS DISRUPTOR_CRASH_PASSES
+source ci/tools.sh
+export PROGRAMS=$target/debug DISRUPTOR=$target/debug/disruptor
+
+steps=() chosen=() failed=() table=''
+log=$(mktemp)
+trap 'rm "$log"' EXIT
+
+# Sets `chosen` to the arguments, or to all `steps` if there are none.
+choose() {
+  local name
+  for name in "$@"; do
+    [[ " ${steps[*]} " == *" $name "* ]] || fail "there is no step '$name': choose among ${steps[*]}"
+  done
+  chosen=("$@")
+  # shellcheck disable=SC2034 # the caller reads it
+  [ $# -gt 0 ] || chosen=("${steps[@]}")
+}
+
+# Runs a step, and notes its time and its outcome.
+run() {
+  local name=$1 command=step_${1//-/_} started=$SECONDS outcome line
+  declare -F "$command" >/dev/null || command=ci/$name
+  printf '\n== %s\n' "$name"
+  # A function called with `||` ignores `set -e`, and would continue after a failed command.
+  set +e
+  (
+    set -e
+    "$command"
+  ) 2>&1 | tee -a "$log"
+  case $name:${PIPESTATUS[0]} in
+  *:0) outcome=passed ;;
+  miri:"$UNSUPPORTED_STATUS" | lost-writes:"$UNSUPPORTED_STATUS") outcome="this machine can't run it" ;;
+  *) outcome=FAILED failed+=("$name") ;;
+  esac
+  set -e
+  printf -v line '%6d s  %-14s %s\n' $((SECONDS - started)) "$name" "$outcome"
+  printf '== %s' "$line"
+  table+=$line
+}
+
+# Prints the steps' times and outcomes, and the number of tests. It fails if a step has failed.
+report() {
+  printf '\n%s%6d s  in all\n\n' "$table" $SECONDS
+  [ ${#failed[@]} = 0 ] || echo "To repeat what failed: ${SEED:+SEED=$SEED }$0 ${failed[*]}"
+  # A step can fail without a failed test.
+  awk -v steps=${#failed[@]} '/^test result:/ { passed += $4; failed += $6 }
+    END { printf "%d passed, %d failed\n", passed, (failed > steps ? failed : steps) }' "$log"
+  [ ${#failed[@]} = 0 ]
+}
 
 step_format() {
   cargo fmt --all --check
@@ -21,9 +85,7 @@ scripts() {
 step_lint() {
   need actionlint mypy ruff shellcheck
   local shell python directory
-  # These scripts are older than this step.
-  local exempt='^\./(benches/compile-time/measure|ci/(checked\.sh|cluster|miri|package|sanitizer\.sh))$'
-  mapfile -t shell < <(scripts '*.sh' '^#(!.*\b(ba|da)?sh\b| shellcheck shell=)' | grep -Ev "$exempt")
+  mapfile -t shell < <(scripts '*.sh' '^#(!.*\b(ba|da)?sh\b| shellcheck shell=)')
   shellcheck --external-sources "${shell[@]}"
   actionlint
 
@@ -35,12 +97,13 @@ step_lint() {
   # Scripts import their neighbours, and names repeat between directories.
   for directory in $(dirname "${python[@]}" | sort -u); do
     printf '%s\n' "${python[@]}" | grep -x "${directory//./\\.}/[^/]*" |
-      xargs mypy --strict --scripts-are-modules --cache-dir "${target:?}/mypy/$directory"
+      xargs mypy --strict --scripts-are-modules --cache-dir "$target/mypy/$directory"
   done
+  python3 ci/targets.py check
 }
 
 step_clippy() {
-  # `--all-targets` leaves out the test programs that `cargo test` doesn't build.
+  # `--all-targets` leaves out the test programs that have `test = false`.
   cargo clippy --locked --workspace --lib --bins --tests --test '*' --examples --benches --all-features -- \
     -D warnings
   # Code that exists only without a feature is in these libraries.
@@ -56,62 +119,33 @@ step_docs() {
 # The README's test command.
 step_tests() {
   unset RUST_TEST_THREADS
-  cargo test
+  cargo test --locked --no-fail-fast
 }
 
-# The test programs that take too long to compile for `cargo test`. Cargo can't select only those without
-# choosing other features, so this runs them itself.
-step_large_tests() {
-  local targets directory program
-  mapfile -t targets < <(all_test_targets)
-  cargo test --quiet --no-run --message-format=json-render-diagnostics "${targets[@]}" | python3 -c '
-import json, os, sys
-for built in map(json.loads, sys.stdin):
-    if built.get("executable") and built["profile"]["test"] and not built["target"]["test"]:
-        print(os.path.dirname(built["manifest_path"]), built["executable"], sep="\t")' |
-    while IFS=$'\t' read -r directory program; do
-      (cd "$directory" && CARGO_MANIFEST_DIR=$directory RUST_TEST_THREADS=8 "$program" </dev/null)
-    done
-}
-
-# Builds what `cargo test` builds, the harness of `ci/cluster`, and the service of `ci/promises`.
-build_programs() {
-  cargo build --quiet --profile test --tests --bins --examples
-}
-
-step_promises() {
-  build_programs
-  python3 ci/reopen "$PROGRAMS"
-}
-
-# The examples of the documentation, most of which `cargo test` leaves out.
-step_doctests() {
-  cargo test --quiet --doc
-}
-
-# The tests that wait for real time, are stress runs, or need a nats-server in a program that otherwise doesn't.
-# The others that are ignored have their own steps, or are started by other tests.
+# The tests of the same programs that wait for real time, are stress runs, or need more than Rust. A `child`
+# is a process that another test starts.
 step_ignored_tests() {
   export CARGO_PROFILE_DEV_DEBUG=false # for trybuild, whose project doesn't get our profile
   export RUST_TEST_THREADS=$((2 * RUST_TEST_THREADS))
-  local targets
-  mapfile -t targets < <(all_test_targets)
-  ci/nats cargo test "${targets[@]}" -- --ignored --exact --skip child
+  ci/nats cargo test --locked --no-fail-fast --tests -- --ignored --exact --skip child --skip handle::child
 }
 
-# Lists cargo's arguments for the tests of the default members, apart from programs that have their own steps.
-# Each program is named, because `--tests` would leave out those with `test = false`, even if they are named.
-all_test_targets() {
-  printf '%s\n' --lib --bin=disruptor --bin=ledger
-  cargo metadata --no-deps --format-version 1 | python3 -c '
-import json, sys
-metadata = json.load(sys.stdin)
-packages = (it for it in metadata["packages"] if it["id"] in metadata["workspace_default_members"])
-targets = (it for package in packages for it in package["targets"] if it["kind"] == ["test"])
-print(*{it["name"] for it in targets if not it.get("required-features")}, sep="\n")' |
-    grep -vxE 'cluster|replication|lost_writes|shuttle|races|memory|service' |
-    grep -vxE 'failures|lifecycle|placement|pollers|publishing' | sed 's/^/--test=/'
+# Builds the programs and the examples. Because of the examples, cargo chooses the features of `cargo test`.
+build_programs() {
+  cargo build --quiet --locked --profile test --bins --examples
 }
+
+# The tests of whole clusters run in virtual time, where a busy machine can't let a lease expire.
+step_cluster_tests() {
+  build_programs
+  CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/ci/virtual \
+    cargo test --locked --no-fail-fast --test cluster -- --include-ignored
+}
+
+step_reopen() { build_programs && python3 ci/reopen "$PROGRAMS"; }
+step_scenarios() { build_programs && ci/explore kept; }
+
+step_order() { cargo test --locked -p order; }
 
 # Short runs of each topology, and of events between processes. The examples check every result.
 step_examples() {
@@ -130,9 +164,10 @@ step_examples() {
 }
 
 step_book() { build_programs && ci/book "$DISRUPTOR"; }
-step_packages() { build_programs && ci/quickstart "$DISRUPTOR"; }
+step_quickstart() { build_programs && ci/quickstart "$DISRUPTOR"; }
 step_api() { build_programs && ci/api; }
 step_page() { build_programs && ci/page; }
 step_clients() { build_programs && ci/clients; }
 step_sessions() { build_programs && ci/sessions; }
 step_cluster() { build_programs && ci/cluster; }
+step_explore() { build_programs && ci/explore; }

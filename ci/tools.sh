@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Shared by the scripts of the gate: where `ci/setup` puts the tools, and how a check says that it can't run.
+# Shared by the scripts in ci: where `ci/setup` puts the tools, and how a check says that it can't run.
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "${BASH_SOURCE[0]}")/../target}")
 tools=$target/tools
@@ -13,7 +13,7 @@ fail() {
   exit 1
 }
 
-# Ends a check that this kind of machine can't support. The gate accepts that from a few checks only.
+# Ends a check that this kind of machine can't support. ci/slow accepts that from two checks only.
 unsupported() {
   echo "${0##*/}: UNSUPPORTED: $*"
   exit "$UNSUPPORTED_STATUS"
@@ -26,15 +26,9 @@ need() {
   done
 }
 
-# Prints cargo's arguments for what a check of ci/inputs.toml compiles.
-builds_of() {
-  python3 -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)[sys.argv[1]]["builds"])' "$1" \
-    <"$(dirname "${BASH_SOURCE[0]}")/inputs.toml"
-}
-
 # Makes `cargo` and `rustc` those of the `rust-version` in Cargo.toml.
 use_oldest_rust() {
-  WITH_OLDEST_RUST=1 ci/setup
+  ci/setup --oldest-rust
   PATH=$tools/oldest-rust/bin:$PATH
   unset RUSTC
 }

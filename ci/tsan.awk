@@ -2,7 +2,8 @@
 # libraries is a handler in ci/sanitized/races.rs or code of the runtime that handles events.
 #
 # The other reports are false. The standard library isn't instrumented, so data that a lock guards or a join
-# hands over (`Start`, `Slot`, `Control`, `End::progress`, ending threads) looks unguarded when a slow path was taken.
+# hands over (`Start`, `Slot`, `Control`, `End::progress`, ending threads) looks unguarded when a slow path
+# was taken.
 
 /^WARNING: ThreadSanitizer/ { accesses = 0; owner[1] = owner[2] = ""; next }
 /^  [A-Z]/ { open = /(Read|Write|read|write) of size/; accesses += open; next }
@@ -15,7 +16,8 @@
 }
 /^SUMMARY/ {
   reports++
-  locked = "^<?disruptor_runtime::(stage::(launch::Start|give_back::Slot)|control::Control|memory::end::(check|leave))"
+  locked = "stage::(launch::Start|give_back::Slot)|control::Control|memory::end::(check|leave)"
+  locked = "^<?disruptor_runtime::(" locked ")"
   modules = "stage|producer|publication|dynamic|barrier|memory|progress|observe"
   ring = "ci/sanitized/races[.]rs|disruptor-runtime/src/(" modules ")"
   owners = owner[1] owner[2]
@@ -26,6 +28,7 @@
   }
 }
 END {
-  print "tsan: " findings + 0 " findings; left out " reports - findings " false reports about the standard library"
+  printf "tsan: %d findings; ", findings
+  printf "left out %d false reports about the standard library\n", reports - findings
   exit findings > 0
 }

@@ -36,20 +36,12 @@ jobs:
 
   tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
       # With rust-src, the compiler would quote the standard library in the errors that tests/ui compares.
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: cargo test --locked
-
-  service-tests:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo test --locked --test service --test api
 
   # What `ci/platforms` only type-checks, these machines compile and link.
   platforms:
@@ -72,7 +64,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: cargo build --locked ${{ matrix.packages }} --all-features --lib --bins --tests --test '*' --examples
+      - run: >-
+          cargo build --locked ${{ matrix.packages }} --all-features
+          --lib --bins --tests --test '*' --examples
       - run: cargo test --locked -p disruptor-runtime --all-features --tests
 
   miri:
@@ -84,17 +78,20 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component miri,rust-src
       - run: cargo miri setup
-      # Unlike .ci/run, the script itself fails if it finds no Miri.
+      # Unlike ci/slow, the script itself fails if it finds no Miri.
       - run: ci/miri
 
-  gate:
+  nightly:
+    name: ${{ matrix.script }}
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        script: [.ci/run, ci/slow]
     steps:
       - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # several checks use the released commits
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
@@ -105,4 +102,5 @@ jobs:
       - name: Free disk space for the builds
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # Namespaces and loop devices need root. Git accepts a checkout that belongs to the user who ran sudo.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run --all
+      - run: >-
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" "SEED=$GITHUB_RUN_NUMBER" ${{ matrix.script }}

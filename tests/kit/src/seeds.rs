@@ -1,4 +1,4 @@
-//! Lets one variable give every random test other cases. `.ci/run --all` sets it to a fresh number.
+//! Lets one variable give every random test other cases. `ci/slow` sets it to a fresh number.
 
 use std::ops::Range;
 
