@@ -17,7 +17,7 @@ use super::{GroupCounts, GroupOptions, lease};
 
 const FORMAT: u64 = 1;
 
-/// The kinds of extensions. An extension is stored as an empty range of events, which earlier versions skip.
+/// The kinds of extensions. An extension is stored as an empty range of events.
 const SEALED_RUN: u64 = 1;
 const RETRY: u64 = 2;
 
@@ -182,7 +182,7 @@ impl Encoder {
     }
 
     /// Appends an *extension*: an extra record with a kind and two values. It is laid out like an empty range
-    /// of events followed by a state, so that earlier releases skip it.
+    /// of events followed by a state.
     fn put_extension(&mut self, kind: u64, [first_value, second_value]: [u64; 2]) {
         let (gap, length) = (0, 0);
         let index = self.allot_index();

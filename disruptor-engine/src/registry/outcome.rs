@@ -9,8 +9,7 @@
 //! position. This is the *pinned* exception. It was synced before the position, so an unreadable record
 //! before it is damage, and not the result of a crash.
 //!
-//! Replicas receive the same records, followed by a record with the counts. Older versions don't know that
-//! record's kind, and stop reading there.
+//! Replicas receive the same records, followed by a record with the counts.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -5,7 +5,7 @@
 //! record is still intact.
 //!
 //! Each record is followed by the [`Counts`] for its position, and by the sequence of the last exception
-//! below it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older versions know
+//! below it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older records have
 //! neither. The exceptions, which are the rejected and dead-lettered events, are in another file. Knowing the
 //! last one reveals if that file is missing, or has an unreadable record that was synced.
 //!

@@ -108,13 +108,13 @@ pub enum AlertKind {
     /// A service can't write a snapshot, or has ignored an unusable snapshot.
     Snapshot,
     /// A file is damaged, missing or unreadable, and isn't repaired yet.
-    Damaged = 21,
+    Damaged,
     /// Two replicas have different events with the same sequences.
     ReplicasDiffer,
     /// A value that this version doesn't know. Servers never send it.
     #[default]
     #[serde(other)]
-    Unknown = 20,
+    Unknown,
 }
 
 /// The level of the worst alert.

@@ -118,14 +118,13 @@ pub enum Code {
     /// In `problems`: a secret is `***`, the placeholder that servers show instead of its value.
     MissingSecret,
     /// The session of the call is over. The call wasn't applied.
-    SessionClosed = 52,
+    SessionClosed,
     /// The service lacks a call that it has answered to this client, as after a restore.
-    HistoryLost = 53,
+    HistoryLost,
     /// The code is missing, or unknown to this version. Servers never send this.
-    // Programs can cast a code to its number, so this keeps its released one, although serde needs it last.
     #[default]
     #[serde(other)]
-    Unknown = 51,
+    Unknown,
 }
 
 impl Code {

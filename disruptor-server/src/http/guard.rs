@@ -122,8 +122,7 @@ fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {
 }
 
 /// Rejects several `Host` headers, because a proxy and this server could each use a different one (RFC 9112,
-/// section 3.2). A request without `Host` is accepted, because released versions accept it, and simple
-/// clients rely on that.
+/// section 3.2). A request without `Host` is accepted, because simple clients send none.
 fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
     let hosts = headers.get_all(HOST).iter().count();
     if hosts > 1 {

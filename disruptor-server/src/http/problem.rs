@@ -15,7 +15,7 @@ use crate::pipelines::{self, OUTDATED};
 
 /// Why a request failed. It is boxed, so that results stay small.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-#[schema(as = Failure)] // the name in released descriptions of the API
+#[schema(as = Failure)] // the name in generated clients
 pub(crate) struct ApiError(Box<Refusal>);
 
 /// The default response of an operation, for statuses that it doesn't describe itself.
