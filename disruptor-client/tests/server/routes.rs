@@ -118,9 +118,13 @@ fn mock(responses: Vec<(String, Value)>) -> (Client, Arc<Mutex<Vec<String>>>) {
 
 #[test]
 fn unknown_fields_names_and_codes_of_a_newer_server_are_tolerated() {
-    let input = json!({"name": "queue", "kind": "kafka", "state": "rebalancing", "events": 0, "skipped": 0, "offsets": []});
+    let input = json!({
+        "name": "queue", "kind": "kafka", "state": "rebalancing", "events": 0, "skipped": 0, "offsets": [],
+    });
     let status = json!({"name": "a", "state": "draining", "events": 1, "stages": [], "inputs": [input]});
-    let details = json!({"definition": {"name": "a", "groups": 2}, "revision": "r", "status": status, "first": 0, "next": 1});
+    let details = json!({
+        "definition": {"name": "a", "groups": 2}, "revision": "r", "status": status, "first": 0, "next": 1,
+    });
     let (client, _) = mock(vec![("200 OK".into(), details)]);
     let status = client.pipeline("a").get().expect("details").status;
     assert_eq!((status.state, status.inputs[0].state), (PipelineState::Unknown, api::InputState::Unknown));

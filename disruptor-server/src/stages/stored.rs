@@ -68,7 +68,7 @@ mod tests {
     fn stored_names_are_read_and_written_but_requests_cannot_use_them() {
         let stored = json!({
             "name": "orders",
-            "stages": {"own": {"own": "risk"}, "notify": {"http": {"url": "http://a", "longest_pause": "2 s"}}},
+            "stages": {"own": {"own": "risk"}, "hook": {"http": {"url": "http://a", "longest_pause": "2 s"}}},
             "inputs": {
                 "form": {"tcp": {"bind": "127.0.0.1:0", "answers": true, "form": "text"}},
                 "log": {"file": {"path": "/log", "form": "text", "skip_mistakes": true}},
