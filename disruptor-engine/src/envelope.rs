@@ -143,8 +143,9 @@ impl<'a> Message<'a> {
     /// payload, key, kind, correlation id, causation and attributes, but not the id or the time. It is never
     /// stored.
     pub(crate) fn digest(&self) -> u64 {
-        // Leave out the attributes if the only one is the content type. Earlier releases didn't store the
-        // content type, and a request that is retried after an upgrade must still match its stored events.
+        // Leave out the attributes if the only one is the content type. Releases up to bfcde3e didn't store
+        // the content type, and a request that is retried after an upgrade must still match its stored
+        // events.
         let has_other_attribute = self.attributes.is_some_and(|encoded| {
             attributes::pairs(encoded).any(|(name, _)| name != Attributes::CONTENT_TYPE)
         });

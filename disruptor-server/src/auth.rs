@@ -141,7 +141,8 @@ pub(crate) fn check_scopes(tokens: &[Arc<Token>]) -> Vec<Problem> {
                 problems.push(invalid_entry(entry).at(format!("/{index}/pipelines/{number}")));
             }
         }
-        // A request gets only the first entry with its token's hash, so the scopes of several wouldn't add up.
+        // A request gets only the first entry with its token's hash, so the scopes of several wouldn't add
+        // up.
         let times_listed = tokens.iter().filter(|other| other.sha256 == token.sha256).count();
         if times_listed > 1 {
             problems.push(repeated_token(token).at(format!("/{index}/sha256")));

@@ -8,17 +8,17 @@
 //! was dismissed. The lines don't use the dead letter's number, because numbers may differ between servers.
 //!
 //! After a truncation or a failover, another event may fail with the same sequence. Each line therefore
-//! follows a line with `@` and the event's time. Earlier versions skip that line and didn't write it, so a
-//! line without a time is about the first event that failed with its sequence.
+//! follows a line with `@` and the event's time. Releases up to 63fbeac skip that line and didn't write it,
+//! so a line without a time is about the first event that failed with its sequence.
 //!
 //! | scope | settles the event's letters |
 //! |---|---|
 //! | `STAGE/HASH` | of this stage with this reason: a stage that is added again may fail differently |
-//! | `STAGE` | of this stage; earlier versions wrote this |
+//! | `STAGE` | of this stage; releases up to 63fbeac wrote this |
 //! | `*` | of all stages: an event that is resent unchanged reaches them all |
 //!
-//! Earlier versions wrote a file called `settled` next to the stream. That file identifies a dead letter by
-//! its number instead of by stage and event.
+//! Releases up to 63fbeac wrote a file called `settled` next to the stream. That file identifies a dead
+//! letter by its number instead of by stage and event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -67,7 +67,7 @@ impl EventId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Subject {
     sequence: Sequence,
-    /// `None` in the line of an earlier version.
+    /// `None` in the line of release 63fbeac.
     time: Option<u64>,
 }
 
@@ -199,7 +199,7 @@ impl Note {
     /// this note's number. Each new settlement must be both in `new_lines` and in `self.settlements`.
     fn save(&mut self, stream: &Stream, index: usize, new_lines: &str) -> io::Result<()> {
         if self.has_unsaved_from_file {
-            // Some settlements were imported from a file that an earlier release wrote, and may be missing in
+            // Some settlements were imported from a file that release 63fbeac wrote, and may be missing in
             // `stored`. So rebuild the whole text from `self.settlements`, which covers `new_lines` too.
             self.stored = self.all_lines().into_bytes();
             self.has_unsaved_from_file = false;
@@ -221,7 +221,7 @@ impl Note {
     }
 }
 
-/// The content of the file `settled`, which earlier versions wrote.
+/// The content of the file `settled`, which releases up to 63fbeac wrote.
 struct OldFile {
     /// The settlements, by the number of their dead letter.
     by_number: BTreeMap<Sequence, Settlement>,
@@ -258,8 +258,8 @@ impl OldFile {
 }
 
 impl Settlements {
-    /// Loads only the settlements from the file at `path`, in which earlier releases stored them. If the file
-    /// doesn't exist, the result has no settlements.
+    /// Loads only the settlements from the file at `path`, in which releases up to 63fbeac stored them. If
+    /// the file doesn't exist, the result has no settlements.
     fn from_file(path: &Path, letters: &DeadLetters) -> io::Result<Self> {
         let mut settlements = Self { notes: vec![Note::default(); NOTES], ..Self::default() };
         let mut file = match std::fs::File::open(path) {
@@ -305,7 +305,8 @@ impl Settlements {
     /// ignores a settlement that was recorded for all stages.
     pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         // A settlement is stored under a *scope*, which says which of an event's dead letters it covers.
-        // `scope(letter)` covers only this letter. Earlier releases used the name of the stage as the scope.
+        // `scope(letter)` covers only this letter. Releases up to 63fbeac used the name of the stage as the
+        // scope.
         let stage_scope = letter.consumer;
         self.find_in_scope(&scope(letter), letter).or_else(|| self.find_in_scope(stage_scope, letter))
     }
@@ -317,8 +318,9 @@ impl Settlements {
         if let Some(settlement) = settlements.get(&Subject { sequence, time: Some(time) }) {
             return Some(*settlement);
         }
-        // A failover can reuse a sequence, so `time` tells events apart. Earlier releases stored settlements
-        // without a time. Those apply only to the first event that was dead-lettered with this sequence.
+        // A failover can reuse a sequence, so `time` tells events apart. Releases up to 63fbeac stored
+        // settlements without a time. Those apply only to the first event that was dead-lettered with this
+        // sequence.
         let is_first_event = self.first_times.get(&sequence) == Some(&time);
         if is_first_event { settlements.get(&Subject { sequence, time: None }).copied() } else { None }
     }
@@ -339,8 +341,9 @@ impl Settlements {
     /// and `scope` selects among that event's letters.
     fn remove_open_letters(&mut self, scope: &str, subject: Subject) {
         let Subject { sequence, time } = subject;
-        // A failover can reuse a sequence, so `time` tells events apart. Earlier releases stored settlements
-        // without a time. Those apply only to the first event that was dead-lettered with this sequence.
+        // A failover can reuse a sequence, so `time` tells events apart. Releases up to 63fbeac stored
+        // settlements without a time. Those apply only to the first event that was dead-lettered with this
+        // sequence.
         let first_time = self.first_times.get(&sequence).copied();
         let event_time = time.or(first_time);
         let Some(open) = self.open.get_mut(&sequence) else { return };
@@ -385,7 +388,7 @@ impl Settlements {
         let mut previous_line = "";
         for line in text.lines() {
             if let Some((scope, sequence, settlement)) = parse_settlement_line(line) {
-                // The event's time is in the line before, unless an earlier version wrote the settlement.
+                // The event's time is in the line before, unless release 63fbeac wrote the settlement.
                 let time = parse_time_line(previous_line);
                 self.add(scope, Subject { sequence, time }, settlement);
             }
@@ -401,8 +404,8 @@ impl Settlements {
         let read = letters.read(self.read_count, |letter| {
             self.read_count = letter.number + 1;
             let EventId { sequence, time } = EventId::of(letter);
-            // Earlier releases stored settlements without the event's time. `find` matches those through
-            // `first_times`, so update it first.
+            // Releases up to 63fbeac stored settlements without the event's time. `find` matches those
+            // through `first_times`, so update it first.
             self.first_times.entry(sequence).or_insert(time);
             if self.find(letter).is_none() {
                 let open = OpenLetter { scope: scope(letter), time, number: letter.number };
@@ -474,7 +477,7 @@ impl SettlementCache {
         let settlements = match &mut *guard {
             Some(settlements) => settlements,
             empty_cache => {
-                // Begin with the settlements that an earlier version has stored in a file.
+                // Begin with the settlements that release 63fbeac has stored in a file.
                 let path = self.stream.directory().with_file_name("settled");
                 empty_cache.insert(Settlements::from_file(&path, letters)?)
             }
@@ -520,7 +523,7 @@ impl SettlementCache {
         saved
     }
 
-    /// Copies the settlements that an earlier release has stored in a local file into the stream's *notes*,
+    /// Copies the settlements that release 63fbeac has stored in a local file into the stream's *notes*,
     /// which are small replicated values. Only a leader can write notes.
     pub(crate) fn copy_old_file_to_notes(&self) -> io::Result<()> {
         let Some(letters) = dead_letters(&self.stream).map_err(io::Error::other)? else { return Ok(()) };

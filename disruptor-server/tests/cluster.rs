@@ -73,7 +73,8 @@ fn wait(server: SocketAddr, check: impl Fn(&Value) -> bool) {
     }
 }
 
-/// Makes the server `name` at `leader` lead `orders`, and waits until `observer` knows that, and three voters.
+/// Makes the server `name` at `leader` lead `orders`, and waits until `observer` knows that, and three
+/// voters.
 fn promote_among_three(leader: SocketAddr, name: &str, observer: SocketAddr) {
     until("the server leads", || {
         call(leader, "POST /api/v1/cluster/pipelines/orders/promote", &[], "").status == 200
@@ -594,8 +595,8 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
         batch(A, "Idempotency-Key: two", json!({"audit": ["x".repeat(2_000)]})).expect(413);
         assert_eq!(pair.data(B, "audit", 2), [1, 2]);
 
-        // Together, these events exceed the maximum size of a request between servers. The leaders change while the
-        // events are in flight.
+        // Together, these events exceed the maximum size of a request between servers. The leaders change
+        // while the events are in flight.
         let mut expected = vec![json!(0)];
         for (node, name) in [(B, "total"), (A, "total"), (B, "orders")] {
             let events: Vec<_> = (0..4).map(|n| json!([expected.len() + n, "x".repeat(300_000)])).collect();

@@ -27,8 +27,8 @@ pub struct BackedUpPipeline {
     /// When the pipeline was copied, in seconds since 1970.
     pub(super) time: u64,
     pub(super) bounds: Bounds,
-    /// The first backup since which the pipeline has lost nothing, except to retention. Earlier versions
-    /// wrote no such number.
+    /// The first backup since which the pipeline has lost nothing, except to retention. Releases up to
+    /// bfcde3e wrote no such number.
     #[serde(default)]
     pub(super) intact_since: u64,
     /// Whether the pipeline's retention removed events at that time.

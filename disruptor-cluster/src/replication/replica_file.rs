@@ -44,7 +44,8 @@ impl NatsRank {
             return false;
         }
         if self.record == Self::LOST.record {
-            // Its term might be later than that of `highest`, so even a longer `highest` might lack its events.
+            // Its term might be later than that of `highest`, so even a longer `highest` might lack its
+            // events.
             return self.end > 0;
         }
         // It was still catching up, or had given up its rank after losing events.
@@ -69,7 +70,7 @@ pub(crate) struct ReplicaFile {
     #[serde(default)]
     log: u64,
     leader: Option<Leader>,
-    /// The last term that the replica had accepted. 63fbeac has no terms.
+    /// The last term that the replica had accepted. Release 63fbeac has no terms.
     term: Option<Term>,
     /// The last term that the replica had caught up with, and that a majority had accepted.
     #[serde(default)]

@@ -374,7 +374,7 @@ impl Named {
         {
             return split_snapshot(self.snapshot_path(), contents);
         }
-        // A group with empty slots gets here too, because a replica that ran an earlier release may have
+        // A group with empty slots gets here too, because a replica that ran release 63fbeac may have
         // stored the group's state in `snapshot`.
         load_snapshot(self.snapshot_path())
     }
@@ -589,7 +589,7 @@ fn read_state_end(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequ
     {
         return Ok(Some(Sequence::from_le_bytes(*next)));
     }
-    // Other consumers have their state in the file `snapshot`. An earlier release may have put a group's
+    // Other consumers have their state in the file `snapshot`. Release 63fbeac may have put a group's
     // state there too.
     let path = directory.join(SNAPSHOT);
     let next = files::read_sequence(&path)?;

@@ -5,7 +5,7 @@
 //! record is still intact.
 //!
 //! Each record is followed by the [`Counts`] for its position, and by the sequence of the last exception
-//! below it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Older records have
+//! below it (8 bytes) with a checksum of the counter and that sequence (4 bytes). Records of 63fbeac have
 //! neither. The exceptions, which are the rejected and dead-lettered events, are in another file. Knowing the
 //! last one reveals if that file is missing, or has an unreadable record that was synced.
 //!
@@ -153,8 +153,8 @@ fn newest_counts(bytes: &[u8], counter: u64, position: Sequence) -> Counts {
     if let Some(counts) = read_counts(bytes, counts_offset(counter)).filter(fits) {
         return counts;
     }
-    // Earlier releases don't store counts. If one of them wrote the newer block, the older block may still
-    // have the last counts that were stored.
+    // Releases up to 63fbeac don't store counts. If one of them wrote the newer block, the older block may
+    // still have the last counts that were stored.
     let in_other_block = counts_offset(counter + 1);
     read_counts(bytes, in_other_block).filter(fits).unwrap_or_default()
 }

@@ -136,8 +136,8 @@ impl Source {
     }
 
     /// Reads the committed events from `from` on, regardless of this source's position. If retention has
-    /// removed that event, the batch begins with the oldest remaining one. The batch exceeds `max_bytes` rather
-    /// than split the events of a [conditional append](crate::Publisher::publish_if).
+    /// removed that event, the batch begins with the oldest remaining one. The batch exceeds `max_bytes`
+    /// rather than split the events of a [conditional append](crate::Publisher::publish_if).
     ///
     /// # Errors
     /// Fails like [`Consumer::next`].

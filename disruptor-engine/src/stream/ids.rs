@@ -8,7 +8,7 @@
 //! - An event's *position* is its part and its index in that part. Its *digest* is a hash of its content.
 //! - `Next` says what follows an event under its key: another event, another part, nothing, or unknown.
 //! - The *window* is the number of recent sequences whose ids are remembered.
-//! - Earlier releases of this software gave a request's events plain ids: `KEY`, `KEY/1`, and so on.
+//! - Releases up to 63fbeac gave a request's events plain ids: `KEY`, `KEY/1`, and so on.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -61,7 +61,7 @@ struct Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Origin {
     Key,
-    /// With a plain id. Earlier releases stored all idempotency keys that way.
+    /// With a plain id. Releases up to 63fbeac stored all idempotency keys that way.
     Plain,
     /// With the plain id `KEY/N`, in a batch of `KEY`. The string `KEY/N` can still be used as a key of its
     /// own.
@@ -88,7 +88,7 @@ pub(crate) struct StoredPrefix {
 struct EarlierAttempts<'a> {
     /// The events under the request's key.
     entry: Option<&'a Entry>,
-    /// The events of the request's current part, if an earlier release has stored them as the key `KEY-PART`.
+    /// The events of the request's current part, if release 63fbeac has stored them as the key `KEY-PART`.
     legacy_part: Option<&'a Entry>,
 }
 
@@ -98,7 +98,7 @@ impl EarlierAttempts<'_> {
     #[inline]
     fn find(&self, event_key: IdempotencyKey<'_>) -> Option<&KnownEvent> {
         let index_in_part = event_key.first_index;
-        // An earlier release stored each part of a request as a request of its own. `legacy_part` is the one
+        // Release 63fbeac stored each part of a request as a request of its own. `legacy_part` is the one
         // for this event's part. It has no further parts, so only the index matters there.
         if let Some(part) = self.legacy_part
             && let Some(stored) = part.at(Position::in_first_part(index_in_part))
@@ -318,7 +318,7 @@ impl Ids {
     #[inline]
     fn earlier_attempts(&self, key: IdempotencyKey<'_>) -> EarlierAttempts<'_> {
         let entry = self.find_request(key.key);
-        // An earlier release of this software stored each part of a request under a separate key. Look for
+        // Release 63fbeac stored each part of a request under a separate key. Look for
         // such a `legacy_part`, unless this release has stored the request's first event.
         let began_in_this_release = entry
             .is_some_and(|entry| entry.origin == Origin::Key && entry.first().position == Position::FIRST);
@@ -335,7 +335,7 @@ impl Ids {
         event_key: IdempotencyKey<'_>,
     ) -> Result<(), PublishError> {
         if earlier.legacy_part.is_some() {
-            // An earlier release has stored this event's part of the request. If it has also stored the next
+            // Release 63fbeac has stored this event's part of the request. If it has also stored the next
             // part, this event's part is complete, and can't grow.
             self.check_no_later_legacy_part(event_key)?;
         }
@@ -346,19 +346,19 @@ impl Ids {
     /// Returns the events of the request with this key.
     #[inline]
     fn find_request(&self, key: &str) -> Option<&Entry> {
-        // An earlier release stored event `N` of the request `KEY` under the id `KEY/N`. A `PlainInBatch`
+        // Release 63fbeac stored event `N` of the request `KEY` under the id `KEY/N`. A `PlainInBatch`
         // entry is such an event. Ignore it, so that a new request may use `KEY/N` as its key.
         self.keys.get(key).filter(|entry| entry.origin != Origin::PlainInBatch)
     }
 
-    /// Returns this `part` of the request `key`, if an earlier release has stored it under the id `KEY-PART`.
+    /// Returns this `part` of the request `key`, if release 63fbeac has stored it under the id `KEY-PART`.
     /// `part` is `None` if the request isn't split into parts.
     fn find_legacy_part(&self, key: &str, part: Option<u32>) -> Option<&Entry> {
         let part = part?;
         self.keys.get(format!("{key}-{part}").as_str()).filter(|entry| entry.origin == Origin::Plain)
     }
 
-    /// Returns `KeyReused` if an earlier release has stored the part of the request that follows `key.part`.
+    /// Returns `KeyReused` if release 63fbeac has stored the part of the request that follows `key.part`.
     /// In that case `key.part` is complete, so a true retry would add no event to it.
     fn check_no_later_legacy_part(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
         let next_part = key.part.and_then(|part| part.checked_add(1));
@@ -431,7 +431,7 @@ impl Ids {
         // All events of one publish call have the same time. Nothing else shows that they belong together.
         let has_time_of_previous = self.last_plain == Some((sequence - 1, time));
         self.last_plain = Some((sequence, time));
-        // An earlier release gave the id `KEY/N` to event `N` of the request `KEY`. But a publisher can also
+        // Release 63fbeac gave the id `KEY/N` to event `N` of the request `KEY`. But a publisher can also
         // choose such an id. So add the event to the request `KEY` if it fits there, and always under `id`.
         let origin = self.continue_legacy_request(id, event, has_time_of_previous);
         self.insert(id, origin, [event]);

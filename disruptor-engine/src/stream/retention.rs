@@ -320,8 +320,8 @@ impl StreamCore {
 
     /// On the leader, proposes that all replicas remove the events before the leader's oldest one.
     ///
-    /// Under an earlier release, this replica may have removed more events than the others. The proposal
-    /// makes all replicas begin at the same event again.
+    /// Under a release up to dd7a798a, this replica may have removed more events than the others. The
+    /// proposal makes all replicas begin at the same event again.
     fn propose_oldest_event(&self) {
         // With `Retention::All`, any old events that are missing here were lost, not expired. The other
         // replicas must keep their copies.

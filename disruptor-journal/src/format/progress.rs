@@ -12,7 +12,7 @@
 //! | 40 | 4 | checksum of the bytes 16 to 24 and 32 to 40 |
 //!
 //! The writer updates the durable position after each sync, but doesn't sync it. It may therefore lag, but is
-//! never ahead of the durable data. A file of an earlier release has only the first 32 bytes.
+//! never ahead of the durable data. A file of a release up to dd7a798a has only the first 32 bytes.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};

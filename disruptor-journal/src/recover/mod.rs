@@ -435,7 +435,7 @@ fn lost_end(last: &mut SegmentReader, walk: &Walk, durable: Sequence) -> Error {
 /// listing the segments, because retention raises it before it removes any.
 pub(crate) fn find_oldest(directory: &Directory, journal: u64) -> Result<Option<Sequence>, Error> {
     let Some(recorded) = progress::find_oldest(directory, journal) else { return Ok(None) };
-    // The retention of an earlier release leaves only its marker.
+    // The retention of a release up to dd7a798a leaves only its marker.
     Ok(Some(recorded.max(Listing::of(directory)?.expired_sequence())))
 }
 

@@ -94,7 +94,7 @@ fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
 pub(crate) fn state(hosted: &Hosted, identity: Bounds) -> Result<Records, Error> {
     let definition = hosted.pipeline.spec();
     let stream = hosted.pipeline.stream();
-    // `settlements` lists the dead letters that were resent or dismissed. An earlier release kept that list
+    // `settlements` lists the dead letters that were resent or dismissed. Release 63fbeac kept that list
     // in a file, which a backup doesn't include. So first copy the list from that file into the stream.
     hosted.settlements.copy_old_file_to_notes().map_err(|error| unreadable(hosted, error))?;
     let definition_text = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;

@@ -476,14 +476,14 @@ impl RequestedLetter {
     }
 
     /// Whether a message with this `id` may be a resend of `self.event`. A resend's id begins with `dead/`,
-    /// and ends with `/event-SEQUENCE@TIME`, which names the original event. Earlier releases wrote ids
+    /// and ends with `/event-SEQUENCE@TIME`, which names the original event. Releases up to 63fbeac wrote ids
     /// without the time, or without that whole ending.
     fn is_id_of_resend(&self, id: &str) -> bool {
         if !id.starts_with("dead/") {
             return false;
         }
         let Some((_, ending)) = id.rsplit_once("/event-") else {
-            // The id is from an earlier release and names no event, so it may belong to `self.event`.
+            // The id is from release 63fbeac and names no event, so it may belong to `self.event`.
             return true;
         };
         let sequence = ending.split_once('@').map_or(ending, |(sequence, _time)| sequence);

@@ -277,8 +277,9 @@ impl Observer {
         }
     }
 
-    /// Copies the settlements that earlier releases kept in a local file into each stream's notes, which are
-    /// replicated to the other servers. A settlement records that a dead letter was resent or dismissed.
+    /// Copies the settlements that releases up to 63fbeac kept in a local file into each stream's notes,
+    /// which are replicated to the other servers. A settlement records that a dead letter was resent or
+    /// dismissed.
     fn replicate_old_settlements(&self) {
         let Some(cluster) = &self.cluster else { return };
         for (name, status) in cluster.statuses() {

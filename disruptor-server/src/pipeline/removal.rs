@@ -86,8 +86,8 @@ pub(crate) fn remove_leftovers(data: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether an earlier release has left `path` behind when it deleted a pipeline. That release renamed the
-/// pipeline's directory to `NAME.deleted`.
+/// Whether a release up to bfcde3e has left `path` behind when it deleted a pipeline. That release renamed
+/// the pipeline's directory to `NAME.deleted`.
 fn was_deleted_by_old_release(path: &Path) -> bool {
     // If the directory still has a definition file, it is somebody's copy of a pipeline, and must stay.
     path.extension().is_some_and(|extension| extension == EXTENSION) && !path.join(DEFINITION).exists()

@@ -262,7 +262,7 @@ impl Pipelines {
             log(format_args!("pipeline `{name}`: its restore hasn't finished, and is undone; repeat it"));
         } else {
             // The pipeline may have events that the backup lacks. It can have accepted them while it was
-            // briefly a replica during a failed conversion, or under an earlier release.
+            // briefly a replica during a failed conversion, or under release 63fbeac.
             // `fence_off` stops its consumers from writing to the directory that is about to move.
             fence_off(&self.stream_directory(name));
             let moved = move_aside(directory).map_err(|error| {

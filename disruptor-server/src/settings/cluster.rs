@@ -27,8 +27,8 @@ pub struct ClusterSettings {
     /// The address at which other servers reach this server. The default is the value of `bind`.
     #[schemars(with = "Option<String>")]
     pub advertise: Option<SocketAddr>,
-    /// Instead of `peers`, the addresses (`HOST:PORT`) through which this server finds the others. One running
-    /// seed is enough to join a cluster. A new cluster begins once all seeds respond.
+    /// Instead of `peers`, the addresses (`HOST:PORT`) through which this server finds the others. One
+    /// running seed is enough to join a cluster. A new cluster begins once all seeds respond.
     pub seeds: Vec<String>,
     /// The secrets with which the servers authenticate each other and encrypt, at least 16 bytes each. The
     /// server presents the first secret and accepts any of them, so a secret can be rotated without
@@ -147,7 +147,8 @@ impl ClusterSettings {
 
     /// Returns the problem of the first setting that replication would refuse. Other errors are ignored.
     fn replication_problem(&self, url: &str) -> Option<Problem> {
-        // `for_raft` fails only for an invalid secret, which `gossip_problem` reports. The check opens no files.
+        // `for_raft` fails only for an invalid secret, which `gossip_problem` reports. The check opens no
+        // files.
         let error = self.for_raft(url, Path::new("")).ok()?.check().err()?;
         let key = match error {
             // The setting that replication calls `cluster` is called `name` in the configuration.

@@ -11,7 +11,7 @@ use disruptor_engine::fields::{Fields, put_bytes};
 
 use crate::stored::position::Position;
 
-/// A batch ends at one of these limits, which keep it below the default size of a message in NATS.
+/// A batch ends at one of these limits, so that it fits into one request between servers.
 const MAX_BATCH_MESSAGES: usize = 4_096;
 const MAX_BATCH_BYTES: usize = 256 << 10;
 

@@ -2,8 +2,8 @@
 //!
 //! An *entry* is one record of the service's log, such as a call. A *scheduled call* is a timer that carries
 //! an input. When it is due, the leader writes it to the log, and it *arrives* at the stages as an entry. An
-//! entry lacks the flag `STRICT` if an earlier release wrote it, and must then replay under that release's
-//! rules.
+//! entry lacks the flag `STRICT` if a release up to bfcde3e wrote it, and must then replay under that
+//! release's rules.
 
 use std::any::{Any, type_name};
 use std::collections::BTreeMap;
@@ -348,8 +348,8 @@ impl Context {
         self.chain_depths.remove(&id);
         let replays_earlier_release = !self.header.has(Header::STRICT);
         if replays_earlier_release {
-            // The current entry was written by an earlier release, which made an overdue timer wait for a
-            // later entry. A replay must do the same.
+            // The current entry was written by a release up to bfcde3e, which made an overdue timer wait for
+            // a later entry. A replay must do the same.
             self.replace_timer(id, due.max(self.just_after_now()));
             return;
         }
@@ -454,7 +454,7 @@ impl Context {
         self.timers.cancel(id)
     }
 
-    /// Returns false while the service replays entries that an earlier release wrote. In that release,
+    /// Returns false while the service replays entries that a release up to bfcde3e wrote. In that release,
     /// `state_as_json!` never called `on_timer`, and a replay must behave the same.
     #[doc(hidden)]
     #[must_use]

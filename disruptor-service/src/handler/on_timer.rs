@@ -30,8 +30,8 @@ impl<S, F: FnOnce(&mut S, u64, &mut Context)> Forward for Method<'_, S, F> {
         let Method(state, on_timer) = self;
         let replays_earlier_release = !context.has_exact_timers();
         if replays_earlier_release {
-            // The service is replaying a log entry from an earlier release, which never called `on_timer`.
-            // The replay must give the same results, so treat the timer as unhandled here too.
+            // The service is replaying a log entry from a release up to bfcde3e, which never called
+            // `on_timer`. The replay must give the same results, so treat the timer as unhandled here too.
             context.report_unhandled_timer()
         } else {
             on_timer(state, id, context)

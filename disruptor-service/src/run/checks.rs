@@ -22,8 +22,9 @@ use crate::stored::source::Source;
 /// Returns the name of an effect that has acted on the call with this sequence, if there is one.
 pub(crate) fn effect_that_acted_on(log: &impl Source, sequence: Sequence) -> Result<Option<String>, Failure> {
     let Some(manifest) = Manifest::load(log)? else { return Ok(None) };
-    // An earlier release wrote the entries below `strict_from`. It let effects act even on a call at which a
-    // stage had failed. Report no effect for those entries, so that an operator can still skip a failed call.
+    // A release up to bfcde3e wrote the entries below `strict_from`. It let effects act even on a call at
+    // which a stage had failed. Report no effect for those entries, so that an operator can still skip a
+    // failed call.
     if sequence < manifest.strict_from {
         return Ok(None);
     }

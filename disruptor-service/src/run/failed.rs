@@ -267,15 +267,6 @@ fn record_decision_if_allowed<D: Declaration>(
     if failure.kind == FailureKind::Input {
         check_skippable(shared, streams, failure, sequence)?;
     }
-    if needs_empty_note(streams)? {
-        // `decisions` is still empty. Replicate it that way first. If a new leader then misses this decision,
-        // it has an empty copy with which to undo the decision on the other replicas.
-        decisions.save(&streams.log)?;
-        let is_replicated = shared.wait_for_note_replication(&streams.log);
-        if !is_replicated {
-            return Ok(());
-        }
-    }
     // This is the manifest with which the failed run started.
     let planned_manifest = lock(&shared.current).manifest.clone();
     let log_end = streams.log.next_sequence();
@@ -322,18 +313,6 @@ fn check_skippable<D: Declaration>(
     let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
     // The kind `Settings` keeps the failure from being reported as skippable.
     Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() })
-}
-
-/// Whether an empty note of decisions, such as skips, must be replicated before the first decision is saved.
-///
-/// With `quorum`, a new leader may have missed a decision. It then overwrites the other replicas' notes with
-/// its own, which undoes the decision. On NATS, that works only if the new leader has a note at all.
-fn needs_empty_note(streams: &Streams) -> Result<bool, Failure> {
-    if !streams.log.has_quorum() {
-        return Ok(false);
-    }
-    let note = streams.log.note(decisions::NOTE).map_err(Failure::storage)?;
-    Ok(note.is_none())
 }
 
 /// Removes the operator's permission for `sequence`. Each permission is used only once, even if the service

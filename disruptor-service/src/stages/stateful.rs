@@ -368,8 +368,8 @@ impl<S: State> Stateful<S> {
         let header = &self.context.header;
         let is_clients_call = kind == FailureKind::Input && header.has(Header::FROM_CLIENT);
         // With `is_refusal`, the leader skips the call without asking an operator. That needs `STRICT`. A
-        // call without that flag was logged by an older release, which didn't check outputs, and so has
-        // already answered the call.
+        // call without that flag was logged by a release up to bfcde3e, which didn't check outputs, and so
+        // has already answered the call.
         let is_refusal = is_clients_call && header.has(Header::STRICT);
         stop(&self.ports, Failure { is_refusal, ..self.failure(kind, reason) })
     }
@@ -386,7 +386,7 @@ impl<S: State> Stateful<S> {
              `context.schedule`",
             type_name::<S>()
         );
-        // Older releases allowed unhandled timers. So stop only if no entry of the log is from such a
+        // Releases up to bfcde3e allowed unhandled timers. So stop only if no entry of the log is from such a
         // release.
         let is_whole_log_strict = header.has(Header::ALL_STRICT);
         if is_whole_log_strict {

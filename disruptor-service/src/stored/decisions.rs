@@ -29,7 +29,8 @@ pub(crate) struct Decisions {
     pub(crate) is_tentative: bool,
     /// Hashes that were written to the log before this sequence aren't compared.
     pub(crate) accepted_below: Sequence,
-    /// Whether that acceptance makes all replicas copy the outputs of one. Those of earlier releases don't.
+    /// Whether that acceptance makes all replicas copy the outputs of one. Those of releases up to dd7a798a
+    /// don't.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     unifies_outputs: bool,
     /// For each stage that was added before there were manifests, the first sequence that the stage handles.
@@ -38,7 +39,7 @@ pub(crate) struct Decisions {
 }
 
 /// Returns where the log ended when a divergence (a mismatch with the leader's hashes) was last accepted.
-/// Returns `None` if none was accepted, or if an earlier release recorded the acceptance.
+/// Returns `None` if none was accepted, or if a release up to dd7a798a recorded the acceptance.
 #[doc(hidden)]
 pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
     let decisions = Decisions::load(log)?;

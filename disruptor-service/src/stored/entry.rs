@@ -80,7 +80,7 @@ pub(crate) struct Record<'a> {
     pub(crate) bytes: &'a [u8],
     /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for
     /// its scheduled calls, so a build that expected other calls would give the logged ones other times.
-    /// Entries of earlier releases lack it.
+    /// Entries of releases up to dd7a798a lack it.
     pub(crate) schedule_hash: Option<u32>,
 }
 

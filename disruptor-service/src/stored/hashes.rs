@@ -218,7 +218,7 @@ impl Hashes {
         if from < self.compares_schedule_from {
             return Ok(());
         }
-        // A leader of an earlier release didn't log this hash.
+        // A leader of a release up to dd7a798a didn't log this hash.
         let Some(leader_hash) = leader.schedule_hash else { return Ok(()) };
         if self.schedule_hash(from..to) == leader_hash {
             return Ok(());

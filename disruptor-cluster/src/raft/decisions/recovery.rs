@@ -35,8 +35,8 @@ fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
     has_forgotten_generation && is_first_generation
 }
 
-/// Whether the group is moving from NATS to Raft: some replica's events come from NATS, no replica knows of a
-/// Raft log, and no replica has events from elsewhere.
+/// Whether the group has yet to be founded after NATS: some replica's events come from NATS, no replica knows
+/// of a Raft log, and no replica has events from elsewhere.
 pub(crate) fn comes_from_nats(all: &[Standing]) -> bool {
     let is_from_nats = |it: &Standing| matches!(it.past, Past::Nats(_));
     let has_log = all.iter().any(|it| it.known_history().is_some() || it.last.is_some());
@@ -48,7 +48,7 @@ pub(crate) fn comes_from_nats(all: &[Standing]) -> bool {
 /// least.
 pub(crate) fn best_survivor(all: &[Standing]) -> Option<&Standing> {
     if comes_from_nats(all) {
-        // The group is moving from NATS, so `past` holds each replica's rank in the elections on NATS. The
+        // The group comes from NATS, so `past` holds each replica's rank in the elections on NATS. The
         // replica with the highest rank has everything that was acknowledged. The number of events alone
         // can't decide: a deposed leader may have extra events that were never committed.
         return all.iter().max_by_key(|it| it.past);

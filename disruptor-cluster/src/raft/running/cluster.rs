@@ -169,12 +169,14 @@ impl Cluster {
         &self.node().endpoint.settings.node
     }
 
-    /// Adds to the [seeds](RaftSettings::seeds) until this node stops. Does nothing unless it has that setting.
+    /// Adds to the [seeds](RaftSettings::seeds) until this node stops. Does nothing unless it has that
+    /// setting.
     pub fn add_seed(&self, seed: &str) {
         self.block_on(self.node().endpoint.add_seed(seed));
     }
 
-    /// Brings this node's copy of the list of pipelines up to date. `action` completes "cannot …" in the error.
+    /// Brings this node's copy of the list of pipelines up to date. `action` completes "cannot …" in the
+    /// error.
     pub fn refresh_list(&self, action: &'static str) -> Result<(), Error> {
         self.block_on(self.node().refresh_list()).map_err(unavailable(action))
     }
@@ -184,8 +186,8 @@ impl Cluster {
         self.block_on(self.node().list(only)).map_err(unavailable("read the list of pipelines"))
     }
 
-    /// Records that this node has brought its own stored copy of the pipelines into line with `list`. The list
-    /// is then not [authoritative](List::is_authoritative) until the next recovery.
+    /// Records that this node has brought its own stored copy of the pipelines into line with `list`. The
+    /// list is then not [authoritative](List::is_authoritative) until the next recovery.
     pub fn note_reconciled(&self, list: &List) {
         self.node().note_reconciled(list.generation);
     }
@@ -260,15 +262,15 @@ impl Cluster {
         self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
     }
 
-    /// Removes a node that is lost for good from the voters of the list of pipelines. Each stream then removes
-    /// it from its own voters, within seconds. Returns false if no voter has this name, and fails if the node
-    /// is running.
+    /// Removes a node that is lost for good from the voters of the list of pipelines. Each stream then
+    /// removes it from its own voters, within seconds. Returns false if no voter has this name, and fails if
+    /// the node is running.
     pub fn remove_voter(&self, node: &str) -> Result<bool, Error> {
         self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
     }
 
-    /// Checks that a majority confirms this node as a stream's leader, within 2 s. Call this before causing an
-    /// effect outside the stream, such as a write to a file.
+    /// Checks that a majority confirms this node as a stream's leader, within 2 s. Call this before causing
+    /// an effect outside the stream, such as a write to a file.
     ///
     /// Returns the time until which the caller may act without asking again. While events are being
     /// committed, this returns at once.
@@ -316,7 +318,8 @@ impl Cluster {
     }
 
     /// Returns how many of a stream's events are committed, according to a leader that a majority confirms
-    /// within 2 s. A read that waits for these events is linearizable. The future needs no particular executor.
+    /// within 2 s. A read that waits for these events is linearizable. The future needs no particular
+    /// executor.
     pub fn read_index(
         &self,
         name: &str,

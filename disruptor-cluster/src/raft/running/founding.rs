@@ -85,8 +85,8 @@ impl Replica {
         others: &[Standing],
         waited: Duration,
     ) -> io::Result<()> {
-        // Count only the nodes that the settings lead to. Otherwise two nodes that are joining a cluster could
-        // found a second cluster together.
+        // Count only the nodes that the settings lead to. Otherwise two nodes that are joining a cluster
+        // could found a second cluster together.
         let settings = &self.endpoint.settings;
         let mut named_others = others.to_vec();
         let expected_nodes = if settings.seeds.is_some() {
@@ -112,7 +112,8 @@ impl Replica {
         self.begin_log_if_chosen(&Founding { history, voters }, own, &named_others).await
     }
 
-    /// Returns the nodes that found the cluster, including this one. An error says what the founding waits for.
+    /// Returns the nodes that found the cluster, including this one. An error says what the founding waits
+    /// for.
     async fn founders_by_seeds(&self, own: &Standing, others: &[Standing]) -> io::Result<BTreeSet<DiskId>> {
         let ask = |disk| async move {
             let peer = self.endpoint.peers.connected_by_disk(disk).ok()?;

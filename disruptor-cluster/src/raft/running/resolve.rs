@@ -123,7 +123,7 @@ impl Standings {
 
     /// Returns the highest term that any of the replicas has reached.
     fn latest_term(&self) -> u64 {
-        // After a migration from NATS, Raft's terms continue from the last NATS epoch, so count that too.
+        // For a stream from NATS, Raft's terms continue from the last NATS epoch, so count that too.
         self.all().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0)
     }
 }

@@ -1,5 +1,5 @@
-//! Starts simulated servers on the disks of a cluster on NATS. The model compares every event that any replica
-//! shows, so each test also fails if a void event is ever read.
+//! Starts simulated servers on the disks of a cluster on NATS. The model compares every event that any
+//! replica shows, so each test also fails if a void event is ever read.
 
 use std::time::Duration;
 

@@ -8,7 +8,8 @@ use super::simulation::simulate;
 
 const NODES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
-/// The seeds of each node: all nodes, a first one, a ring, a chain, and two pairs of which one names the other.
+/// The seeds of each node: all nodes, a first one, a ring, a chain, and two pairs of which one names the
+/// other.
 const SHAPES: [[&[&str]; 5]; 5] = [
     [&NODES; 5],
     [&[], &["a"], &["a"], &["a"], &["a"]],

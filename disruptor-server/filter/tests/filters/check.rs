@@ -1,4 +1,5 @@
-//! The properties that must hold for any filter and any event. `tests/fuzz/targets/filter.rs` shares this file.
+//! The properties that must hold for any filter and any event. `tests/fuzz/targets/filter.rs` shares this
+//! file.
 
 use std::sync::Arc;
 

@@ -205,7 +205,8 @@ impl Cluster {
     fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
-        // 63fbeac may have left a replica's files in a local pipeline's directory, with another pipeline's id.
+        // Release 63fbeac may have left a replica's files in a local pipeline's directory, with another
+        // pipeline's id.
         remove_replication_files(&directory).map_err(|error| Refusal::cannot_write_to(&directory, &error))?;
         // Even a failed write may leave the record on disk. `undo_conversion` insists on removing the record
         // only if the replica is registered. So register the replica first.

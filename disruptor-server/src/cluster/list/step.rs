@@ -108,7 +108,8 @@ impl Facts<'_> {
     /// Chooses the step if two different pipelines have the same name: `own` on this server, and `namesake`
     /// in the list. `own` takes over the entry if `namesake` is deleted, or if only `own` has events.
     fn step_for_namesake(&self, own: &Listing, namesake: &Listing) -> Step {
-        // `has_events` is set only after the first event is acknowledged, and a recovery may have missed that.
+        // `has_events` is set only after the first event is acknowledged, and a recovery may have missed
+        // that.
         let only_own_has_events = own.has_events && !namesake.has_events && !self.is_list_authoritative;
         if (self.is_deleted)(namesake.id) || only_own_has_events {
             Step::RestoreEntry(own.clone())

@@ -38,7 +38,7 @@ pub(super) struct Known {
     pub(super) version: Version,
     /// The length and SHA-256 of the file's first bytes.
     pub(super) head: (usize, String),
-    /// Identifies a copy that is shorter than `head`. Earlier releases don't store it.
+    /// Identifies a copy that is shorter than `head`. Releases up to dd7a798a don't store it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     first_line: Option<FirstLines>,
     /// The first line alone may be a header, which all files have.

@@ -68,7 +68,7 @@ struct Entry {
 struct Line {
     #[serde(flatten)]
     entry: Entry,
-    /// Earlier releases wrote none.
+    /// Releases up to dd7a798a wrote none.
     checksum: Option<u32>,
 }
 
@@ -88,7 +88,7 @@ impl Entry {
     /// in another directory.
     fn decode(line: &[u8]) -> Option<Self> {
         let Line { entry, checksum } = serde_json::from_slice(line).ok()?;
-        // The lines of earlier releases have no checksum.
+        // The lines of releases up to dd7a798a have no checksum.
         let is_damaged = checksum.is_some_and(|stored| stored != entry.checksum());
         if is_damaged || entry.suffix.contains('/') { None } else { Some(entry) }
     }
@@ -106,7 +106,7 @@ pub(super) struct Location {
     pub(super) owner: String,
     /// Whether `directory` is the default one, which no other stage uses.
     pub(super) is_directory_private: bool,
-    /// Whether the stage has handled events. If it has, but there is no ledger, an older server version wrote
+    /// Whether the stage has handled events. If it has, but there is no ledger, 63fbeac wrote
     /// the files.
     pub(super) has_handled_events: bool,
 }
@@ -273,7 +273,7 @@ impl Ledger {
         Ok(Candidates::Listed(intact))
     }
 
-    /// Returns the files that an earlier release, which kept no ledger, may have written for this stage.
+    /// Returns the files that release 63fbeac, which kept no ledger, may have written for this stage.
     /// Returns no files if they may belong to another stage.
     fn files_of_earlier_release(&self) -> io::Result<Vec<Entry>> {
         // Another stage that writes to this directory may keep its ledger here, as `.PIPELINE.STAGE.ledger`.

@@ -366,7 +366,8 @@ impl Files {
     /// lines may still be readable from the page cache.
     fn remove_unsynced_lines(&self) {
         let Some(current) = &self.current else { return };
-        // A former leader may have been paused since it took the fence. Keep the lines that a new leader has appended.
+        // A former leader may have been paused since it took the fence. Keep the lines that a new leader has
+        // appended.
         let has_grown = current.file.metadata().is_ok_and(|it| it.len() > current.length);
         if !has_grown {
             current.shrink_to(current.synced_length);

@@ -63,8 +63,8 @@ impl Claim {
         if let Some(hash) = first_body_hash {
             return body::has_hash(own_body, hash);
         }
-        // The first call has no hash, for example because an earlier release logged it. If this call has a
-        // valid input, leave the decision to `matches`, which compares the two inputs.
+        // The first call has no hash, for example because a release up to bfcde3e logged it. If this call has
+        // a valid input, leave the decision to `matches`, which compares the two inputs.
         if self.input.is_ok() {
             return false;
         }

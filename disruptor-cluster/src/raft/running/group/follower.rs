@@ -96,7 +96,7 @@ impl Group {
         let mut following = replica.following.subscribe();
         let mut contact = Contact { asked_at: None, reached_at: Instant::now(), leader_end: None };
         loop {
-            // The `host` is the application that uses the stream. After a migration from NATS, it can't get
+            // The `host` is the application that uses the stream. If that comes from NATS, it can't get
             // the stream until the replica belongs to a Raft group. So offer the stream on every pass.
             self.offer_stream_to_host(run).await;
             if let Some(vote) = replica.leading() {

@@ -143,7 +143,7 @@ impl Group {
     }
 
     /// Gives the stream to the application (`host`), unless the host has it already, or the stream may end
-    /// with uncommitted events. Such events are possible after a migration from NATS, until the replica has
+    /// with uncommitted events. Such events are possible in a stream from NATS, until the replica has
     /// founded or joined a Raft group.
     pub(super) async fn offer_stream_to_host(&mut self, run: &Run<'_>) {
         if self.host_has_stream || run.replica.may_have_uncommitted_events() {
