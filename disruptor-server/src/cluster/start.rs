@@ -162,6 +162,6 @@ fn why_unopened(has_id: bool) -> Problem {
         Problem::new("its replica isn't open yet").help("try again")
     } else {
         Problem::new("the pipeline's cluster id is missing from its directory")
-            .help("create the pipeline again with the definition in its `pipeline.json`")
+            .help("create the pipeline again, with the same definition")
     }
 }
