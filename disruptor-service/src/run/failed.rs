@@ -20,7 +20,7 @@ use crate::base::failure::{Failure, FailureKind};
 use crate::base::status::Phase;
 use crate::base::sync::lock;
 use crate::snapshot::NOTES;
-use crate::stored::decisions::{self, Decisions};
+use crate::stored::decisions::Decisions;
 use crate::stored::manifest;
 
 /// How often a failed replica checks whether the leader has recorded a decision.
