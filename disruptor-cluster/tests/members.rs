@@ -11,7 +11,7 @@ fn settings(name: &str) -> Settings {
     Settings::new(name, "127.0.0.1:0".parse().unwrap())
         .probe_interval(Duration::from_millis(150))
         .gossip_interval(Duration::from_millis(20))
-        .suspicion(Duration::from_millis(600))
+        .suspicion_timeout(Duration::from_millis(600))
         .version("1.0")
 }
 
@@ -82,7 +82,7 @@ fn a_node_that_dies_is_down_and_one_that_leaves_has_left() {
 #[test]
 fn a_node_that_restarts_replaces_its_former_self_at_once() {
     within("restarting", || {
-        let first = start(settings("first").suspicion(LONG).forget_after(LONG));
+        let first = start(settings("first").suspicion_timeout(LONG).forget_after(LONG));
         let restarts = start(settings("restarts"));
         join(&restarts, &first);
         restarts.register(Pipeline::new("old", Role::Leader)).unwrap();

@@ -287,7 +287,7 @@ pub enum ConsumeError {
         /// The sequence of the event.
         sequence: Sequence,
     },
-    /// The stream was closed, and its tail has since been [truncated](crate::replica::cut) or rewritten.
+    /// The stream was closed, and its tail has since been truncated or rewritten.
     #[error("event {sequence} can't be read, because the stream was closed: open it again")]
     Closed {
         /// The sequence of the event.

@@ -22,7 +22,7 @@ pub struct Settings {
     pub(super) version: String,
     pub(super) probe_interval: Duration,
     pub(super) gossip_interval: Duration,
-    pub(super) suspicion: Duration,
+    pub(super) suspicion_timeout: Duration,
     pub(super) forget_after: Duration,
     pub(super) packet_size: usize,
     pub(super) format: u8,
@@ -46,7 +46,7 @@ impl Settings {
             version: String::new(),
             probe_interval: Duration::from_secs(1),
             gossip_interval: Duration::from_millis(200),
-            suspicion: Duration::from_secs(5),
+            suspicion_timeout: Duration::from_secs(5),
             forget_after: Duration::from_secs(24 * 3_600),
             packet_size: 1_232,
             format: crate::wire::VERSION,
@@ -93,8 +93,8 @@ impl Settings {
     }
 
     /// Sets how long a suspected node has to refute the suspicion. The default is 5 s.
-    pub fn suspicion(self, time: Duration) -> Self {
-        Self { suspicion: time, ..self }
+    pub fn suspicion_timeout(self, time: Duration) -> Self {
+        Self { suspicion_timeout: time, ..self }
     }
 
     /// Sets how long nodes that are down stay in the list. The default is 24 hours.
@@ -153,12 +153,12 @@ impl Settings {
             let hint = "use at least the gossip interval";
             return wrong("probe_interval", format!("{:?}", self.probe_interval), hint);
         }
-        if self.suspicion < self.probe_interval {
+        if self.suspicion_timeout < self.probe_interval {
             let hint = "use at least the probe interval, or healthy nodes are declared dead";
-            return wrong("suspicion", format!("{:?}", self.suspicion), hint);
+            return wrong("suspicion_timeout", format!("{:?}", self.suspicion_timeout), hint);
         }
-        if self.forget_after < self.suspicion {
-            let hint = "use at least the `suspicion` timeout";
+        if self.forget_after < self.suspicion_timeout {
+            let hint = "use at least the `suspicion_timeout` timeout";
             return wrong("forget_after", format!("{:?}", self.forget_after), hint);
         }
         if !(MIN_PACKET_BYTES..=MAX_PACKET_BYTES).contains(&self.packet_size) {
@@ -191,7 +191,7 @@ impl Settings {
             // Retransmitting each update 15 times is enough for about 10,000 nodes, even with 10% packet
             // loss.
             max_transmissions: NonZeroU8::new(15).expect("not zero"),
-            suspect_to_down_after: self.suspicion,
+            suspect_to_down_after: self.suspicion_timeout,
             remove_down_after: Some(self.forget_after),
             max_packet_size: NonZeroUsize::new(self.packet_size - OVERHEAD_BYTES).expect("checked"),
             notify_down_members: true,
@@ -226,7 +226,7 @@ mod tests {
             (settings("a").advertise(address("[fe80::1]:1")), "the setting `advertise` can't be [fe80::1]:1"),
             (settings("a").gossip_interval(none), "the setting `gossip_interval` can't be 0ns"),
             (settings("a").probe_interval(none), "the setting `probe_interval` can't be 0ns"),
-            (settings("a").suspicion(none), "the setting `suspicion` can't be 0ns"),
+            (settings("a").suspicion_timeout(none), "the setting `suspicion_timeout` can't be 0ns"),
             (settings("a").forget_after(none), "the setting `forget_after` can't be 0ns"),
             (
                 settings("a").packet_size(9_000),

@@ -165,8 +165,7 @@ pub enum Consistency {
     /// An event is acknowledged once it is on disk. There are no replicas.
     #[default]
     Local,
-    /// An event is acknowledged once it is on the leader's disk. Replicas follow asynchronously, so a
-    /// failover can lose the latest events.
+    /// The same as `quorum`.
     Async,
     /// An event is acknowledged once it is on the leader's disk and a majority of the replicas has it. A
     /// failover loses nothing.

@@ -146,7 +146,7 @@ fn log_problems(definition: &Definition) -> Vec<Problem> {
         problems.push(Problem::new(text).at(place).help(help));
     }
     if definition.consistency == Some(Consistency::Async) {
-        let text = "with `async`, a failover could lose calls that the service has already answered";
+        let text = "a service answers a call only once a majority has it, so it can't be `async`";
         problems.push(Problem::new(text).at("/consistency").help("use `quorum` for a service"));
     }
     problems

@@ -212,7 +212,7 @@ impl ClusterSettings {
             gossip = gossip.gossip_interval(time.0);
         }
         if let Some(time) = self.suspicion_timeout {
-            gossip = gossip.suspicion(time.0);
+            gossip = gossip.suspicion_timeout(time.0);
         }
         Ok(gossip)
     }

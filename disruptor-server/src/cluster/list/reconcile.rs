@@ -9,10 +9,9 @@
 //! the pipeline with a given name and id was deleted. A *local* pipeline is one that isn't replicated. The
 //! *change lock* keeps other threads from creating, changing or deleting pipelines.
 //!
-//! - **A missing entry is no deletion.** Only a tombstone deletes a replica.
-//!   Tombstones name ids, so they never hit a later pipeline with the same
-//!   name. Every server keeps the tombstones, and puts back those that the list has lost, before it looks at
-//!   any entry.
+//! - **A missing entry is no deletion.** Only a tombstone deletes a replica. Tombstones name ids, so they
+//!   never hit a later pipeline with the same name. Every server keeps the tombstones, and puts back those
+//!   that the list has lost, before it looks at any entry.
 //! - **A recovery drops what only the lost servers knew.** Their deletions and edits must not hit a pipeline
 //!   that has acknowledged events since. So after a recovery from another server, the list is
 //!   *authoritative* until one round has succeeded: the server only adds the entries that the list lacks.
