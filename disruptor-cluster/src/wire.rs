@@ -4,10 +4,6 @@
 /// of a log gets a new variant.
 pub(crate) const VERSION: u8 = 3;
 
-/// Says why this node refuses one that has another version.
-pub(crate) fn describe_mismatch(theirs: u8, ours: u8) -> String {
-    format!(
-        "its wire version is {theirs}, and this server's is {ours}; stop all servers, then start all with the \
-         same release"
-    )
-}
+/// Why a node refuses one that has another version.
+pub(crate) const MISMATCH: &str =
+    "it has another wire version; stop all servers, then start all with the same release";

@@ -42,7 +42,7 @@ pub struct Arguments {
     #[arg(long)]
     cluster: bool,
     /// The --cluster-bind of another server. A new cluster begins once all seeds respond
-    #[arg(long, value_name = "ADDRESS", requires = "clustered")]
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', requires = "clustered")]
     seed: Vec<String>,
     #[arg(long, hide = true, value_parser = refuse_nats)]
     nats: Option<Infallible>,

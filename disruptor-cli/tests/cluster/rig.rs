@@ -23,7 +23,7 @@ pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T
 }
 
 /// A server in a cluster. It also has the local pipeline `orders`.
-pub(crate) struct Node(Server);
+pub(crate) struct Node(pub(crate) Server);
 
 impl Deref for Node {
     type Target = Server;
@@ -54,7 +54,7 @@ impl Node {
     pub(crate) fn with(name: &str, mut cluster: Value) -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         (cluster["node"], cluster["bind"]) = (name.into(), format!("127.0.0.1:{}", free_port()).into());
-        let config = json!({"server": {"cluster": cluster}});
+        let config = json!({"server": {"cluster": cluster}, "pipelines": [{"name": "orders", "consistency": "local"}]});
         let file = directory.path().join("config.json");
         fs::write(&file, config.to_string()).expect("written");
         Self(Server::configured(directory, &file))

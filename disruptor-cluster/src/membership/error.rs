@@ -81,7 +81,7 @@ pub enum Error {
         address: SocketAddr,
     },
     /// The two nodes run incompatible releases.
-    #[error("the node at {address} is refused: {}", crate::wire::describe_mismatch(*theirs, *ours))]
+    #[error("the node at {address} is refused: {}", crate::wire::MISMATCH)]
     Format {
         /// The address of the other node.
         address: SocketAddr,

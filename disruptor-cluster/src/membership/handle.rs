@@ -119,6 +119,12 @@ impl Membership {
         result
     }
 
+    /// Begins to [join](Self::join) the nodes at these addresses, and returns at once. A node that has left
+    /// stays out.
+    pub fn introduce(&self, addresses: Vec<SocketAddr>) {
+        self.shared.update_and_send(|inner, _| inner.node.introduce(addresses));
+    }
+
     /// Fails if this node has no secret, and one of `addresses` isn't on loopback.
     fn check_secret_or_loopback(&self, addresses: &[SocketAddr]) -> Result<(), Error> {
         let has_secret = self.shared.lock().seal.encrypts();

@@ -158,7 +158,7 @@ impl Settings {
             return wrong("suspicion_timeout", format!("{:?}", self.suspicion_timeout), hint);
         }
         if self.forget_after < self.suspicion_timeout {
-            let hint = "use at least the `suspicion_timeout` timeout";
+            let hint = "use at least `suspicion_timeout`";
             return wrong("forget_after", format!("{:?}", self.forget_after), hint);
         }
         if !(MIN_PACKET_BYTES..=MAX_PACKET_BYTES).contains(&self.packet_size) {

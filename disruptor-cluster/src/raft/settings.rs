@@ -18,7 +18,7 @@ fn invalid_setting(setting: &'static str, value: &str, remedy: &'static str) -> 
 /// Whether the address has the form `HOST:PORT`, with a port other than 0.
 fn is_host_and_port(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
-    !host.is_empty() && !host.contains(['/', ' ']) && port.parse::<u16>().is_ok_and(|port| port > 0)
+    !host.is_empty() && !host.contains(['/', ' ', ',']) && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 fn is_plain_name(name: &str) -> bool {

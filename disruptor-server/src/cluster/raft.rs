@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use disruptor_api::Problem;
 use disruptor_cluster::membership::{self, Member, State};
 use disruptor_cluster::{Cluster as Node, Error, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
@@ -104,6 +105,32 @@ impl Cluster {
             }
             askers.into_iter().filter_map(|asker| asker.join().expect("a request doesn't panic")).collect()
         })
+    }
+
+    /// Fails if joining the server at `seed` could connect two clusters, which would then refuse events.
+    pub(crate) fn check_join(&self, seed: &str) -> Result<(), Refusal> {
+        self.ensure_running()?;
+        if !self.raft.is_stranger(seed) {
+            return Ok(());
+        }
+        let text = format!(
+            "this server already has a cluster, and none of its running servers is at {}",
+            seed.escape_debug()
+        );
+        let help = "to add a server, run `disruptor cluster join` against the new one, whose directory must be empty";
+        Err(Refusal::Conflict(Problem::new(text).help(help)))
+    }
+
+    /// Tells gossip of the servers that only Raft has found. Raft stores their addresses, but gossip has only
+    /// its seeds, which may all be gone.
+    pub(super) fn introduce_peers(&self) {
+        let members = self.membership.members();
+        let unknown =
+            self.raft.connected_addresses().into_iter().filter(|(name, _)| members.named(name).is_none());
+        let addresses: Vec<_> = unknown.map(|(_, address)| address).collect();
+        if !addresses.is_empty() {
+            self.membership.introduce(addresses);
+        }
     }
 
     /// Joins the cluster of the server at `seed`.

@@ -113,6 +113,7 @@ impl Cluster {
     fn start_threads(self: &Arc<Self>) -> Result<(), Error> {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
+            cluster.introduce_peers();
             balancer.turn(cluster);
             // `idle_pause` grows with the number of replicas. But after moving leaders, `balancer` needs the
             // next `turn` to gossip the new roles before it can plan more moves. So cap the pause.

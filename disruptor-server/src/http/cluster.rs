@@ -224,7 +224,8 @@ pub(super) async fn join(
 ) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
     let seed: Seed = super::object::parse(&body, r#"{"seed": "10.0.0.2:7946"}"#)?;
-    cluster.ensure_running()?;
+    let (shared, address) = (Arc::clone(&cluster), seed.seed.clone());
+    blocking(move || shared.check_join(&address)).await??;
     let shared = Arc::clone(&cluster);
     blocking(move || shared.join(&seed.seed, JOIN_TIMEOUT))
         .await?

@@ -117,9 +117,8 @@ fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
 /// with its name is already defined.
 fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
     config.pipelines.extend(builder.pipelines.iter().cloned());
-    // On a server with peers, the streams are replicated.
-    let consistency =
-        config.server.cluster.as_ref().and_then(|it| it.peers.as_ref()).map(|_| Consistency::Quorum);
+    // In a cluster, the streams are replicated.
+    let consistency = config.server.cluster.as_ref().map(|_| Consistency::Quorum);
     for name in &builder.streams {
         if let Some(defined) = config.pipelines.iter_mut().find(|defined| defined.name == *name) {
             // Replicate the defined pipeline too, unless it sets its own consistency. If it stayed local,

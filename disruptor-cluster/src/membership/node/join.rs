@@ -240,6 +240,13 @@ impl Node {
         }
     }
 
+    /// Greets the nodes at these addresses, if this node is a member.
+    pub(in crate::membership) fn introduce(&mut self, addresses: Vec<SocketAddr>) {
+        if self.standing == Standing::Member {
+            self.greet(addresses);
+        }
+    }
+
     /// Drops this node's copies of the pipeline lists of nodes that it no longer knows. Each node advertises
     /// such a list, and the copies are stored by session, the id of the node's process.
     fn forget_pipeline_lists_of_unknown_nodes(&mut self) {

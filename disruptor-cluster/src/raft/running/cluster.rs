@@ -169,10 +169,16 @@ impl Cluster {
         &self.node().endpoint.settings.node
     }
 
-    /// Adds to the [seeds](RaftSettings::seeds) until this node stops. Does nothing unless it has that
-    /// setting.
+    /// Adds to the [seeds](RaftSettings::seeds) until this node stops. Does nothing unless it has that setting.
     pub fn add_seed(&self, seed: &str) {
         self.block_on(self.node().endpoint.add_seed(seed));
+    }
+
+    /// Whether this node has a cluster, and the node at `address` isn't known to belong to it.
+    #[must_use]
+    pub fn is_stranger(&self, address: &str) -> bool {
+        let endpoint = &self.node().endpoint;
+        self.node().cluster_id().is_some() && !self.block_on(endpoint.is_connected_to(address))
     }
 
     /// Brings this node's copy of the list of pipelines up to date. `action` completes "cannot …" in the
@@ -296,6 +302,13 @@ impl Cluster {
     /// Returns the names of the nodes to which this one has a connection.
     pub fn connected_nodes(&self) -> Vec<String> {
         self.node().endpoint.peers.all().iter().map(|peer| peer.member.name.clone()).collect()
+    }
+
+    /// Returns the names of the connected nodes that are dialled at an IP address, with those addresses.
+    #[must_use]
+    pub fn connected_addresses(&self) -> Vec<(String, SocketAddr)> {
+        let peers = self.node().endpoint.peers.all();
+        peers.iter().filter_map(|peer| Some((peer.member.name.clone(), peer.address.parse().ok()?))).collect()
     }
 
     /// Sends a request to the named node, and waits up to `limit` for its response. Returns `None` if that

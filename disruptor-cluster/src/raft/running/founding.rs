@@ -135,7 +135,9 @@ impl Replica {
             Err(Obstacle::SilentSeed(seed)) => {
                 format!("it begins once the seed {seed} responds, because that server may have its data")
             }
-            Err(Obstacle::OthersFound) => "it waits for the servers at its seeds to begin it".to_owned(),
+            Err(Obstacle::OthersFound) => {
+                "it waits until the servers at its seeds have formed the cluster".to_owned()
+            }
             Err(Obstacle::Unrelated(disk)) => {
                 let other = others.iter().find(|it| it.member.disk == disk).expect("it has reported");
                 format!(
@@ -255,10 +257,10 @@ impl Replica {
                  the others"
             );
         }
-        let silent = Vec::from_iter(silent).join(", ");
+        let names = Vec::from_iter(silent).join(", ");
+        let names = if names.is_empty() { names } else { format!(" (no response from {names})") };
         self.endpoint.with_causes(format!(
-            "it begins once {missing} more of the servers {silent} respond, because one of them may have its \
-             data"
+            "it waits for {missing} more of its servers, which may have its data{names}"
         ))
     }
 

@@ -68,7 +68,7 @@ fn a_voter_on_nats_is_awaited_even_if_the_settings_leave_it_out() {
             start(servers, "b", also_deposed);
             servers.rest(FOUNDING_TIME).await;
             let problem = servers.running["a"].replication.status().problem.expect("it doesn't begin");
-            assert!(problem.contains("1 more of the servers c"), "{problem}");
+            assert!(problem.contains("no response from c"), "{problem}");
 
             start(servers, "c", leader);
             servers.rest(FOUNDING_TIME).await;

@@ -75,7 +75,7 @@ async fn a_peer_with_another_wire_version_is_refused_with_the_step_to_take() {
     assert!(node.endpoint.peers.all().is_empty());
     let [refusal] = &node.endpoint.peers.refusals()[..] else { panic!("one peer is refused") };
     assert!(
-        refusal.contains("version is 2") && refusal.contains("stop all servers, then start all"),
+        refusal.contains("another wire version") && refusal.contains("stop all servers, then start all"),
         "{refusal}"
     );
 }

@@ -74,7 +74,7 @@ async fn read_magic(socket: &mut Socket) -> io::Result<()> {
             // Send `MAGIC`, so that the peer notices the mismatch, too.
             let _ = socket.write_all(&MAGIC).await;
             if index == MAGIC.len() - 1 {
-                return Err(io::Error::new(ErrorKind::InvalidData, wire::describe_mismatch(byte, expected)));
+                return Err(io::Error::new(ErrorKind::InvalidData, wire::MISMATCH));
             }
             return Err(other_protocol());
         }

@@ -43,6 +43,15 @@ impl Endpoint {
         }
     }
 
+    /// Whether this `HOST:PORT` is that of a connected node, or of this one.
+    pub(crate) async fn is_connected_to(&self, name: &str) -> bool {
+        let mut addresses = self.world.addresses_of(name).await.unwrap_or_default();
+        addresses.push(name.to_owned());
+        addresses
+            .iter()
+            .any(|address| self.is_own(address) || self.peers.connected.borrow().contains_key(address))
+    }
+
     /// Whether this node is at the address. Dialling shows that for addresses that it doesn't advertise.
     fn is_own(&self, address: &str) -> bool {
         // Debian resolves a machine's own name to 127.0.1.1, where the node doesn't listen.
