@@ -18,7 +18,7 @@ use crate::{Event, PublishError};
 /// An agent with state returns it from [`save`](Self::save) and restores it in [`load`](Self::load). After a
 /// failure or a restart of the process, the engine recreates the agent, loads the last saved state, and
 /// replays the messages that came after that state. The agent must therefore be deterministic. An in-memory
-/// engine retries only the message that failed.
+/// engine saves the state after every message, and retries only the message that failed.
 ///
 /// ```
 /// use disruptor_engine::{Agent, BoxError, Context};

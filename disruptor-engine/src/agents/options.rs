@@ -155,8 +155,8 @@ impl<M: MessageType> AgentOptions<M> {
         self
     }
 
-    /// Sets the number of messages between snapshots of the state. The default is 10,000. After a failure, up
-    /// to that many messages are replayed.
+    /// Sets the number of messages between a durable agent's snapshots. The default is 10,000. After a
+    /// failure, up to that many messages are replayed.
     pub fn messages_per_snapshot(mut self, messages: u64) -> Self {
         self.settings.messages_per_snapshot = messages;
         self

@@ -118,7 +118,7 @@ pub struct AgentConfig {
     pub min_backoff: Option<TimeSpan>,
     /// The maximum delay before a failed agent is restarted. The default is 5 s.
     pub max_backoff: Option<TimeSpan>,
-    /// The number of messages between snapshots of the agent's state. The default is 10000.
+    /// The number of messages between a durable agent's snapshots. The default is 10000.
     #[schemars(range(min = 1))]
     pub messages_per_snapshot: Option<u64>,
     /// The number of published messages that the agent can buffer while the ring is full. The default is

@@ -85,8 +85,7 @@ fn an_agent_in_memory_that_fails_repeats_the_message_and_the_others_see_each_onc
         let (failures, seen) = (Arc::new(AtomicU64::new(u64::MAX)), Arc::clone(&report));
         let make = move || Moody { sum: 0, failures: Arc::clone(&failures), report: Arc::clone(&seen) };
         let moody = AgentOptions::new("moody", make).pauses(Duration::ZERO, Duration::ZERO);
-        let mut engine =
-            engine().agent(moody.messages_per_snapshot(1)).agent(other).start().expect("started");
+        let mut engine = engine().agent(moody).agent(other).start().expect("started");
         let mut publisher = engine.publisher();
         for number in 1..=300 {
             let _ = publisher.publish(number).expect("published");
@@ -98,6 +97,49 @@ fn an_agent_in_memory_that_fails_repeats_the_message_and_the_others_see_each_onc
         let status = engine.agents().remove(0);
         assert_eq!((status.errors, status.restarts, status.dead, status.handled), (100, 100, 0, 300));
         assert_eq!(status.last_error.as_deref(), Some("moody"));
+    });
+}
+
+/// Adds each message to its total before it fails, and has no state until its first message.
+struct Hasty {
+    total: u64,
+    last_failed: Arc<AtomicU64>,
+    shown: Arc<AtomicU64>,
+}
+
+impl Agent<u64> for Hasty {
+    fn handle(&mut self, number: &u64, _: &mut Context<'_, u64>) -> Result<(), BoxError> {
+        self.total += number;
+        if number.is_multiple_of(3) && self.last_failed.swap(*number, Ordering::Relaxed) != *number {
+            assert!(!number.is_multiple_of(9), "hasty");
+            return Err("hasty".into());
+        }
+        self.shown.store(self.total, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        (self.total > 0).then(|| self.total.to_le_bytes().to_vec())
+    }
+
+    fn load(&mut self, state: &[u8]) -> Result<(), BoxError> {
+        self.total = u64::from_le_bytes(state.try_into()?);
+        Ok(())
+    }
+}
+
+#[test]
+fn an_agent_in_memory_keeps_its_state_through_errors_and_panics() {
+    within("an agent in memory keeps its state", || {
+        let (last_failed, total) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
+        let shown = Arc::clone(&total);
+        let make =
+            move || Hasty { total: 0, last_failed: Arc::clone(&last_failed), shown: Arc::clone(&shown) };
+        let hasty = AgentOptions::new("hasty", make).pauses(Duration::ZERO, Duration::ZERO);
+        let mut engine = engine().agent(hasty).start().expect("started");
+        engine.publisher().publish_batch(1..11).expect("published");
+        engine.stop(LONG).expect("nobody is busy");
+        assert_eq!(total.load(Ordering::Relaxed), 55);
     });
 }
 

@@ -118,8 +118,6 @@ struct Feed<'a, M: MessageType, A> {
     agent: &'a mut A,
     /// True if the agent gets every message, and none overtakes another.
     gets_all_in_order: bool,
-    has_state: bool,
-    messages_since_snapshot: u64,
 }
 
 impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
@@ -135,7 +133,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
         // letter, and `route`, which filters messages and divides them among the workers.
         let gets_all = setup.upstream.is_empty() && setup.route.takes_all();
         let gets_all_in_order = gets_all && setup.overtaking.is_none();
-        Ok(Self { setup, agent, gets_all_in_order, has_state, messages_since_snapshot: 0 })
+        Ok(Self { setup, agent, gets_all_in_order })
     }
 
     /// Handles the urgent messages, and then the next batch of the ring. Fails if the agent does.
@@ -143,9 +141,8 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     fn handle_batch(&mut self, poller: &mut AgentPoller<M>) -> Result<Found, BoxError> {
         let shared = Arc::clone(&self.setup.shared);
         let has_dead_letter_to_report = self.setup.unreported_dead_letter.is_some();
-        // The fast path only calls the agent. It can't skip or reorder messages, take snapshots, or report a
-        // dead letter.
-        let allows_fast_path = self.gets_all_in_order && !self.has_state && !has_dead_letter_to_report;
+        // The fast path only calls the agent. It can't skip or reorder messages, or report a dead letter.
+        let allows_fast_path = self.gets_all_in_order && !has_dead_letter_to_report;
         let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
         let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.poll_callback(allows_fast_path));
@@ -159,7 +156,6 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
             Err(PollError::Failed { error, .. }) => return Err(error),
             Err(_) => return Ok(Found::Closed),
         };
-        self.save_first_snapshot();
         Ok(found)
     }
 
@@ -168,24 +164,11 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
         Batch {
             setup: &mut *self.setup,
             agent: &mut *self.agent,
-            has_state: self.has_state,
-            messages_since_snapshot: &mut self.messages_since_snapshot,
             control: None,
             began_nanos: NOT_BEGUN,
             // With 0, the first message goes through `handle_with_checks`, which sets the real value.
             fast_path_end: 0,
             tally: Tally { worker_name: &shared.name, progress: &shared.progress, handled: 0 },
-        }
-    }
-
-    /// Takes the agent's first snapshot, as soon as the agent has state.
-    ///
-    /// This runs after each batch, because `save` may return `None` for a state that is still empty.
-    #[inline]
-    fn save_first_snapshot(&mut self) {
-        if !self.has_state {
-            self.setup.snapshot = self.agent.save();
-            self.has_state = self.setup.snapshot.is_some();
         }
     }
 
@@ -205,11 +188,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
                 None
             }
             Some((_, Control::Drain)) => Some(End::Stop),
-            // The new agent continues from the state that is saved here.
-            Some((_, Control::Reload)) => {
-                self.setup.snapshot = self.agent.save();
-                Some(End::Reload)
-            }
+            Some((_, Control::Reload)) => Some(End::Reload),
         }
     }
 }
@@ -218,8 +197,6 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
 struct Batch<'a, M: MessageType, A> {
     setup: &'a mut Setup<M>,
     agent: &'a mut A,
-    has_state: bool,
-    messages_since_snapshot: &'a mut u64,
     /// The control message that ends the batch.
     control: Option<(Sequence, Control)>,
     /// When the batch began, in nanoseconds after the start of the engine, or `NOT_BEGUN`.
@@ -302,6 +279,9 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         self.tally.progress.begin_message(sequence);
         let mut context = Context::in_memory(sequence, &self.setup.notes, &mut self.setup.output);
         context.trace(self.tally.worker_name, |context| self.agent.handle(message, context))?;
+        // The ring reuses the slots of handled messages, so nothing can be replayed after a failure. Only a
+        // snapshot of every message keeps the state.
+        self.setup.snapshot = self.agent.save();
         self.tally.handled += 1;
         Ok(())
     }
@@ -349,21 +329,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         if is_dead_upstream || !self.setup.route.takes(sequence, message) {
             return Ok(());
         }
-        self.call_handler(message, sequence)?;
-        if self.has_state {
-            self.count_towards_snapshot();
-        }
-        Ok(())
-    }
-
-    /// Counts a handled message, and saves the agent's state after every `messages_per_snapshot` of them.
-    #[inline]
-    fn count_towards_snapshot(&mut self) {
-        *self.messages_since_snapshot += 1;
-        if *self.messages_since_snapshot >= self.setup.settings.messages_per_snapshot {
-            *self.messages_since_snapshot = 0;
-            self.setup.snapshot = self.agent.save();
-        }
+        self.call_handler(message, sequence)
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) fn run<M: MessageType>(
         // `catch` turns both an error and a panic into `Err`.
         match catch(|| feed(&mut setup, &mut poller)) {
             Ok(End::Stop) => break,
-            // `feed` has saved the agent's state in `setup`, so the next call creates the agent from it.
+            // The next call creates the agent from its snapshot in `setup`.
             Ok(End::Reload) => {}
             Err(reason) => prepare_restart(&mut setup, &mut retry, reason, handled_before),
         }
