@@ -453,6 +453,15 @@ impl Dispatcher {
         }
     }
 
+    /// Whether an event's next delivery must have a lease to itself. A batch fails as a whole if its worker
+    /// crashes, so only a failure alone shows which event should become a dead letter.
+    ///
+    /// This counts deliveries, because the later events of a key fail without being charged.
+    pub(super) fn goes_alone(&self, sequence: Sequence) -> bool {
+        self.state(sequence)
+            .is_some_and(|state| state.deliveries > 0 && state.deliveries >= self.attempts.saturating_sub(1))
+    }
+
     /// Whether an unfinished event has no key, no recorded delivery, and isn't the retry of a dead letter.
     ///
     /// The group may give such an event to a worker before it has saved the delivery to disk.

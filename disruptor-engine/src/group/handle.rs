@@ -26,7 +26,8 @@ const MAX_PULL_TIME: Duration = Duration::from_millis(100);
 /// A consumer group: workers share the stream's events, and the stream remembers which events are done.
 ///
 /// Each event is with one worker at a time. If the worker doesn't acknowledge the event in time, another
-/// worker gets the event. After its last attempt, the event becomes a [dead letter](crate::DeadLetters).
+/// worker gets the event. Its last attempt is a pull of its own, so that a bad event doesn't take its batch with
+/// it. After that attempt, the event becomes a [dead letter](crate::DeadLetters).
 /// Events with the same key are with one worker at a time, in order. A clone is another handle to the same
 /// group.
 ///
@@ -277,7 +278,7 @@ impl Group {
         let mut version_after_leasing = 0;
         let leasing_result = self.0.change(|state| {
             let lease = *pull.lease.get_or_insert_with(|| state.new_lease());
-            let result = state.offer(lease, pull.max - pull.taken.len(), &mut offers);
+            let result = state.offer(lease, pull.max, pull.taken.len(), &mut offers);
             version_after_leasing = state.version;
             result
         });

@@ -588,3 +588,28 @@ fn a_group_that_is_removed_during_a_backup_is_no_damage() {
     assert!(errors.is_empty(), "{errors:?}");
     assert!(stream.damage().is_none());
 }
+
+#[test]
+fn an_event_that_crashes_its_worker_is_the_only_dead_letter_of_its_batch() {
+    for keys in ["------", "aaaaaa", "ab-ab-"] {
+        within("a batch with a bad event", move || {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let (stream, group) = open(scratch.path(), keys, &patient());
+            let bad = 3;
+            let mut handled = Vec::new();
+            until("the group to finish", || {
+                let pulled = group.pull(100).expect("pulled");
+                if pulled.sequences().contains(&bad) {
+                    time_out(&group, &pulled);
+                } else {
+                    group.ack(&pulled.sequences(), Some(pulled.lease())).expect("acknowledged");
+                    handled.extend(pulled.sequences());
+                }
+                group.info().lag == 0
+            });
+            handled.sort_unstable();
+            assert_eq!(handled, [0, 1, 2, 4, 5], "{keys}");
+            assert!(matches!(letters(&stream)[..], [(sequence, _)] if sequence == bad), "{keys}");
+        });
+    }
+}

@@ -46,8 +46,8 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
         assert_eq!(work(at, "ack", &json!({"sequences": [0, 3]})), json!({"accepted": 1, "ignored": [3]}));
         work(at, "reject", &json!({"sequences": [1], "reason": "no <account>"}));
         work(at, "extend", &json!({"sequences": [2], "ack_wait": "1 ms"}));
-        assert_eq!(field(&pull(at, "wait=300"), "attempt"), json!([2, 1]));
-        work(at, "nack", &json!({"sequences": [2, 3], "delay": "0 s", "reason": "timeout"}));
+        assert_eq!(field(&pull(at, "wait=300"), "attempt"), json!([2]), "the last attempt is alone");
+        work(at, "nack", &json!({"sequences": [2], "delay": "0 s", "reason": "timeout"}));
         server.stop(LONG).expect("nobody is busy");
 
         let server = start(scratch.path());
@@ -57,7 +57,7 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
         let dead = request(at, "GET", "/dead?stage=group:work", "").lines();
         assert_eq!(field(&dead, "reason"), json!(["no <account>", "attempt 2 of 2 failed: timeout"]));
         let metrics = get(at, "/metrics");
-        for (name, value) in [("lag", 1), ("pending", 1), ("redeliveries_total", 2), ("dead_total", 2)] {
+        for (name, value) in [("lag", 1), ("pending", 1), ("redeliveries_total", 1), ("dead_total", 2)] {
             let line = format!("disruptor_group_{name}{{pipeline=\"orders\",group=\"work\"}} {value}\n");
             assert!(metrics.text().contains(&line), "{line}");
         }

@@ -40,6 +40,8 @@ struct Round<'a> {
     /// When the lease ends.
     until: Millis,
     max_offers: usize,
+    /// Whether the lease has events from earlier rounds.
+    has_earlier_offers: bool,
     /// The consumer that must have handled an event before the group gets it, if there is one.
     upstream: Option<&'a Named>,
     /// The sequence below which the group may read.
@@ -71,11 +73,13 @@ struct LastEvent {
 
 impl GroupState {
     /// Leases up to `max` events under `lease`, and appends them to `offers`. This is one *round* of a pull.
-    /// Its work is limited, so it may lease fewer events than are available.
+    /// Its work is limited, so it may lease fewer events than are available. `taken` is the number of events
+    /// that the pull has from its earlier rounds, which count towards `max`.
     pub(in crate::group) fn offer(
         &mut self,
         lease: u64,
         max: usize,
+        taken: usize,
         offers: &mut Vec<Offer>,
     ) -> Result<(), GroupError> {
         // Finish loading the group, and end the leases whose time is up, so that their events can be offered.
@@ -84,7 +88,8 @@ impl GroupState {
         let mut round = Round {
             lease,
             until: self.time_after(self.options.ack_wait),
-            max_offers: max,
+            max_offers: max - taken,
+            has_earlier_offers: taken > 0,
             upstream: upstream.as_deref(),
             read_limit: crate::group::read_limit(&self.core, upstream.as_deref()),
             offers,
@@ -107,7 +112,14 @@ impl GroupState {
         let mut last = LastEvent::default();
         while round.may_offer_more() {
             if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
+                let is_alone = last.just_read != Some(sequence) && self.dispatcher.goes_alone(sequence);
+                if is_alone && (round.has_earlier_offers || !round.offers.is_empty()) {
+                    break;
+                }
                 last = self.offer_event(round, sequence, last)?;
+                if is_alone {
+                    break;
+                }
             } else if self.dispatcher.frontier >= round.read_limit {
                 // `frontier` is the first unread event, so the group has caught up.
                 self.events.keep_new_events_in_memory();
