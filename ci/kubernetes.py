@@ -29,7 +29,7 @@ NETWORK = "10.88.0"
 CREDENTIAL = "only for this test"
 EVENTS = "/api/v1/disruptor/orders/events"
 CONFIG = f"""
-pipelines = [{{ name = "orders", consistency = "quorum" }}]
+pipelines = [{{ name = "orders" }}]
 [server]
 tokens = [{{ name = "test", role = "admin", sha256 = "{hashlib.sha256(CREDENTIAL.encode()).hexdigest()}" }}]
 cluster.secrets = ["{CREDENTIAL}"]

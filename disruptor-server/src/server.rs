@@ -24,7 +24,7 @@ use crate::traces::Traces;
 use crate::util::log;
 use crate::{Error, memory, tls};
 use configuration::read_config;
-use start::{create_pipelines, log_failures};
+use start::{create_pipelines, log_failures, with_default_consistency};
 
 /// A running server. Dropping it stops the server immediately. All acknowledged events are already on disk.
 ///
@@ -169,7 +169,7 @@ impl Server {
     /// Creates the pipelines that are new in the configuration, and logs those that can't be opened.
     fn add_pipelines(&self, config: Config) -> Result<(), Error> {
         let app = &self.running().app;
-        let created = create_pipelines(app, config);
+        let created = with_default_consistency(app, config).and_then(|config| create_pipelines(app, config));
         log_failures(app);
         created
     }

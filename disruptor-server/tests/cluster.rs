@@ -345,7 +345,8 @@ impl Pair {
     /// Calls `act` while a server applies no change, because its edit of a local pipeline waits for a lock.
     fn while_busy(&self, node: usize, act: impl FnOnce()) {
         let slow = "/api/v1/disruptor/slow";
-        self.call(node, "POST /api/v1/disruptor", &[], r#"{"name": "slow"}"#).expect(201);
+        self.call(node, "POST /api/v1/disruptor", &[], r#"{"name": "slow", "consistency": "local"}"#)
+            .expect(201);
         let (address, admin) = (self.server(node).address(), self.admin.as_str());
         std::thread::scope(|scope| {
             let owner = self.scratch.path().join(NODES[node]).join("slow/stream/owner");

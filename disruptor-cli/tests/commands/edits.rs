@@ -10,6 +10,9 @@ use crate::common::{PROGRAM, Server};
 use crate::names::{create_replicated, data, request, while_busy};
 use crate::peers::{retry, start_again, start_again_with, start_cluster, stop};
 
+const LOCAL_FEED: &str =
+    r#"{"name": "feed", "consistency": "local", "stages": {"copy": {"route": {"to": "trades"}}}}"#;
+
 fn trades(stages: &Value) -> String {
     json!({"name": "trades", "consistency": "quorum", "stages": stages}).to_string()
 }
@@ -41,9 +44,8 @@ fn an_edit_that_a_majority_cannot_run_is_refused() {
     within("an edit that others refuse", || {
         let [a, b, c] = start_cluster();
         create_replicated(&a, "trades");
-        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
         for server in [&b, &c] {
-            request(server, "POST", "", &local).expect(201);
+            request(server, "POST", "", LOCAL_FEED).expect(201);
         }
         let cycle = trades(&json!({"back": {"route": {"to": "feed"}}}));
         let response = request(&a, "PUT", "/trades", &cycle).expect(422);
@@ -64,8 +66,7 @@ fn a_leader_that_cannot_run_an_edit_hands_over_and_says_why() {
         stop(&mut c);
         start_again_with(command, &mut c);
         // Only `c` has this pipeline, so only there does the edit make a cycle.
-        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
-        until("the local pipeline to exist", || request(&c, "POST", "", &local).status < 300);
+        until("the local pipeline to exist", || request(&c, "POST", "", LOCAL_FEED).status < 300);
         retry(&c, &["cluster", "promote", "trades"]);
 
         edit(&a, &json!({"back": {"route": {"to": "feed"}}}));
@@ -86,9 +87,8 @@ fn a_pipeline_that_a_majority_cannot_run_is_not_created_restored_or_converted() 
         until("the pipeline to exist", || request(&a, "POST", "", &trades(&stages)).status < 300);
         retry(&a, &["backup", &backups]);
         a.run(&["pipeline", "delete", "trades", "--yes"]);
-        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
         for server in [&b, &c] {
-            until("the local pipeline to exist", || request(server, "POST", "", &local).status < 300);
+            until("the local pipeline to exist", || request(server, "POST", "", LOCAL_FEED).status < 300);
         }
 
         let creation = request(&a, "POST", "", &trades(&stages)).expect(422).text().to_string();
@@ -107,13 +107,13 @@ fn an_edit_of_a_closed_replica_is_compared_with_its_definition() {
         let [a, _b, mut c] = start_cluster();
         create_replicated(&a, "trades");
         // Only `c` has this pipeline, so only `c` can't open the replica after the edit.
-        let local = json!({"name": "feed", "stages": {"copy": {"route": {"to": "trades"}}}}).to_string();
-        request(&c, "POST", "", &local).expect(201);
+        request(&c, "POST", "", LOCAL_FEED).expect(201);
         stop(&mut c);
         edit(&a, &json!({"back": {"route": {"to": "feed"}}}));
         start_again(&mut c);
         until("the replica to close", || request(&c, "GET", "/trades", "").text().contains("cycle"));
-        let refused = request(&c, "PUT", "/trades", r#"{"name": "trades"}"#).expect(422);
+        let refused =
+            request(&c, "PUT", "/trades", r#"{"name": "trades", "consistency": "local"}"#).expect(422);
         assert!(refused.text().contains("can't become a local one"), "{}", refused.text());
     });
 }
@@ -264,8 +264,8 @@ fn a_conversion_keeps_secrets_and_the_ledgers_of_file_stages() {
             "tell": {"http": {"url": format!("http://{webhook}/"), "headers": {"x-key": "secret"}}},
         });
         for (name, expected) in [("first", &[1][..]), ("second", &[1, 1])] {
-            let definition =
-                json!({"name": name, "flow": "< journal -> keep -> none -> tell >", "stages": stages});
+            let flow = "< journal -> keep -> none -> tell >";
+            let definition = json!({"name": name, "consistency": "local", "flow": flow, "stages": stages});
             until("the pipeline to exist", || {
                 request(&server, "POST", "", &definition.to_string()).status < 300
             });

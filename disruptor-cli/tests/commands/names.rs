@@ -41,7 +41,7 @@ pub(crate) fn while_busy(servers: &[&Server], act: impl FnOnce()) {
     thread::scope(|scope| {
         let mut writes = Vec::new();
         for &server in servers {
-            request(server, "POST", "", r#"{"name": "slow"}"#).expect(201);
+            request(server, "POST", "", r#"{"name": "slow", "consistency": "local"}"#).expect(201);
             let owner = File::open(data(server).join("slow/stream/owner")).expect("it exists");
             owner.lock().expect("locked");
             writes.push(owner);
@@ -112,7 +112,7 @@ fn a_restore_that_a_crash_has_interrupted_is_undone_and_can_be_repeated() {
 fn a_local_pipeline_that_has_lost_its_definition_keeps_its_name() {
     within("a creation beside a damaged pipeline", || {
         let [a, mut b, _c] = start_cluster();
-        request(&b, "POST", "", r#"{"name": "trades"}"#).expect(201);
+        request(&b, "POST", "", r#"{"name": "trades", "consistency": "local"}"#).expect(201);
         stop(&mut b);
         fs::remove_file(data(&b).join("trades/pipeline.json")).expect("removed");
         start_again(&mut b);

@@ -278,6 +278,30 @@ fn a_named_pipeline_is_replicated_even_if_the_configuration_defines_it() {
 }
 
 #[test]
+fn a_pipeline_is_replicated_unless_it_says_local_and_then_stays_what_it_is() {
+    within("the default consistency", || {
+        let [a, b, _c] = start_cluster();
+        let consistency = |server: &Server, name: &str| {
+            let response = testkit::http::get(server.address(), &format!("/api/v1/disruptor/{name}"));
+            body(&response)["definition"]["consistency"].take()
+        };
+        retry(&a, &["pipeline", "create", "trades"]);
+        until("the other server to have it", || consistency(&b, "trades") == "quorum");
+        a.run(&["pipeline", "create", "cache", "--consistency", "local"]);
+
+        for name in ["trades", "cache"] {
+            let file = a.directory.path().join("pipeline.json");
+            fs::write(&file, json!({"name": name, "size": 64}).to_string()).expect("written");
+            let file = file.to_str().expect("UTF-8");
+            retry(&a, &["pipeline", "apply", file]);
+            retry(&a, &["pipeline", "diff", file]);
+        }
+        assert_eq!(consistency(&a, "trades"), "quorum");
+        assert_eq!(testkit::http::get(b.address(), "/api/v1/disruptor/cache").status, 404);
+    });
+}
+
+#[test]
 fn a_standby_blames_a_broken_body_on_the_client() {
     within("a broken body is forwarded", || {
         let [a, b, _c] = start_cluster();

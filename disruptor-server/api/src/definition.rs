@@ -46,7 +46,8 @@ pub struct Definition {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producers: Option<Producers>,
     /// Whether the pipeline is replicated in a cluster, and whether publishing waits for the replicas. The
-    /// flow of a replicated pipeline can include the built-in stage `replicate`. The default is `local`.
+    /// flow of a replicated pipeline can include the built-in stage `replicate`. The default is `quorum` in a
+    /// cluster, and `local` otherwise. A change that omits this key keeps the pipeline's value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
     /// How the thread that writes the journal waits for events. The default is `blocking`.

@@ -244,6 +244,10 @@ impl Replicated for Cluster {
         self.has_replica(name)
     }
 
+    fn has_local(&self, name: &str) -> bool {
+        self.has_local(name)
+    }
+
     fn replica_definition(&self, name: &str) -> Option<Definition> {
         let listing = self.replica_record(name)?.listing;
         // A deleted replica keeps its record until its files are removed. A new pipeline must not inherit it.
@@ -285,6 +289,13 @@ impl Replicated for Cluster {
     fn delete(&self, name: &str) -> Result<bool, Refusal> {
         self.delete(name)
     }
+}
+
+/// Tells the operator that a configured pipeline isn't replicated, because it was stored as a local one.
+pub(crate) fn log_stays_local(name: &str) {
+    crate::util::log(format_args!(
+        "pipeline `{name}` stays local: to replicate it, run `disruptor cluster replicate {name}`"
+    ));
 }
 
 /// Returns problems with their help as one line.

@@ -99,7 +99,7 @@ pub(super) fn read_definition(
     if !forbidden.is_empty() {
         return Err(document.locate_all(forbidden).problems);
     }
-    let definition = with_defaults(app, definition);
+    let definition = app.pipelines.with_default_consistency(with_defaults(app, definition));
     Pipeline::validate(&definition, &app.pipelines.kinds())
         .map_err(|problems| document.locate_all(problems))?;
     Ok(definition)

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Definition, Problem};
+use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_engine::files;
 
 use super::refusal::{Refusal, has_damage, lacks_room, may_be_temporary, needs_cluster};
@@ -54,6 +54,20 @@ impl Pipelines {
             Some(hosted) => Some(hosted.pipeline.spec().clone()),
             None => self.cluster()?.replica_definition(name),
         }
+    }
+
+    /// Fills in the `consistency` of a definition that has none. In a cluster, a new pipeline is replicated,
+    /// because each server would otherwise have an unrelated one. An existing pipeline stays what it is.
+    pub(crate) fn with_default_consistency(&self, mut definition: Definition) -> Definition {
+        let name = &definition.name;
+        if let (None, Some(cluster)) = (definition.consistency, self.cluster())
+            && !cluster.has_local(name)
+            && !self.kinds().services.is_outputs(&definition)
+        {
+            let stored = cluster.replica_definition(name).and_then(|stored| stored.consistency);
+            definition.consistency = stored.or(Some(Consistency::Quorum));
+        }
+        definition
     }
 
     /// Sets `definition.service` to the service that owns the pipeline, if any. Fails if the user has set

@@ -31,6 +31,8 @@ pub(crate) fn moved_aside_from(name: &str) -> Option<&str> {
 pub(crate) trait Replicated: Send + Sync {
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
     fn has_replica(&self, name: &str) -> bool;
+    /// Whether this server has a local pipeline with this name, even one that isn't open.
+    fn has_local(&self, name: &str) -> bool;
     /// Returns the definition of this server's replica, even of one that doesn't run now.
     fn replica_definition(&self, name: &str) -> Option<Definition>;
     /// Creates a replicated pipeline, unless there is one with this name.

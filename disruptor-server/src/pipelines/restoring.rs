@@ -148,6 +148,7 @@ impl Pipelines {
     /// one is restored as a local pipeline. The caller holds the change lock.
     pub(crate) fn check_restore(&self, definition: &Definition, stays_local: bool) -> Result<(), Refusal> {
         self.assert_changes_locked();
+        let definition = &self.with_default_consistency(definition.clone());
         let name = &definition.name;
         self.check_name_is_unused(name)?;
         let will_replicate = definition.is_replicated() && !stays_local;
@@ -209,8 +210,9 @@ impl Pipelines {
         backup_end: Sequence,
         stays_local: bool,
     ) -> Result<Arc<Hosted>, Refusal> {
-        let name = &definition.name;
         let one_at_a_time = self.lock_changes();
+        let definition = &self.with_default_consistency(definition.clone());
+        let name = &definition.name;
         self.check_restore(definition, stays_local)?;
         let cluster = if definition.is_replicated() && !stays_local { self.cluster() } else { None };
         tracing::debug!(pipeline = name, will_replicate = cluster.is_some(), "adopting a restored pipeline");

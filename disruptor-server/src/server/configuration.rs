@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use disruptor_api::{Consistency, Definition, Problem, build};
+use disruptor_api::{Definition, Problem};
 use disruptor_engine::config::Document;
 
 use crate::auth::check_scopes;
@@ -117,21 +117,11 @@ fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
 /// with its name is already defined.
 fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
     config.pipelines.extend(builder.pipelines.iter().cloned());
-    // In a cluster, the streams are replicated.
-    let consistency = config.server.cluster.as_ref().map(|_| Consistency::Quorum);
     for name in &builder.streams {
-        if let Some(defined) = config.pipelines.iter_mut().find(|defined| defined.name == *name) {
-            // Replicate the defined pipeline too, unless it sets its own consistency. If it stayed local,
-            // each server would have an unrelated pipeline with this name.
-            if defined.consistency.is_none() && consistency.is_some() {
-                defined.consistency = consistency;
-                // A replicated pipeline has further rules, such as that no stage is named `replicate`.
-                Pipeline::validate(defined, kinds)?;
-            }
+        if config.pipelines.iter().any(|defined| defined.name == *name) {
             continue;
         }
-        let bare = build!(Definition { consistency, ..Definition::new(name) });
-        let definition = bare.with_defaults(&config.defaults);
+        let definition = Definition::new(name).with_defaults(&config.defaults);
         Pipeline::validate(&definition, kinds)?;
         config.pipelines.push(definition);
     }

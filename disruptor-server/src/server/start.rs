@@ -20,10 +20,10 @@ use super::configuration::{check_service_directories, read_config, set_cores_and
 use super::{Running, Server};
 use crate::app::{App, Policy};
 use crate::builder::Builder;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, log_stays_local};
 use crate::config::Config;
 use crate::observe::{Embedded, MonitoringThreads, Observer};
-use crate::pipeline::StageKinds;
+use crate::pipeline::{Pipeline, StageKinds};
 use crate::pipelines::{Created, Opener, Pipelines, Refusal};
 use crate::services::Services;
 use crate::settings::{ADDRESS, with_scheme};
@@ -69,6 +69,7 @@ impl Server {
         let policy = Policy::new(&config, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
+        let config = with_default_consistency(&app, config)?;
         // Once serving begins, a request may ask for a configured pipeline that isn't created yet. Queue the
         // definitions first, so that the request can create that pipeline itself.
         app.pipelines.queue_configured(&config.pipelines);
@@ -231,6 +232,25 @@ fn open_observer(
         }));
     }
     observer
+}
+
+/// Decides for each configured pipeline without a `consistency` whether it is replicated.
+pub(super) fn with_default_consistency(app: &App, mut config: Config) -> Result<Config, Error> {
+    if app.cluster.is_none() {
+        return Ok(config);
+    }
+    for definition in
+        config.pipelines.iter_mut().filter(|it| it.consistency.is_none() && it.service.is_none())
+    {
+        *definition = app.pipelines.with_default_consistency(definition.clone());
+        if definition.is_replicated() {
+            // A replicated pipeline has further rules, such as that no stage is named `replicate`.
+            Pipeline::validate(definition, &app.pipelines.kinds())?;
+        } else {
+            log_stays_local(&definition.name);
+        }
+    }
+    Ok(config)
 }
 
 /// Creates the configured pipelines that don't exist yet. In a cluster, a replicated pipeline is only queued

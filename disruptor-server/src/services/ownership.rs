@@ -49,6 +49,11 @@ impl Services {
         Ok(definition)
     }
 
+    /// Whether the pipeline holds the outputs of a service.
+    pub(crate) fn is_outputs(&self, definition: &Definition) -> bool {
+        self.owning_service(definition).is_some_and(|service| *service != definition.name)
+    }
+
     /// Puts each service's two pipelines, its log and its outputs, at the front of `pipelines`. If
     /// `pipelines` already has settings for them, those are kept.
     pub(crate) fn add_pipelines(

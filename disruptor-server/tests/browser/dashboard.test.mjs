@@ -375,7 +375,7 @@ describe("dashboard", { concurrency: 4 }, () => {
         "#members tr",
         (rows) => rows.length === 2 && rows.every((row) => row.includes("alive")),
       );
-      const orders = { name: "orders", consistency: "quorum", stages: { check: { filter: "true" } } };
+      const orders = { name: "orders", stages: { check: { filter: "true" } } };
       await first.call("/api/v1/disruptor", JSON.stringify(orders));
       const led = await tab.see("#copies tr", "orders");
       if (led.includes("node-1")) {

@@ -99,7 +99,7 @@ impl Demo {
         // Accept status 409 (conflict), because an earlier run may have created the pipeline with a different
         // definition.
         if self.program.is_none()
-            && let Err(error) = client.create(&Definition::new("orders").consistency("quorum"))
+            && let Err(error) = client.create(&Definition::new("orders"))
             && error.status() != Some(409)
         {
             return Err(error.into());

@@ -112,6 +112,8 @@ fn differences(server: &Value, file: &Definition) -> Vec<Difference> {
     names
         .into_iter()
         .filter(|name| server.get(*name) != file.get(*name))
+        // A pipeline keeps its consistency if the file has none.
+        .filter(|name| *name != "consistency" || file.contains_key(*name))
         .map(|name| Difference { setting: name.clone(), server: of(&server, name), file: of(&file, name) })
         .collect()
 }

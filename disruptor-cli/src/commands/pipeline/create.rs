@@ -46,7 +46,7 @@ struct Settings {
     /// The maximum size of an event, such as `1 MiB`
     #[arg(long)]
     max_event: Option<String>,
-    /// How the pipeline is replicated in a cluster: `local` (not at all), `async` or `quorum`
+    /// How the pipeline is replicated in a cluster: `quorum` (the default), or `local` (not at all)
     #[arg(long)]
     consistency: Option<String>,
 }

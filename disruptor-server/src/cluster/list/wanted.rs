@@ -12,7 +12,7 @@ use disruptor_cluster::Listing;
 use super::namesakes::Creator;
 use crate::cluster::listing::text_for_list;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
-use crate::cluster::{Cluster, one_line};
+use crate::cluster::{Cluster, log_stays_local, one_line};
 use crate::pipelines::{Hosted, Refusal};
 use crate::util::{lock, log};
 
@@ -69,9 +69,7 @@ impl Cluster {
             // The service refuses calls until its log is replicated, so this must be tried again.
             Local::UnopenedServiceLog => Err(self.not_open(name)),
             Local::Ordinary => {
-                log(format_args!(
-                    "pipeline `{name}` stays local: to replicate it, run `disruptor cluster replicate {name}`"
-                ));
+                log_stays_local(name);
                 Ok(())
             }
         };
