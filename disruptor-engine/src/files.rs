@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use disruptor_runtime::Sequence;
@@ -13,16 +13,16 @@ use crate::Error;
 #[cfg(feature = "faults")]
 use disruptor_crash::disk;
 
-/// The plain file operations, for builds without crash tests.
+/// The plain file operations, for builds without crash tests. Only the owner can read what they create.
 #[cfg(not(feature = "faults"))]
 mod disk {
     use std::fs::{self, File};
     use std::io;
-    use std::os::unix::fs::FileExt;
+    use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
     use std::path::Path;
 
     pub(super) fn create(path: &Path) -> io::Result<File> {
-        File::options().read(true).write(true).create(true).truncate(true).open(path)
+        File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)
     }
 
     pub(super) fn write_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -38,7 +38,7 @@ mod disk {
     }
 
     pub(super) fn create_directory(path: &Path) -> io::Result<()> {
-        fs::create_dir(path)
+        fs::DirBuilder::new().mode(0o700).create(path)
     }
 
     pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
@@ -52,8 +52,8 @@ pub(crate) fn crash_point(_step: &str) {
     disruptor_crash::point(_step);
 }
 
-/// Creates a directory and any missing parents, and syncs the parent of each new directory. Otherwise a power
-/// failure could lose a directory, even if the files in it were synced.
+/// Creates a directory and any missing parents for their owner only, and syncs the parent of each new
+/// directory. Otherwise a power failure could lose a directory, even if the files in it were synced.
 ///
 /// If the directory already exists and is empty, its parent is synced too.
 ///
@@ -88,6 +88,15 @@ pub fn create_directories_except(path: &Path, ancestor: &Path) -> io::Result<()>
         }
     }
     sync_name_if_possible(path)
+}
+
+/// Leaves a directory to its owner if every user can enter it, as in the data of c84ff104 and before. Access
+/// that was granted only to a group is deliberate, and stays.
+pub fn make_private(directory: &Path) {
+    if fs::metadata(directory).is_ok_and(|it| it.permissions().mode() & 0o007 != 0) {
+        // Only the owner may change the mode, and some file systems have none.
+        let _ = fs::set_permissions(directory, fs::Permissions::from_mode(0o700));
+    }
 }
 
 /// Syncs the parent of `directory`, so that `directory` survives a power failure. Ignores the errors which

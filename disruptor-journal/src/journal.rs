@@ -7,6 +7,7 @@ mod suspended;
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -495,12 +496,13 @@ fn full(surveyed: &Surveyed) -> SealedSegment {
     SealedSegment { id, size, end: surveyed.end, ended: written.unwrap_or(made).min(SystemTime::now()) }
 }
 
-/// Creates a directory and its missing parents, and syncs each new directory entry before creating the next.
+/// Creates a directory and its missing parents for their owner only, and syncs each new directory entry before
+/// creating the next.
 fn make_directory(directory: &Path) -> Result<(), Error> {
     let is_missing = |directory: &&Path| !directory.as_os_str().is_empty() && !directory.exists();
     let missing: Vec<_> = directory.ancestors().take_while(is_missing).collect();
     for made in missing.into_iter().rev() {
-        match fs::create_dir(made) {
+        match fs::DirBuilder::new().mode(0o700).create(made) {
             // Another process has created the directory in the meantime, or the path ends in `..`.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && made.is_dir() => {}
             made_or_not => made_or_not.map_err(Error::io("create", made))?,

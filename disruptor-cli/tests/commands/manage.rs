@@ -284,3 +284,20 @@ fn apply_reports_a_new_secret_and_diff_says_that_it_cannot_see_one() {
     }
     assert!(errors(&run("diff", "three")).contains("the secrets of `orders` can't be compared"));
 }
+
+#[test]
+fn only_the_owner_can_enter_a_new_or_an_old_pipeline() {
+    use std::os::unix::fs::PermissionsExt;
+    let mut server = Server::start();
+    server.run(&["event", "publish", "orders", "1"]);
+    let data = server.directory.path().join("data");
+    let mode =
+        |path: &str| std::fs::metadata(data.join(path)).expect("it exists").permissions().mode() & 0o777;
+    assert_eq!(["", "orders", "orders/stream/journal"].map(mode), [0o700; 3]);
+
+    server.process.kill();
+    std::fs::set_permissions(data.join("orders"), PermissionsExt::from_mode(0o755)).expect("changed");
+    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
+    assert_eq!(server.data("orders"), ["1"]);
+    assert_eq!(mode("orders"), 0o700);
+}

@@ -101,7 +101,7 @@ impl Entry {
 
     /// Opens the file, or creates it if the flags say so.
     pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
-        let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o666));
+        let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o600));
         Ok(retry_on_intr(|| rustix::fs::openat(&*self.directory.file, self.name(), flags, mode))?.into())
     }
 

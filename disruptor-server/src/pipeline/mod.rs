@@ -189,6 +189,7 @@ impl Pipeline {
         // This value is only used in reports. So open the pipeline even if its oldest segment is unreadable.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
         store_definition(directory, before.as_ref(), &definition)?;
+        disruptor_engine::files::make_private(directory);
         // Crashes of the process under an earlier definition don't count for a new one.
         let crashes = kinds.stages.crashes.of(&definition.name);
         if before.as_ref() != Some(&definition) {

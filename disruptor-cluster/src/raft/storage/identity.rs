@@ -11,9 +11,8 @@
 //! | the directory's birth time has changed | it is *in doubt*, and doesn't vote until that is settled |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -193,21 +192,6 @@ pub(crate) struct Identity {
     _lock: File,
 }
 
-/// Durably creates the node's directory if it is missing. Only the owner may enter a new one, because the
-/// list of pipelines can have secrets.
-fn create_private_directory(directory: &Path) -> io::Result<()> {
-    // The parents get the usual permissions.
-    if let Some(parent) = directory.parent() {
-        files::create_directories(parent)?;
-    }
-    if !directory.is_dir() {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    }
-    // The directory exists, but may not be durable: it is new, or an earlier attempt ended before its sync.
-    // In both cases it is empty, and `create_directories` syncs the parent of an empty directory.
-    files::create_directories(directory)
-}
-
 /// Locks the directory for as long as the returned file is open. Waits up to `LOCK_TIMEOUT` for the lock.
 fn lock_directory(directory: &Path) -> io::Result<File> {
     let file = File::open(directory)?;
@@ -224,7 +208,7 @@ fn lock_directory(directory: &Path) -> io::Result<File> {
 impl Identity {
     /// Creates and locks the node's directory, and stores the stamp of a new boot.
     pub(crate) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
-        create_private_directory(directory)?;
+        files::create_directories(directory)?;
         let _lock = lock_directory(directory)?;
         let path = directory.join(FILE);
         let birth = world.birth(directory);

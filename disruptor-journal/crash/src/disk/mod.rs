@@ -15,7 +15,7 @@ mod log;
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
 pub(crate) use forget::{Forget, forget};
@@ -34,9 +34,10 @@ pub fn is_logged() -> bool {
 /// # Errors
 /// Returns the OS error.
 pub fn create(path: &Path) -> io::Result<File> {
-    let open = || OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
+    let open =
+        || OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
     let Some(log) = Log::of_session() else {
-        return OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
+        return OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path);
     };
     if path.exists() {
         let file = open()?;
@@ -140,9 +141,10 @@ pub fn remove(path: &Path) -> io::Result<()> {
 /// # Errors
 /// Returns the OS error.
 pub fn create_directory(path: &Path) -> io::Result<()> {
-    let Some(log) = Log::of_session() else { return fs::create_dir(path) };
+    let create = || fs::DirBuilder::new().mode(0o700).create(path);
+    let Some(log) = Log::of_session() else { return create() };
     let step = log.append(&Record::Create { path })?;
-    fs::create_dir(path)?;
+    create()?;
     log.done(step)
 }
 
