@@ -301,3 +301,20 @@ fn only_the_owner_can_enter_a_new_or_an_old_pipeline() {
     assert_eq!(server.data("orders"), ["1"]);
     assert_eq!(mode("orders"), 0o700);
 }
+
+#[test]
+fn a_pipeline_without_its_stream_is_unavailable_until_that_is_back() {
+    let mut server = Server::start();
+    server.run(&["event", "publish", "orders", "1"]);
+    server.process.kill();
+    let [stream, aside] = ["data/orders/stream", "aside"].map(|path| server.directory.path().join(path));
+    std::fs::rename(&stream, &aside).expect("moved");
+    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
+    let error = server.fail(&["event", "publish", "orders", "2"], 3);
+    assert!(error.contains("journal is missing"), "{error}");
+
+    std::fs::rename(&aside, &stream).expect("moved");
+    server.process.signal("HUP");
+    crate::peers::retry(&server, &["event", "publish", "orders", "2"]);
+    assert_eq!(server.data("orders"), ["1", "2"]);
+}

@@ -58,8 +58,8 @@ use plan::Plan;
 pub(crate) use problems::file_failed;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 use running::Stages;
-use stored::read_usable_definition;
 pub(crate) use stored::{check_definition_not_lost, defined_micros, read_definition, write_definition};
+use stored::{check_stream_not_lost, read_usable_definition};
 
 pub use crate::inlet::Turn;
 use crate::inlet::{Inlet, Turns};
@@ -142,6 +142,10 @@ impl Pipeline {
         // has this queue size, the queue is shrunk instead, so that an existing pipeline still opens.
         let may_shrink_queue = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
         let options = plan.stream_options(&definition, kinds, may_shrink_queue)?;
+        // A service writes missing outputs again.
+        if stored.is_some() && !kinds.services.is_outputs(&definition) {
+            check_stream_not_lost(directory)?;
+        }
         let stream =
             options.open(directory.join(STREAM)).map_err(|error| vec![problems::unopened(&error)])?;
         // A consumer's position can lie beyond the last event, for example after the journal was truncated.

@@ -11,7 +11,7 @@ use std::path::Path;
 use disruptor_api as api;
 use disruptor_engine::files;
 
-use super::{DEFINITION, Pipeline, problems};
+use super::{DEFINITION, Pipeline, STREAM, problems};
 use crate::inputs::export_positions;
 use crate::stages;
 
@@ -60,6 +60,20 @@ pub(super) fn read_usable_definition(directory: &Path) -> Result<Option<api::Def
         Err(problems) if problems.iter().any(lacks_room) => Err(problems),
         Err(_) => Ok(None),
     }
+}
+
+/// Fails if a pipeline with a stored definition has no journal. The journal is created first, so it is lost,
+/// and a new one would give the old sequences to other events.
+pub(super) fn check_stream_not_lost(directory: &Path) -> Result<(), Vec<api::Problem>> {
+    let journal = directory.join(STREAM).join("journal");
+    // Opening the stream reports any other error.
+    if journal.try_exists().unwrap_or(true) {
+        return Ok(());
+    }
+    let problem = api::Problem::new(format!("{} is missing, with the pipeline's events", journal.display()));
+    Err(vec![
+        problem.help("put it back and send SIGHUP, or delete the pipeline and then restore or create it"),
+    ])
 }
 
 /// Returns when the stored definition last changed, in microseconds since 1970.

@@ -126,7 +126,7 @@ impl Pipelines {
             sync_directory_entries(directory)?;
         }
         // Use its stored definition, because a creation must not change an existing pipeline.
-        Ok(self.open_stored(name)?)
+        Ok(self.open_stored(name).inspect_err(|problems| self.record_failure(name, problems.clone()))?)
     }
 
     /// Creates a local pipeline that doesn't exist yet.

@@ -470,8 +470,9 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     curl(server.address(), "/api/v1/disruptor", "name: audit").expect(201);
     server.stop(Duration::from_secs(60)).expect("stopped");
     // Replace the directory with a file.
-    std::fs::remove_dir_all(scratch.path().join("orders/stream")).expect("removed");
-    std::fs::write(scratch.path().join("orders/stream"), "").expect("written");
+    let [stream, aside] = ["orders/stream", "orders/aside"].map(|path| scratch.path().join(path));
+    std::fs::rename(&stream, &aside).expect("moved");
+    std::fs::write(&stream, "").expect("written");
 
     let orders = disruptor_api::build!(Definition { name: "orders".to_owned(), ..Definition::default() });
     let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path()).definition(orders);
@@ -482,8 +483,12 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     let health = get(server.address(), "/health").expect(503).json();
     assert!(health["problems"]["orders"].is_string(), "{health}");
 
+    std::fs::remove_file(&stream).expect("removed");
+    server.reload().expect("valid");
+    assert!(curl(server.address(), EVENTS, "1").expect(503).text().contains("is missing"));
+
     // Once the cause is fixed, a reload opens the pipeline.
-    std::fs::remove_file(scratch.path().join("orders/stream")).expect("removed");
+    std::fs::rename(&aside, &stream).expect("moved");
     server.reload().expect("valid");
     curl(server.address(), EVENTS, "1").expect(200);
     get(server.address(), "/health").expect(200);
