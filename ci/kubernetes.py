@@ -32,6 +32,7 @@ CONFIG = f"""
 pipelines = [{{ name = "orders" }}]
 [server]
 tokens = [{{ name = "test", role = "admin", sha256 = "{hashlib.sha256(CREDENTIAL.encode()).hexdigest()}" }}]
+tls_proxy = true
 cluster.secrets = ["{CREDENTIAL}"]
 """
 

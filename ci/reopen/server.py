@@ -105,12 +105,14 @@ class Programs:
     def serve_mailroom(self, directory: Path, *more: str, edition: str = "second") -> Server:
         """Return an edition of the mailroom, like `serve`. It requires `TOKEN`."""
         token = {"name": "backend", "role": "admin", "sha256": hashlib.sha256(TOKEN.encode()).hexdigest()}
+        settings = {"tokens": [token], "limits": {"read_timeout": "10 min"}}
+        cluster = {"cluster": {"secrets": ["the secret of this cluster"]}} if more else {}
         return Server(
             [self.mailroom, *more],
             cwd=directory,
             env={"EDITION": edition},
             stop_signal=signal.SIGTERM,
-            config={"server": {"tokens": [token], "limits": {"read_timeout": "10 min"}}},
+            config={"server": settings | cluster},
             token=TOKEN,
         )
 

@@ -96,7 +96,7 @@ def start_raft(
             f"--peers={peers}",
             grace_seconds=grace_seconds,
             origins=origins or [],
-            cluster={"redirect": redirect},
+            cluster={"redirect": redirect, "secrets": ["the secret of this cluster"]},
             limits={"read_timeout": read_timeout},
         )
         for name in "abc"

@@ -26,6 +26,15 @@ pub enum Error {
         /// The address.
         address: String,
     },
+    /// Tokens would cross the network unencrypted.
+    #[error(
+        "{address} can be reached from other machines, and tokens would travel in clear text: \
+         add `server.tls`, or set `server.tls_proxy = true` if a proxy or the network encrypts"
+    )]
+    Unencrypted {
+        /// The address.
+        address: String,
+    },
     /// The configuration is invalid.
     #[error("{0}")]
     Config(ConfigError),

@@ -151,9 +151,10 @@ impl Server {
     fn reload_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
-        // Without tokens, anyone who can reach the address has access. That is allowed only on loopback.
-        if !self.address.ip().is_loopback() && config.server.tokens.is_empty() {
-            return Err(Error::Open { address: self.address.to_string() });
+        config.server.check_exposure(self.address)?;
+        if let Some(cluster) = &app.cluster {
+            // A reload doesn't change the secrets.
+            config.server.check_cluster_secret(cluster.settings()).map_err(|problem| vec![problem])?;
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         // Nothing below can fail, so the settings are never applied in part.

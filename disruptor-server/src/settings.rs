@@ -3,14 +3,16 @@
 mod cluster;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_api::{ByteSize, CoreList, Secret, TimeSpan, WaitStrategy};
+use disruptor_api::{ByteSize, CoreList, Problem, Secret, TimeSpan, WaitStrategy};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Error;
 use crate::auth::Token;
 pub use cluster::ClusterSettings;
 pub(crate) use cluster::with_scheme;
@@ -31,6 +33,9 @@ pub(crate) struct Settings {
     pub(crate) tokens: Vec<Arc<Token>>,
     /// The certificate and key for HTTPS. Without them, the server speaks HTTP.
     pub(crate) tls: Option<Tls>,
+    /// Whether a proxy or the network encrypts all traffic to this server. Beyond loopback, the server needs
+    /// either this or `tls`. The default is false.
+    pub(crate) tls_proxy: bool,
     /// The origins whose pages may call the server from a browser, such as `https://example.com`.
     pub(crate) origins: Vec<String>,
     /// Limits on clients.
@@ -58,6 +63,29 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    /// Fails if other machines could use a server at this address without a token, or overhear one.
+    pub(crate) fn check_exposure(&self, address: SocketAddr) -> Result<(), Error> {
+        if address.ip().is_loopback() {
+            Ok(())
+        } else if self.tokens.is_empty() {
+            Err(Error::Open { address: address.to_string() })
+        } else if self.tls.is_none() && !self.tls_proxy {
+            Err(Error::Unencrypted { address: address.to_string() })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Fails if the server has tokens, but any process could read its events by joining its `cluster`.
+    pub(crate) fn check_cluster_secret(&self, cluster: &ClusterSettings) -> Result<(), Problem> {
+        if self.tokens.is_empty() || !cluster.secrets.is_empty() {
+            return Ok(());
+        }
+        let text = "the server has tokens, but any process can join its cluster, and then read every event";
+        let help = "set `server.cluster.secrets` on all servers, and restart them";
+        Err(Problem::new(text).at("/server/cluster").help(help))
+    }
+
     pub(crate) fn idle_timeout(&self) -> Duration {
         self.idle_timeout.map_or(Duration::from_secs(5), |timeout| timeout.0)
     }

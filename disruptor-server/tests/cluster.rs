@@ -20,7 +20,7 @@ use testkit::{Patience, free_port, until, within};
 fn cluster_settings(node: usize, names: &[&str], ports: &[u16]) -> Value {
     let addresses: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let peers: BTreeMap<_, _> = names.iter().zip(&addresses).collect();
-    json!({"node": names[node], "peers": peers})
+    json!({"node": names[node], "peers": peers, "secrets": ["the secret of this cluster"]})
 }
 
 /// Starts a server of a cluster without `peers`. The first server has no seed.

@@ -355,6 +355,7 @@ fn validate_refuses_settings_that_cannot_work() {
     let server = Server::start();
     let path = server.directory.path().join("server.json");
     let peers = json!({"a": "127.0.0.1:1", "b": "127.0.0.1:2"});
+    let tokens = json!([{"name": "ci", "role": "read", "sha256": "ab".repeat(32)}]);
     for (settings, cause) in [
         (json!({"bind": "no port"}), "no port"),
         (json!({"tls": {"certificate": "missing.pem", "key": "missing.pem"}}), "missing.pem"),
@@ -371,6 +372,8 @@ fn validate_refuses_settings_that_cannot_work() {
             "mixes IPv4 and IPv6",
         ),
         (json!({"limits": {"max_request": "0 B"}}), "a limit of 0"),
+        (json!({"bind": "0.0.0.0:8080", "tokens": tokens}), "`server.tls_proxy = true`"),
+        (json!({"tokens": tokens, "cluster": {"node": "a", "peers": peers}}), "`server.cluster.secrets`"),
         (json!({"limits": {"connections": 0}}), "a limit of 0"),
         (json!({"cluster": {"node": "a", "peers": peers, "ca_file": "missing.pem"}}), "missing.pem"),
     ] {

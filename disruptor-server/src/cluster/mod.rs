@@ -230,6 +230,10 @@ impl Cluster {
         self.with_replication(name, Replication::is_available) == Some(true)
     }
 
+    pub(crate) fn settings(&self) -> &ClusterSettings {
+        &self.settings
+    }
+
     /// Calls a function with a pipeline's `Replication`, or returns `None` if this server has no running
     /// replica of the pipeline. The function must not block, because it runs under a lock that every publish
     /// request takes.

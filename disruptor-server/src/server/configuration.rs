@@ -1,6 +1,5 @@
 //! Combines a builder with its configuration file, and checks the result.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -77,6 +76,9 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
     };
     config = with_cluster_settings(config, builder)?;
     add_access(&mut config, builder)?;
+    if let Some(cluster) = &config.server.cluster {
+        config.server.check_cluster_secret(cluster).map_err(|problem| vec![problem])?;
+    }
     add_pipelines(&mut config, builder, &kinds)?;
     let is_cluster = config.server.cluster.is_some();
     // Also add the two pipelines that each service needs: its log and its outputs.
@@ -136,13 +138,9 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
         let text = format!("`{}` isn't an address with a port", address.escape_debug());
         return Some(Problem::new(text).help(format!("write it like {ADDRESS}")));
     }
-    // Other machines may connect only if the server has tokens. A host name passes, because it isn't looked
-    // up here.
-    let is_open_to_network = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback());
-    if is_open_to_network && config.server.tokens.is_empty() {
-        return Some(Problem::new(Error::Open { address: address.to_owned() }.to_string()));
-    }
-    None
+    // A host name passes, because it isn't looked up here.
+    let error = config.server.check_exposure(address.parse().ok()?).err()?;
+    Some(Problem::new(error.to_string()))
 }
 
 /// Gives the services their cores and wait strategies from the table `server.services`.

@@ -125,17 +125,14 @@ fn start_runtime(config: &Config) -> Result<Runtime, Error> {
         .map_err(Error::Start)
 }
 
-/// Binds the server's address, and returns the listener with its actual address. Fails if that isn't a
-/// loopback address and no token protects it.
+/// Binds the server's address, and returns the listener with its actual address.
 fn listen(runtime: &Runtime, builder: &Builder, config: &Config) -> Result<(TcpListener, SocketAddr), Error> {
     let address = builder.address.clone().or_else(|| config.server.bind.clone());
     let address = address.unwrap_or_else(|| ADDRESS.to_owned());
     let failed = |error| Error::Bind { address: address.clone(), error };
     let listener = runtime.block_on(TcpListener::bind(&address)).map_err(failed)?;
     let local = listener.local_addr().map_err(failed)?;
-    if !local.ip().is_loopback() && config.server.tokens.is_empty() {
-        return Err(Error::Open { address });
-    }
+    config.server.check_exposure(local)?;
     Ok((listener, local))
 }
 

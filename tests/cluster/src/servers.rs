@@ -65,7 +65,8 @@ impl Servers {
             Host::NODES.iter().map(|peer| (peer.to_string(), address(*peer, PEER_PORT))).collect();
         for node in Host::NODES {
             let cluster = json!({"node": node.to_string(), "peers": peers, "secrets": [SECRET]});
-            let config = json!({"server": {"tokens": [created["entry"]], "cluster": cluster}});
+            let config =
+                json!({"server": {"tokens": [created["entry"]], "tls_proxy": true, "cluster": cluster}});
             fs::write(servers.path(node, ".json"), config.to_string())?;
         }
         servers.start_nodes(&Host::NODES)?;

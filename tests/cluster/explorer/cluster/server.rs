@@ -242,6 +242,7 @@ fn common_configuration() -> Value {
     json!({
         "server": {
             "tokens": [{"name": "explorer", "role": "admin", "sha256": TOKEN_SHA256}],
+            "tls_proxy": true,
             "limits": {"read_timeout": format!("{READ_TIMEOUT:?}")},
         },
         "allow": {"directories": [ARCHIVE], "read": ["/shared/input"]},
