@@ -160,7 +160,6 @@ fn check_pipelines(pipelines: &[Definition], kinds: &StageKinds) -> Vec<Problem>
 mod tests {
     use serde_json::json;
 
-    use super::effective::without_passwords;
     use super::*;
 
     fn open(text: &str) -> Result<Config, String> {
@@ -276,8 +275,6 @@ pipelines: [{name: a}]
         assert_eq!(found("pipelines.orders.size"), (json!(64), Some(7)));
         assert_eq!(found("defaults.size"), (json!(8192), None));
         assert!(!format!("{all:?}").contains("aaaa"), "{all:?}");
-        let nats = json!(["nats://me:secret@10.0.0.1:4222/a@b", "nats://10.0.0.1"]);
-        assert_eq!(without_passwords(&nats), json!(["nats://***@10.0.0.1:4222/a@b", "nats://10.0.0.1"]));
     }
 
     #[test]

@@ -135,8 +135,8 @@ impl TicketKeys {
     pub(crate) fn new(configured: Option<&Secret>, cluster: Option<&[Secret]>, data: &Path) -> Self {
         let keys = match (configured, cluster) {
             (Some(secret), _) => vec![key(secret.reveal())],
-            // A cluster without secrets runs on one machine. Its servers must accept each other's tickets, so
-            // they use a fixed key. Anyone who knows a token's hash can then sign tickets for it.
+            // A cluster without secrets has no tokens, so anyone may create tickets. Its servers must accept
+            // each other's, so they use a fixed key.
             (None, Some([])) => vec![key("")],
             (None, Some(secrets)) => secrets.iter().map(|it| key(it.reveal())).collect(),
             // When a single server first needs a key, `Self::keys` reads or generates a secret in `file`.

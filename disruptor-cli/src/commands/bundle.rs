@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use clap::Args;
-use disruptor_client::api::PipelineStatus;
+use disruptor_client::api::{PipelineStatus, Secret, mask_urls, masked_url};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
@@ -24,8 +24,8 @@ const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// Collect diagnostics in one file, for a support request
 ///
-/// The bundle contains versions, states, metrics and settings, but no events, tokens or other secrets. Error
-/// messages can quote event data, so review them before you share the file.
+/// The bundle contains versions, states, metrics and settings, but no events, tokens or other secrets. It
+/// omits the texts of errors, which can quote an event. Only a log that you add is copied unchanged.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   disruptor support-bundle --config /etc/disruptor.toml --log /var/log/disruptor.log")]
@@ -53,6 +53,24 @@ struct Part {
 
 fn pretty(value: &impl Serialize) -> Result<Vec<u8>, CommandError> {
     serde_json::to_vec_pretty(value).map_err(|error| CommandError::new(Code::Failed, error.to_string()))
+}
+
+/// Masks the texts of errors and alerts, which can quote an event, and a definition's examples.
+fn mask_texts(value: &mut Value) {
+    match value {
+        Value::Array(all) => all.iter_mut().for_each(mask_texts),
+        Value::Object(all) => {
+            for (key, value) in all {
+                let may_quote =
+                    ["last_error", "halted", "reason", "text", "problem", "snapshot_problem", "examples"];
+                if may_quote.contains(&key.as_str()) && !value.is_null() {
+                    *value = Secret::HIDDEN.into();
+                }
+                mask_texts(value);
+            }
+        }
+        _ => {}
+    }
 }
 
 impl Bundle {
@@ -84,7 +102,8 @@ impl Bundle {
         }
         archive.into_inner().and_then(GzEncoder::finish).and_then(|mut file| file.flush()).map_err(failed)?;
         show(shared.output, &rows.into(), &["file", "contents", "missing"])?;
-        anstream::eprintln!("wrote {}; it has no events, tokens or other secrets", path.display());
+        let exception = if self.log.is_some() { ", unless the log has them" } else { "" };
+        anstream::eprintln!("wrote {}; it has no events, tokens or other secrets{exception}", path.display());
         Ok(())
     }
 
@@ -99,12 +118,19 @@ impl Bundle {
             "time": time,
             "program": env!("CARGO_PKG_VERSION"),
             "server": version.as_ref().ok(),
-            "url": target.url.value,
+            "url": masked_url(&target.url.value),
             "system": system,
         });
         add("versions.json", "the versions of the CLI, the server and the OS", pretty(&versions));
-        let asked = |value: Result<Value, disruptor_client::Error>| pretty(&value?);
-        add("health.json", "which pipelines accept events", asked(client.health().map(|it| json!(it))));
+        let asked = |value: Result<Value, disruptor_client::Error>| {
+            let mut value = value?;
+            mask_urls(&mut value);
+            mask_texts(&mut value);
+            pretty(&value)
+        };
+        let failing =
+            client.health().map(|health| json!({"failing": Vec::from_iter(health.problems.keys())}));
+        add("health.json", "which pipelines accept no events", asked(failing));
         let describe = |status: &PipelineStatus| match client.pipeline(&status.name).get() {
             Ok(details) => json!(details),
             // A closed replica has no details, and must not cost those of the other pipelines.

@@ -6,9 +6,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use crate::common::{PROGRAM, Server, errors};
+use crate::common::{PROGRAM, Server, errors, serve};
 use disruptor_engine::{AgentOptions, Engine};
-use serde_json::Value;
+use disruptor_server::{Role, Token};
+use serde_json::{Value, json};
 
 const DEFINITIONS: &str = r#"
 [defaults]
@@ -244,8 +245,7 @@ fn a_scoped_token_sees_only_its_pipelines_and_creates_tickets() {
     assert!(errors(&generate("*-eu")).contains("neither a pipeline's name nor a prefix"));
     let token: Value = serde_json::from_slice(&generate("ord*").stdout).expect("JSON");
     let file = directory.path().join("disruptor.json");
-    let config =
-        serde_json::json!({"server": {"tokens": [token["entry"]]}, "pipelines": [{"name": "audit"}]});
+    let config = json!({"server": {"tokens": [token["entry"]]}, "pipelines": [{"name": "audit"}]});
     fs::write(&file, config.to_string()).expect("written");
     let server = Server::configured(directory, &file);
     let run = |arguments: &[&str]| {
@@ -287,17 +287,15 @@ fn apply_reports_a_new_secret_and_diff_says_that_it_cannot_see_one() {
 
 #[test]
 fn only_the_owner_can_enter_a_new_or_an_old_pipeline() {
-    use std::os::unix::fs::PermissionsExt;
     let mut server = Server::start();
     server.run(&["event", "publish", "orders", "1"]);
     let data = server.directory.path().join("data");
-    let mode =
-        |path: &str| std::fs::metadata(data.join(path)).expect("it exists").permissions().mode() & 0o777;
+    let mode = |path: &str| fs::metadata(data.join(path)).expect("it exists").permissions().mode() & 0o777;
     assert_eq!(["", "orders", "orders/stream/journal"].map(mode), [0o700; 3]);
 
     server.process.kill();
-    std::fs::set_permissions(data.join("orders"), PermissionsExt::from_mode(0o755)).expect("changed");
-    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
+    fs::set_permissions(data.join("orders"), PermissionsExt::from_mode(0o755)).expect("changed");
+    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
     assert_eq!(server.data("orders"), ["1"]);
     assert_eq!(mode("orders"), 0o700);
 }
@@ -308,13 +306,45 @@ fn a_pipeline_without_its_stream_is_unavailable_until_that_is_back() {
     server.run(&["event", "publish", "orders", "1"]);
     server.process.kill();
     let [stream, aside] = ["data/orders/stream", "aside"].map(|path| server.directory.path().join(path));
-    std::fs::rename(&stream, &aside).expect("moved");
-    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
+    fs::rename(&stream, &aside).expect("moved");
+    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
     let error = server.fail(&["event", "publish", "orders", "2"], 3);
     assert!(error.contains("journal is missing"), "{error}");
 
-    std::fs::rename(&aside, &stream).expect("moved");
+    fs::rename(&aside, &stream).expect("moved");
     server.process.signal("HUP");
     crate::peers::retry(&server, &["event", "publish", "orders", "2"]);
     assert_eq!(server.data("orders"), ["1", "2"]);
+}
+
+#[test]
+fn neither_a_bundle_nor_a_reader_sees_the_key_in_a_url() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let roles = [Role::Admin, Role::Read];
+    let [(admin, admin_entry), (reader, reader_entry)] =
+        roles.map(|role| Token::generate(format!("{role:?}"), role).expect("a token"));
+    let target = format!("127.0.0.1:{}", testkit::free_port());
+    let stages = json!({
+        "chat": {"http": {"url": format!("http://{target}/hooks/PRIVATE?code=PRIVATE")}},
+        "year": {"map": ".born | tonumber"},
+    });
+    let config = json!({
+        "server": {"tokens": [admin_entry, reader_entry]},
+        "allow": {"targets": [target]},
+        "pipelines": [{"name": "orders", "flow": "< journal -> (chat, year) >", "stages": stages}],
+    });
+    let [file, bundle] = ["server.json", "bundle.tar.gz"].map(|name| directory.path().join(name));
+    fs::write(&file, config.to_string()).expect("written");
+    let server = Server::configured(directory, &file);
+    let run = |token: &str, arguments: &[&str]| server.run(&[&["--token", token], arguments].concat());
+    let get = ["pipeline", "get", "orders", "-o", "json"];
+    assert!(run(&admin, &get).contains("/hooks/PRIVATE"));
+    assert!(!run(&reader, &get).contains("PRIVATE"));
+
+    run(&admin, &["event", "publish", "orders", r#"{"born": "PRIVATE"}"#, "--until", "year"]);
+    let [file, path] = [&file, &bundle].map(|path| path.to_str().expect("UTF-8"));
+    run(&admin, &["support-bundle", path, "--config", file]);
+    let archive = flate2::read::GzDecoder::new(fs::File::open(&bundle).expect("written"));
+    let text = std::io::read_to_string(archive).expect("a text");
+    assert!(text.contains("tonumber") && !text.contains("PRIVATE"), "{text}");
 }

@@ -45,6 +45,27 @@ pub fn with_secrets(value: &impl Serialize) -> serde_json::Result<Value> {
     serde_json::to_value(value)
 }
 
+/// Returns a URL with `***` for its credentials, and for all that follows its host and port. Many services put
+/// a webhook's key in the path or the query.
+#[must_use]
+pub fn masked_url(url: &str) -> String {
+    let is_scheme = |(scheme, _): &(&str, &str)| scheme.bytes().all(|byte| byte.is_ascii_alphabetic());
+    let Some((scheme, rest)) = url.split_once("://").filter(is_scheme) else { return url.to_owned() };
+    let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    let host = authority.rsplit_once('@').map_or(authority.to_owned(), |(_, host)| format!("***@{host}"));
+    format!("{scheme}://{host}{}", if rest.len() > 1 { "/***" } else { rest })
+}
+
+/// Applies [`masked_url`] to each string in a value.
+pub fn mask_urls(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = masked_url(text),
+        Value::Array(all) => all.iter_mut().for_each(mask_urls),
+        Value::Object(all) => all.values_mut().for_each(mask_urls),
+        _ => {}
+    }
+}
+
 impl From<&str> for Secret {
     fn from(text: &str) -> Self {
         Self(text.to_owned())
@@ -66,6 +87,19 @@ impl Serialize for Secret {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_masked_url_shows_only_where_it_leads() {
+        for (url, masked) in [
+            ("https://a.test/hooks/key?code=key", "https://a.test/***"),
+            ("https://a.test:8443?code=k@y", "https://a.test:8443/***"),
+            ("nats://me:secret@10.0.0.1:4222", "nats://***@10.0.0.1:4222"),
+            ("http://[::1]/", "http://[::1]/"),
+            (r#".link == "https://a.test/b""#, r#".link == "https://a.test/b""#),
+        ] {
+            assert_eq!(masked_url(url), masked);
+        }
+    }
 
     #[test]
     fn secrets_are_in_clear_text_only_on_request() {

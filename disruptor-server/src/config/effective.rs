@@ -87,7 +87,8 @@ impl SettingList<'_> {
         let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
         if is_written || has_listed_default {
             let place = if is_written { place_of(self.document, pointer) } else { None };
-            let value = without_passwords(value);
+            let mut value = value.clone();
+            disruptor_api::mask_urls(&mut value);
             self.settings.push(ConfigSetting { name: name.to_owned(), value, place });
         }
     }
@@ -128,20 +129,5 @@ fn shown_defaults(written: &Value) -> Value {
 fn add_keys(table: &mut Value, more: &Value) {
     for (key, value) in more.as_object().into_iter().flatten() {
         table[key] = value.clone();
-    }
-}
-
-/// Masks the credentials in URLs: `nats://***@host`.
-pub(super) fn without_passwords(value: &Value) -> Value {
-    match value {
-        Value::Array(all) => all.iter().map(without_passwords).collect(),
-        Value::String(text) => {
-            let Some((scheme, rest)) = text.split_once("://") else { return value.clone() };
-            // The credentials end at the last `@` before the path. An `@` in the path is no separator.
-            let before_path = &rest[..rest.find('/').unwrap_or(rest.len())];
-            let Some(credentials_end) = before_path.rfind('@') else { return value.clone() };
-            format!("{scheme}://***{}", &rest[credentials_end..]).into()
-        }
-        other => other.clone(),
     }
 }

@@ -25,6 +25,7 @@ use super::lookup::{find, find_as_leader};
 use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};
 use super::problem::{ApiError, OtherResponses, json};
 use crate::app::App;
+use crate::auth::Role;
 use crate::observe::closed_status;
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted};
@@ -226,11 +227,16 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
 pub(super) async fn get(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
+    access: Access,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     // Events that a service writes are synced with a delay. Sync them now, so that the response counts them.
     hosted.flush().await;
     let mut details = details(&hosted)?;
+    // Only an admin edits definitions, and so needs their URLs.
+    if access.role() != Role::Admin {
+        disruptor_api::mask_urls(&mut details.definition);
+    }
     details.status = app.outages().mark_if_unavailable(details.status);
     Ok(json(StatusCode::OK, &details))
 }

@@ -111,7 +111,7 @@ fn sample_stage(
     is_service: bool,
 ) -> StageSample {
     let target = match hosted.pipeline.spec().stages.get(&stage.name) {
-        Some(StageDefinition::Http(stage)) => Some(without_secrets(&stage.url)),
+        Some(StageDefinition::Http(stage)) => Some(disruptor_api::masked_url(&stage.url)),
         _ => None,
     };
     // A reading holds the figures from which the engine decides whether a stage is stuck, lagging or failing.
@@ -128,14 +128,4 @@ fn sample_stage(
     // This is `Some` only for a service's built-in stages `journal` and `replicate`.
     let log_latencies = if is_service { log_latencies(stage, hosted.pipeline.stream()) } else { None };
     StageSample { reading, supervisor_status, target, log_latencies }
-}
-
-/// Removes the credentials and the query from a URL.
-fn without_secrets(url: &str) -> String {
-    let url = url.split_once('?').map_or(url, |(before, _query)| before);
-    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
-    let path_start = rest.find('/').unwrap_or(rest.len());
-    let (authority, path) = rest.split_at(path_start);
-    let host = authority.rsplit_once('@').map_or(authority, |(_credentials, host)| host);
-    format!("{scheme}://{host}{path}")
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use disruptor_api::{HttpStage, Secret};
+use disruptor_api::{HttpStage, Secret, masked_url};
 use ureq::http::header::{DATE, LOCATION, RETRY_AFTER};
 use ureq::http::{HeaderMap, HeaderName, HeaderValue, Response, Uri};
 
@@ -142,8 +142,9 @@ impl Endpoint {
     }
 }
 
-/// Returns the texts to mask in errors: the values of a stage's headers, except `Content-Type`. Some targets
-/// repeat a credential in their error, which the status and the dead letter would then show to every reader.
+/// Returns the texts to mask in errors: the values of a stage's headers, except `Content-Type`, and its URL's
+/// path and query. Some targets repeat a credential in their error, which the status and the dead letter would
+/// then show to every reader.
 fn texts_to_mask(stage: &HttpStage) -> Vec<String> {
     let mut texts = Vec::new();
     for (_, value) in stage.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type")) {
@@ -155,6 +156,11 @@ fn texts_to_mask(stage: &HttpStage) -> Vec<String> {
                 texts.push(text.to_owned());
             }
         }
+    }
+    if let Ok(url) = stage.url.parse::<Uri>() {
+        let values = url.query().into_iter().flat_map(|query| query.split(['&', '=']).chain([query]));
+        let parts = values.chain([url.path()]).chain(url.path().rsplit('/').next());
+        texts.extend(parts.filter(|text| text.len() >= MIN_MASKED_BYTES).map(str::to_owned));
     }
     // The longest are masked first, because they may contain shorter ones.
     texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
@@ -186,7 +192,7 @@ fn failure_for_status(response: &Response<Vec<u8>>, secrets: &[String]) -> Failu
     let failure = match response.status().as_u16() {
         300..400 => {
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            let to = mask(location.unwrap_or("elsewhere"), secrets);
+            let to = mask(&masked_url(location.unwrap_or("elsewhere")), secrets);
             Failure::Wait(format!(
                 "the target redirects to {to}, which this stage doesn't follow: change its `url`"
             ))

@@ -42,6 +42,9 @@ impl<'a> Kind<'a> for &'a HttpStage {
 
     fn check(&self, check: &mut Check<'_>) {
         match self.url.parse::<Uri>().map_err(|error| error.to_string()).and_then(|url| Origin::of(&url)) {
+            Ok(_) if self.url.ends_with("/***") => {
+                check.error("/url", "the URL is masked", "write it in full, as an admin token reads it");
+            }
             Ok(origin) => check.reject_forbidden_host(&origin),
             Err(reason) => {
                 let help = "write it as in `https://hooks.example.com/orders`";
