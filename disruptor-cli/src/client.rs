@@ -1,5 +1,6 @@
 //! Connects to the server that the options select.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,33 @@ use disruptor_client::{Builder, Error, Pipeline};
 use crate::arguments::Shared;
 use crate::contexts::Target;
 use crate::failure::CommandError;
+
+/// How long a command that changes data retries while the server is unreachable or busy.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Returns an idempotency key for a command that has no `--id`.
+pub(crate) fn new_id() -> String {
+    // The OS seeds this hasher.
+    let random = RandomState::new();
+    format!("{:016x}{:016x}", random.hash_one(0), random.hash_one(1))
+}
+
+/// Sends a request that has an idempotency key. A wrong URL fails at once, but a request that the server may
+/// have applied is retried.
+pub(crate) fn send_keyed<T>(
+    shared: &Shared,
+    send: impl Fn(&Client) -> Result<T, Error>,
+) -> Result<Result<T, Error>, CommandError> {
+    Ok(match send(&connect(shared)?) {
+        Err(first) if first.status() == Some(429) => send(&connect_with_retries(shared, RETRY_TIMEOUT)?),
+        // A 504 means that the command's own timeout has passed.
+        Err(first) if first.is_temporary() && !first.is_outcome_known() && first.status() != Some(504) => {
+            let again = send(&connect_with_retries(shared, RETRY_TIMEOUT)?);
+            again.map_err(|last| if last.is_temporary() { first } else { last })
+        }
+        result => result,
+    })
+}
 
 /// Returns a client that doesn't retry, so that the command fails on the first error.
 pub(crate) fn connect(shared: &Shared) -> Result<Client, CommandError> {
@@ -41,7 +69,7 @@ pub(crate) fn pipeline_with_retries(
 }
 
 pub(crate) fn builder(target: &Target) -> Builder {
-    let mut builder = Client::builder(&target.url.value).retry_for(Duration::ZERO).keys(false);
+    let mut builder = Client::builder(&target.url.value).retry_for(Duration::ZERO);
     if let Some(token) = &target.token {
         builder = builder.token(&token.value);
     }

@@ -48,6 +48,23 @@ impl CommandError {
         Self::new(Code::Usage, text)
     }
 
+    /// Converts the error of a command that changes data. If it may have had an effect, the exit code doesn't
+    /// ask for a retry, and the hint gives the command's `id`, with which a retry is safe. `stored_before` is
+    /// the number of events that its earlier requests have published.
+    pub(crate) fn of_change(error: Error, stored_before: u64, id: Option<&str>) -> Self {
+        let stored = stored_before + error.stored();
+        let may_have_effect = error.is_temporary() && (!error.is_outcome_known() || stored > 0);
+        let failure = Self { stored, ..Self::from(error) };
+        if !may_have_effect {
+            return failure;
+        }
+        let help = match id {
+            Some(id) => format!("it may have had an effect; repeat the command with `--id {id}`"),
+            None => "some events may have been published; a command with `--id` is safe to repeat".to_owned(),
+        };
+        Self { code: Code::Failed, ..failure.help(help) }
+    }
+
     /// Sets the hint.
     pub(crate) fn help(self, help: impl Into<String>) -> Self {
         Self { help: Some(help.into()), ..self }
@@ -132,7 +149,7 @@ fn hint(error: &Error) -> Option<String> {
             ConnectionFault::Certificate => {
                 "for a private certificate, pass its CA certificate with `--ca FILE`"
             }
-            ConnectionFault::Network => {
+            ConnectionFault::Network if error.is_outcome_known() => {
                 "start a server with `disruptor serve`, or choose one with `--url` or `disruptor context use`"
             }
             _ => return None,
@@ -150,7 +167,6 @@ fn hint(error: &Error) -> Option<String> {
         PipelineExists => "choose another name, or change it with `disruptor pipeline apply FILE`",
         RouteNotFound => "check the URL; if it is right, the server is older than this CLI",
         NotService => "`disruptor service list` lists the services",
-        OutcomeUnknown => "repeat the command with the same `--id`; without an id, check its effect first",
         NotReplicated => "`disruptor cluster lag` lists the replicated pipelines",
         NotJson => "an event is a JSON value; send other data with `--whole`",
         UnsupportedMediaType => "save the text as UTF-8, or send other data with `--whole`",

@@ -122,6 +122,9 @@ impl Error {
     pub fn text(&self) -> String {
         match self {
             Self::Settings { text, .. } | Self::Backup { text, .. } => text.clone(),
+            Self::Unreachable { url, reason, was_sent: true, .. } => {
+                format!("no response from {url}: {reason}")
+            }
             Self::Unreachable { url, reason, .. } => format!("cannot reach {url}: {reason}"),
             Self::Refused(refusal) => refusal.detail.clone(),
             Self::Answer { url, reason } => format!("{url} sent an invalid response: {reason}"),
@@ -135,6 +138,11 @@ impl Error {
     pub fn help(&self) -> Option<&str> {
         match self {
             Self::Settings { help, .. } | Self::Backup { help, .. } => Some(help),
+            Self::Unreachable { was_sent: true, .. }
+                if self.connection_fault() == Some(ConnectionFault::Network) =>
+            {
+                Some("the server may have applied the request")
+            }
             Self::Unreachable { .. } => self.connection_fault().map(|fault| match fault {
                 ConnectionFault::Certificate => {
                     "for a private certificate, pass the PEM file of its certificate authority"
@@ -228,7 +236,8 @@ impl Error {
     }
 
     /// Whether it is certain that the request had no effect beyond its [`stored`](Self::stored) events.
-    pub(crate) fn is_outcome_known(&self) -> bool {
+    #[must_use]
+    pub fn is_outcome_known(&self) -> bool {
         match self {
             Self::Unreachable { was_sent, .. } => !was_sent,
             // With a 502 or 504, a proxy or a server says that it doesn't know what became of the request.

@@ -37,7 +37,18 @@ impl Http {
     /// Sends a request, and reads its response. If the connection breaks while the response is being read,
     /// the attempt counts as failed.
     pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String, Error> {
-        self.repeat(|| self.text(&mut self.attempt(call)?), call.is_idempotent)
+        let has_key = call.headers.iter().any(|(name, _)| *name == "idempotency-key");
+        let mut in_doubt = None;
+        let attempt = || {
+            self.attempt(call).and_then(|mut response| self.text(&mut response)).inspect_err(|error| {
+                if has_key && !error.is_outcome_known() {
+                    in_doubt = Some(error.clone());
+                }
+            })
+        };
+        // A later attempt that has no effect says nothing about an earlier one.
+        self.repeat(attempt, call.is_idempotent)
+            .map_err(|last| in_doubt.filter(|_| last.is_temporary()).unwrap_or(last))
     }
 
     /// Sends a `DELETE` request. A 404 counts as success if an earlier attempt may have taken effect.

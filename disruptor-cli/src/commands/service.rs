@@ -158,10 +158,13 @@ impl Service {
         let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
         let (status, name) = match self {
             Self::Call { request, id, binary } => {
-                let (service, body) = (client.service(&request.name), request.body()?);
-                let call = id.into_iter().fold(request.to(&service), ServiceRequest::id);
+                let (id, body) = (id.unwrap_or_else(client::new_id), request.body()?);
                 let media = if binary { "application/octet-stream" } else { "text/plain" };
-                return print(call.call_bytes(media, &body)?);
+                let call = |client: &Client| {
+                    request.to(&client.service(&request.name)).id(&id).call_bytes(media, &body)
+                };
+                let reply = client::send_keyed(shared, call)?;
+                return print(reply.map_err(|error| CommandError::of_change(error, 0, Some(&id)))?);
             }
             Self::Query { request, query, after, linearizable } => {
                 let (service, body) = (client.service(&request.name), request.body()?);

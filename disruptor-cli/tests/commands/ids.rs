@@ -1,7 +1,9 @@
 //! Publishing with `--id`, and following a pipeline that gets replaced.
 
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
+use std::thread;
 
 use disruptor_client::Client;
 use serde_json::Value;
@@ -90,4 +92,39 @@ fn events_from_arguments_wait_for_a_rate_limit_and_a_failure_counts_those_before
     let refused = server.fail(&["event", "publish", "orders", "1", "2", "3", "4", "5", "{]"], 2);
     assert!(refused.contains("5 events"), "{refused}");
     assert_eq!(server.data("orders"), ["1", "2", "3", "4", "5"]);
+}
+
+/// Starts a proxy that loses the first response which reports a stored event.
+fn lose_one_response(server: SocketAddr) -> SocketAddr {
+    let proxy = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = proxy.local_addr().expect("bound");
+    thread::spawn(move || {
+        let mut has_lost = false;
+        for mut near in proxy.incoming().map_while(Result::ok) {
+            let mut far = TcpStream::connect(server).expect("connected");
+            let [mut from, mut to] = [&near, &far].map(|socket| socket.try_clone().expect("cloned"));
+            thread::spawn(move || {
+                let _ = io::copy(&mut from, &mut to);
+                to.shutdown(Shutdown::Both)
+            });
+            let mut response = [0; 4096];
+            while let Ok(length @ 1..) = far.read(&mut response) {
+                let is_stored = String::from_utf8_lossy(&response[..length]).contains(r#""sequence""#);
+                if is_stored && !std::mem::replace(&mut has_lost, true) {
+                    break;
+                }
+                let _ = near.write_all(&response[..length]);
+            }
+            let _ = near.shutdown(Shutdown::Both);
+        }
+    });
+    address
+}
+
+#[test]
+fn a_command_whose_response_is_lost_publishes_once_and_succeeds() {
+    let server = Server::start();
+    let url = lose_one_response(server.address()).to_string();
+    assert!(server.run(&["--url", &url, "event", "publish", "orders", "1"]).contains("true"), "a duplicate");
+    assert_eq!(server.data("orders"), ["1"]);
 }

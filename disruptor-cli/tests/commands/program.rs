@@ -145,7 +145,10 @@ fn a_journal_is_checked_printed_and_copied_without_a_server() {
     let (data, export, copy) = (path("data/orders"), path("orders.ndjson"), path("copy"));
     assert!(server.run(&["journal", "verify", &data]).starts_with("whole: 2 events"));
     let dump = server.run(&["journal", "dump", &data]);
-    assert!(dump.lines().next().is_some_and(|line| line.ends_with(r#"key=acc-7  {"n":1}"#)), "{dump}");
+    assert!(
+        dump.lines().next().is_some_and(|line| line.contains("key=acc-7") && line.ends_with(r#"  {"n":1}"#)),
+        "{dump}"
+    );
     server.run(&["journal", "export", &data, &export]);
     assert!(server.fail(&["journal", "export", &data, &export], 1).contains("orders.ndjson"));
     assert_eq!(server.run(&["journal", "import", &copy, &export]), "added 2 events; 0 were there\n");

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use disruptor_client::{Error, Expect, Message, Pipeline, Published};
+use disruptor_client::{Expect, Message, Pipeline, Published};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::source::{Decoding, Source, unreadable};
 use crate::arguments::Shared;
-use crate::client;
+use crate::client::{self, Client, RETRY_TIMEOUT};
 use crate::failure::CommandError;
 use crate::output::{Format, show};
 
@@ -20,9 +20,6 @@ const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"
 
 /// The maximum number of events in a request with an idempotency key.
 const MAX_REQUEST_EVENTS: usize = 10_000;
-
-/// How long to retry while the server is unreachable or busy.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Publish events
 #[derive(Debug, Args)]
@@ -164,7 +161,7 @@ impl Batch {
 }
 
 impl Publish {
-    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(super) fn run(mut self, shared: &Shared) -> Result<(), CommandError> {
         let is_one_argument = self.data.len() == 1 && self.data != ["-"];
         if !self.envelope.attribute.is_empty() && !is_one_argument && !self.whole {
             return Err(CommandError::usage("`--attribute` describes a single event")
@@ -185,8 +182,11 @@ impl Publish {
             }
             return self.publish_input(shared, io::stdin());
         }
-        let fail_fast = client::connect(shared)?.pipeline(&self.pipeline);
-        let retrying = client::connect_with_retries(shared, RETRY_TIMEOUT)?.pipeline(&self.pipeline);
+        // The server recognizes a repeated CloudEvent by its attributes.
+        if self.envelope.attribute.is_empty() {
+            self.envelope.id.get_or_insert_with(client::new_id);
+        }
+        let retrying = client::connect_with_retries(shared, RETRY_TIMEOUT)?;
         let limit = Duration::try_from_secs_f64(self.timeout);
         let limit = limit.map_err(|_| CommandError::usage("`--timeout` can't be negative"))?;
         let (mut published, mut stored) = (vec![], 0);
@@ -194,8 +194,9 @@ impl Publish {
             let is_json = data.trim_start().starts_with(['{', '[', '"'])
                 || serde_json::from_str::<serde::de::IgnoredAny>(data).is_ok();
             let media = if is_json { "application/json" } else { "text/plain" };
-            let publish = |pipeline| {
-                let mut message = self.envelope.message(pipeline);
+            let publish = |client: &Client| {
+                let pipeline = client.pipeline(&self.pipeline);
+                let mut message = self.envelope.message(&pipeline);
                 if self.data.len() > 1 {
                     message = message.part(number as u32, Some(number + 1 == self.data.len()));
                 }
@@ -204,15 +205,9 @@ impl Publish {
                 }
                 message.publish_bytes(media, data.as_bytes())
             };
-            // The first event isn't retried, so that a wrong URL fails immediately. Later events are retried
-            // while the server is down.
-            let first = (number == 0).then(|| publish(&fail_fast));
-            let first = first.filter(|result| !matches!(result, Err(error) if error.status() == Some(429)));
-            let one = first.unwrap_or_else(|| publish(&retrying)).map_err(|error| {
-                let mut failure = CommandError::from(error);
-                failure.stored += stored;
-                failure
-            })?;
+            let result = if number == 0 { client::send_keyed(shared, publish)? } else { publish(&retrying) };
+            let one = result
+                .map_err(|error| CommandError::of_change(error, stored, self.envelope.id.as_deref()))?;
             stored += one.events;
             published.push(json!(one));
         }
@@ -238,7 +233,8 @@ impl Publish {
             let is_json =
                 !self.envelope.attribute.is_empty() && serde_json::from_slice::<IgnoredAny>(&whole).is_ok();
             let media = if is_json { "application/json" } else { "application/octet-stream" };
-            return print(shared.output, &message.publish_bytes(media, &whole)?);
+            let failed = |error| CommandError::of_change(error, 0, self.envelope.id.as_deref());
+            return print(shared.output, &message.publish_bytes(media, &whole).map_err(failed)?);
         }
         self.publish_lines(
             shared.output,
@@ -278,20 +274,9 @@ impl Publish {
             if id.is_some() {
                 message = message.part(requests, source.has_ended());
             }
-            let published = message.publish_lines(&lines).map_err(|error| {
-                let is_unanswered = matches!(error, Error::Unreachable { was_sent: true, .. });
-                let is_in_doubt = is_unanswered || matches!(error.status(), Some(502 | 504));
-                let may_be_stored = id.is_none() && is_in_doubt;
-                let mut failure = CommandError::from(error);
-                failure.stored += total;
-                if may_be_stored {
-                    let text =
-                        "the last events may have been published; with `--id`, it is safe to rerun the \
-                         command";
-                    failure = failure.help(text);
-                }
-                failure
-            })?;
+            let published = message.publish_lines(&lines);
+            let published =
+                published.map_err(|error| CommandError::of_change(error, total, id.as_deref()))?;
             total += published.events;
             last = published.sequence.into();
             is_duplicate &= published.duplicate;
