@@ -37,7 +37,8 @@ impl Process {
     /// Starts a server, and waits until it prints its address. Panics with its log if it exits first.
     #[track_caller]
     pub fn serve(command: &mut Command) -> (Self, SocketAddr) {
-        let mut process = Self::spawn(command.stderr(Stdio::piped()));
+        // The servers of a hung test outlive it. If they had its output, a pipe from `cargo test` would never end.
+        let mut process = Self::spawn(command.stdout(Stdio::null()).stderr(Stdio::piped()));
         let (mut stderr, mut log) = (BufReader::new(process.stderr.take().expect("piped")), String::new());
         while !log.contains("listening on ") && stderr.read_line(&mut log).expect("text") > 0 {}
         let address = log.split_once("listening on ").and_then(|it| it.1.split(',').next()?.parse().ok());
