@@ -13,6 +13,7 @@
  * @property {number} handled
  * @property {number} withheld
  * @property {number} failed
+ * @property {{passed: number, filtered: number, rejected: number, dead: number}} counts
  * @property {number | null} [latency]
  * @property {number | null} [busy_for]
  * @property {number | null} [handler_time]

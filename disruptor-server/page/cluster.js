@@ -2,7 +2,7 @@
 
 import { request } from "./api.js";
 import { act, find, make, setText } from "./dom.js";
-import { count, duration } from "./figures.js";
+import { count, duration, moment } from "./figures.js";
 
 /** @import { Cluster, Copy, Member } from "./api.js" */
 /** @import { View } from "./main.js" */
@@ -32,9 +32,18 @@ function memberRow({ name, url, state, since, leads, copies, lag, version }) {
     make("td", { class: `state ${level}` }, `${state} for ${duration(Math.max(1, since))}`),
     make("td", { class: "number", title: leads.join(", ") }, String(leads.length)),
     make("td", { class: "number" }, String(copies)),
-    make("td", { class: "number" }, count(lag)),
+    make("td", { class: "number" }, state === "alive" ? count(lag) : "unknown"),
     make("td", {}, version),
   );
+}
+
+/** @param {Copy["copies"][number]} replica */
+function describeReplica({ node, lag, state = "alive" }) {
+  // A server reports its own lag.
+  if (state !== "alive") {
+    return `${node} (${state})`;
+  }
+  return lag > 0 ? `${node} (${count(lag)} events behind)` : node;
 }
 
 /** @param {Copy} copy */
@@ -45,7 +54,7 @@ function copyRow({ name, leader, url, role, copies, voters, problem, warning }) 
   lead.addEventListener("click", () => {
     void act(lead, status, async () => {
       await request(`/api/v1/cluster/pipelines/${encodeURIComponent(name)}/promote`, { method: "POST" });
-      return `This server leads ${name} now.`;
+      return `This server took over ${name} at ${moment(Date.now())}.`;
     });
   });
   return make(
@@ -53,11 +62,7 @@ function copyRow({ name, leader, url, role, copies, voters, problem, warning }) 
     {},
     make("th", { scope: "row" }, make("a", { href: `#/pipelines/${encodeURIComponent(name)}` }, name)),
     make("td", {}, leader ? linkTo(leader, url, name) : "no server"),
-    make(
-      "td",
-      { class: "text" },
-      others.map(({ node, lag }) => (lag > 0 ? `${node} (${count(lag)} events behind)` : node)).join(", "),
-    ),
+    make("td", { class: "text" }, others.map(describeReplica).join(", ")),
     make("td", { class: "text" }, voters.join(", ")),
     make("td", { class: `text ${problem ? "critical" : "warning"}` }, problem ?? warning ?? ""),
     make("td", {}, lead),

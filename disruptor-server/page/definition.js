@@ -36,7 +36,10 @@ function show(details, pipeline) {
   setText(find("definition", HTMLElement), text);
 }
 
-/** @param {PipelineStatus} pipeline */
+/**
+ * Returns the definition's revision, if it could be read.
+ * @param {PipelineStatus} pipeline
+ */
 export async function updateDefinition(pipeline) {
   if (pipeline.name !== name) {
     name = pipeline.name;
@@ -52,5 +55,6 @@ export async function updateDefinition(pipeline) {
   isReading = false;
   if (details && pipeline.name === name) {
     show(details, pipeline);
+    return details.revision;
   }
 }

@@ -18,11 +18,10 @@ const start = find("events-from", HTMLInputElement);
 const after = find("events-after", HTMLSelectElement);
 const pause = find("events-pause", HTMLButtonElement);
 
-/** @type {{row: HTMLElement, line: string}[]} */
-let shown = [];
 /** @type {string[]} Lines that are shown with the next refresh. */
 let coming = [];
 let matching = 0;
+let first = -1;
 let last = -1;
 let problem = "";
 let name = "";
@@ -32,8 +31,17 @@ let resume;
 /** @type {Promise<void> | undefined} */
 let paused;
 
-/** @param {string} line */
-const matches = (line) => line.toLowerCase().includes(filter.value.toLowerCase());
+/**
+ * Whether the searched text is in what an event's row shows: its kind, its key or its data.
+ * @param {string} line
+ */
+function matches(line) {
+  if (filter.value === "") {
+    return true;
+  }
+  const { head, data } = takeApart(line);
+  return [head.kind, head.key, data].some((part) => part?.toLowerCase().includes(filter.value.toLowerCase()));
+}
 
 /** @param {string} line */
 function row(line) {
@@ -62,18 +70,17 @@ function row(line) {
 
 function refresh() {
   const isAtEnd = list.scrollTop + list.clientHeight >= list.scrollHeight - 8;
-  const added = coming.slice(-MAX_EVENTS).map((line) => ({ row: row(line), line: line.slice(0, MAX_CHARS) }));
+  const added = coming.slice(-MAX_EVENTS).map(row);
   coming = [];
   if (added.length > 0) {
-    list.append(...added.map((event) => event.row));
-    shown.push(...added);
-    shown.splice(0, shown.length - MAX_EVENTS).forEach((event) => event.row.remove());
+    list.append(...added);
+    [...list.children].slice(0, -MAX_EVENTS).forEach((row) => row.remove());
     if (isAtEnd) {
       list.scrollTop = list.scrollHeight;
     }
   }
   const read = last < 0 ? "No event yet" : `Read up to ${last}`;
-  const found = filter.value ? `, ${count(matching)} with this text` : "";
+  const found = filter.value && last >= 0 ? `, ${count(matching)} with this text from ${first} on` : "";
   setText(status, problem || `${read}${found}${paused ? "; paused" : "; following"}`);
   status.classList.toggle("bad", problem !== "");
 }
@@ -144,6 +151,7 @@ async function follow(pipeline, from, signal) {
             throw refusal(500, line);
           }
           last = Number(sequence);
+          first = first < 0 ? last : first;
           [next, lastId] = [String(last + 1), `${sequence}@${time}${instance ? `~${instance}` : ""}`];
           if (matches(line)) {
             matching += 1;
@@ -182,8 +190,12 @@ export function closeEvents() {
  * @param {string[]} stages
  */
 export function setStages(stages) {
-  const first = make("option", { value: "" }, "as published");
-  after.replaceChildren(first, ...stages.map((stage) => make("option", { value: stage }, `after ${stage}`)));
+  const chosen = after.value;
+  const options = stages.map((stage) => new Option(`after ${stage}`, stage, false, stage === chosen));
+  after.replaceChildren(new Option("as published", ""), ...options);
+  if (after.value !== chosen && !reading.signal.aborted) {
+    readAgain();
+  }
 }
 
 /**
@@ -193,27 +205,28 @@ export function setStages(stages) {
  */
 export function openEvents(pipeline, from) {
   closeEvents();
-  reading = new AbortController();
   if (pipeline !== name) {
     [name, filter.value, key.value] = [pipeline, "", ""];
     setStages([]);
   }
+  reading = new AbortController();
   start.value = from;
   list.replaceChildren();
-  [shown, coming, matching, last, problem] = [[], [], 0, -1, ""];
+  [coming, matching, first, last, problem] = [[], 0, -1, -1, ""];
   void follow(pipeline, from, reading.signal);
+}
+
+/** Makes the list what its controls say. */
+function readAgain() {
+  openEvents(name, start.value.trim());
 }
 
 find("events-form", HTMLFormElement).addEventListener("submit", (event) => {
   event.preventDefault();
-  openEvents(name, start.value.trim());
+  readAgain();
 });
-filter.addEventListener("input", () => {
-  for (const { row, line } of shown) {
-    row.hidden = !matches(line);
-  }
-  matching = shown.filter(({ row }) => !row.hidden).length;
-});
+filter.addEventListener("input", readAgain);
+after.addEventListener("change", readAgain);
 pause.addEventListener("click", () => setPause(!paused));
 setInterval(() => {
   if (!reading.signal.aborted) {

@@ -1,6 +1,7 @@
 // Dead letters: read them, edit them, and retry them or send them again. Settled ones disappear.
 
-import { address, lines, publish, request, takeApart } from "./api.js";
+import { Refused, address, lines, publish, request, takeApart } from "./api.js";
+import { ask } from "./dialog.js";
 import { act, find, make, setText } from "./dom.js";
 import { count } from "./figures.js";
 
@@ -125,6 +126,9 @@ function row(pipeline, line) {
   const item = make("li", {});
   again.addEventListener("click", () => {
     void act(again, own, async () => {
+      if (text.value === "") {
+        throw new Error("The data is empty. Enter JSON, or refresh to get the original.");
+      }
       const { sequence, duplicate } = await send(pipeline, letter, edited());
       remove(item);
       const isSame = sequence === Number(head.sequence);
@@ -136,8 +140,12 @@ function row(pipeline, line) {
   drop.addEventListener("click", () => {
     void act(drop, own, async () => {
       await dismiss(pipeline, letter);
+      // A letter that someone else has sent again stays so.
+      const [now] = await read(pipeline, { from: String(letter.number), limit: "1", done: "true" });
+      const wasSent = now && split(now).letter.sent !== undefined;
+      const how = wasSent ? "had already been sent again" : "was dismissed";
       remove(item);
-      setText(result, `Event ${head.sequence} was dismissed. “Include settled” shows it.`);
+      setText(result, `Event ${head.sequence} ${how}. “Include settled” shows it.`);
       return "";
     });
   });
@@ -211,19 +219,27 @@ async function settleAll(settle, word) {
   const pipeline = name;
   const [newest] = await read(pipeline, { newest: "true", limit: "1" });
   const end = newest ? split(newest).letter.number : -1;
-  let [from, settled] = [0, 0];
+  let [from, settled, refused, reason] = [0, 0, 0, ""];
   while (from <= end && pipeline === name) {
     const found = await read(pipeline, { from: String(from), limit: String(BATCH) });
     const letters = found.map((line) => split(line).letter).filter(({ number }) => number <= end);
     for (const letter of letters) {
-      await settle(pipeline, letter);
-      settled += 1;
+      try {
+        await settle(pipeline, letter);
+        settled += 1;
+      } catch (error) {
+        // One letter, such as that of a deleted group, must not hold up the others.
+        if (!(error instanceof Refused && [400, 404, 409, 422].includes(error.status))) {
+          throw error;
+        }
+        [refused, reason] = [refused + 1, error.message];
+      }
       setText(result, `${count(settled)} ${word}…`);
     }
     from = (letters.at(-1)?.number ?? end) + 1;
   }
   void refresh(false);
-  return `${count(settled)} ${word}.`;
+  return `${count(settled)} ${word}.${refused > 0 ? ` ${count(refused)} refused: ${reason}` : ""}`;
 }
 
 /**
@@ -270,7 +286,11 @@ find("dead-refresh", HTMLButtonElement).addEventListener("click", () => void ref
 withDone.addEventListener("change", () => void refresh(false));
 older.addEventListener("click", () => void refresh(true));
 sendAll.addEventListener("click", () => void act(sendAll, result, () => settleAll(send, "sent again")));
-dismissAll.addEventListener(
-  "click",
-  () => void act(dismissAll, result, () => settleAll(dismiss, "dismissed")),
-);
+dismissAll.addEventListener("click", () => {
+  ask({
+    title: `Dismiss all dead letters of ${name}`,
+    text: ["Their events won't be handled. “Include settled” still shows them."],
+    button: "Dismiss all",
+    action: async () => void act(dismissAll, result, () => settleAll(dismiss, "dismissed")),
+  });
+});

@@ -137,6 +137,17 @@ addEventListener("keydown", (event) => {
     field.focus();
   }
 });
+// The first click's request can finish before the second click arrives, which would then send it again.
+addEventListener(
+  "click",
+  (event) => {
+    if (event.detail > 1 && event.target instanceof HTMLButtonElement) {
+      event.preventDefault();
+      event.stopPropagation();
+    }
+  },
+  { capture: true },
+);
 addEventListener("token-needed", (event) => {
   if (login.hidden) {
     login.hidden = false;
@@ -146,8 +157,14 @@ addEventListener("token-needed", (event) => {
 });
 login.addEventListener("submit", (event) => {
   event.preventDefault();
+  if (!/^[ -~]+$/.test(token.value.trim())) {
+    setText(find("login-reason", HTMLElement), "A token has only ASCII characters. Paste it without quotes.");
+    return;
+  }
   keepToken(token.value.trim());
   token.value = "";
+  // What the view reads has failed without the token.
+  view.close();
   route();
 });
 forget.addEventListener("click", () => {

@@ -103,7 +103,11 @@ async function updateHistory() {
 function updateRow({ name, source, service, state, stages, groups = [], disk_bytes }, alerts, rate, leader) {
   const shown = rows.get(name) ?? addRow(name);
   rows.set(name, shown);
-  const consumers = [...stages, ...groups.map(({ name, waiting }) => ({ name: `group ${name}`, waiting }))];
+  const consumers = [
+    ...stages,
+    ...groups.map(({ name, waiting }) => ({ name: `group ${name}`, waiting })),
+    ...(service?.channels ?? []).map((it) => ({ name: `channel ${it.target}`, waiting: it.backlog })),
+  ];
   const worst = consumers.reduce((worst, stage) => (stage.waiting > worst.waiting ? stage : worst), {
     name: "",
     waiting: 0,

@@ -59,6 +59,8 @@ let stages;
 let groups = [];
 /** @type {Topology | undefined} */
 let topology;
+/** The revision of the definition for which `topology` was read. */
+let revision = "";
 /** @type {ReturnType<typeof drawGraph> | undefined} */
 let drawing;
 /** Fills in the latest metrics. */
@@ -120,6 +122,7 @@ function open(pipeline = "", part = "", from = "") {
     rows.replaceChildren();
     setText(find("name", HTMLElement), pipeline);
     setText(state, "");
+    setText(find("toggle-status", HTMLElement), "");
     setText(find("figures", HTMLElement), "");
     setGroupStages([]);
     find("edit", HTMLAnchorElement).href = `#/edit/${encodeURIComponent(pipeline)}`;
@@ -257,7 +260,12 @@ function update({ pipelines, alerts, rates, cluster }) {
     ];
     updateLetters(letters?.events ?? 0, failures.join());
     updateGroups(pipeline, own, rates);
-    void updateDefinition(pipeline);
+    void updateDefinition(pipeline).then((latest) => {
+      if (latest && latest !== revision) {
+        [revision, topology] = [latest, undefined];
+        void loadTopology(name);
+      }
+    });
   }
 }
 
@@ -287,19 +295,25 @@ function showFigures(pipeline, alerts, rates) {
       isSelected: selected === stage.name,
     });
     const row = rows.children[index] ?? rows.appendChild(makeRow(stage.name));
+    // Only the server's own stages store their counts. The others count from their start.
+    const { passed, filtered, rejected, dead } =
+      isServed && !pipeline.service
+        ? stage.counts
+        : { passed: stage.handled, filtered: stage.withheld, rejected: 0, dead: stage.failed };
     const texts = [
       count(speed),
       count(stage.waiting),
       duration(late),
       duration(stage.handler_time),
-      count(stage.withheld),
-      count(stage.failed),
+      count(passed),
+      count(filtered + rejected),
+      count(dead),
       stage.last_error ?? "",
     ];
     texts.forEach((text, cell) => setText(/** @type {Element} */ (row.children[cell + 1]), text));
     row.children[2]?.classList.toggle("critical", alert !== undefined && stage.waiting > 0);
     row.children[4]?.toggleAttribute("hidden", !pipeline.service);
-    row.children[6]?.classList.toggle("warning", stage.failed > 0);
+    row.children[7]?.classList.toggle("warning", dead > 0);
   });
 }
 
@@ -319,7 +333,7 @@ function showInputs(inputs) {
 
 /** @param {string} stage */
 function makeRow(stage) {
-  const cells = ["number", "number", "number", "number", "number", "number", "text"];
+  const cells = [...Array(7).fill("number"), "text"];
   return make(
     "tr",
     {},

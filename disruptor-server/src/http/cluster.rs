@@ -51,10 +51,12 @@ fn describe_cluster(app: &App, access: &Access, cluster: &Cluster) -> ClusterDet
         (gossip_problem.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
     };
     let visible = cluster.statuses().into_iter().filter(|(name, _)| is_visible(name));
+    let pipelines: Vec<_> =
+        visible.map(|(name, status)| describe_pipeline(cluster, &members, name, status)).collect();
     build!(ClusterDetails {
         node: cluster.node().to_owned(),
-        members: members.iter().map(|it| describe_member(it, &is_visible)).collect(),
-        pipelines: visible.map(|(name, status)| describe_pipeline(cluster, &members, name, status)).collect(),
+        members: members.iter().map(|it| describe_member(it, &pipelines, &is_visible)).collect(),
+        pipelines,
         problems,
         warnings,
     })
@@ -70,7 +72,10 @@ fn describe_pipeline(
 ) -> ReplicatedPipeline {
     let details = cluster.details(&name);
     build!(ReplicatedPipeline {
-        copies: members.iter().filter_map(|member| describe_replica(member, &name)).collect(),
+        copies: members
+            .iter()
+            .filter_map(|member| describe_replica(member, &name, status.leader.as_ref()))
+            .collect(),
         name,
         leader: status.leader,
         url: status.url,
@@ -84,24 +89,26 @@ fn describe_pipeline(
     })
 }
 
-/// Describes a server's replica of a pipeline, if it has one.
-fn describe_replica(member: &membership::Member, name: &str) -> Option<Replica> {
+/// Describes a server's replica of a pipeline, if it has one. Raft says who the `leader` is, because gossip
+/// has only a server's last words, even if it has died since.
+fn describe_replica(member: &membership::Member, name: &str, leader: Option<&String>) -> Option<Replica> {
     let pipeline = member.pipeline(name)?;
     Some(build!(Replica {
         node: member.name.clone(),
-        role: match pipeline.role {
-            membership::Role::Leader => ReplicaRole::Leader,
-            membership::Role::Standby => ReplicaRole::Standby,
-        },
+        role: if leader == Some(&member.name) { ReplicaRole::Leader } else { ReplicaRole::Standby },
         lag: pipeline.lag,
         state: member_state(member.state),
     }))
 }
 
 /// Describes a server. Its `leads`, `copies` and `lag` cover only the pipelines that the token may see.
-fn describe_member(member: &membership::Member, is_visible: &dyn Fn(&str) -> bool) -> MemberDetails {
+fn describe_member(
+    member: &membership::Member,
+    replicated: &[ReplicatedPipeline],
+    is_visible: &dyn Fn(&str) -> bool,
+) -> MemberDetails {
     let pipelines = || member.pipelines().filter(|pipeline| is_visible(&pipeline.name));
-    let leads = pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader);
+    let leads = replicated.iter().filter(|pipeline| pipeline.leader.as_ref() == Some(&member.name));
     let time_in_state = SystemTime::now().duration_since(member.since).unwrap_or_default();
     build!(MemberDetails {
         name: member.name.clone(),

@@ -97,6 +97,25 @@ describe("the auction", { concurrency: 3 }, () => {
       await Promise.all([anna.close(), ben.close()]);
     }));
 
+  it("a name is needed, a double click offers once, and a reload keeps the user and the messages", () =>
+    withAuction(async (url) => {
+      const anna = await Tab.open(browser, url);
+      await submit(anna, "#login input", " ");
+      await anna.see("#login output", "Enter a name");
+      await submit(anna, "#login input", "anna");
+      await anna.paste("[name=item]", "vase");
+      await anna.paste("[name=seconds]", "1");
+      await anna.doubleClick("#offer button", () => anna.see("#lots", "vase"));
+      await submit(anna, "#lot-1 input", "10");
+      await anna.see("#notices", "You have won vase");
+      await anna.page.reload();
+      await anna.see("#greeting", "anna");
+      await anna.see("#notices", "You have won vase");
+      await anna.see("#lots", "sold to you");
+      assert.equal((await anna.texts("#lots li")).length, 1);
+      await anna.close();
+    }));
+
   it("three servers keep the bids when their leader is killed, and each dashboard says who leads", () =>
     withAuction(async (url, printed) => {
       const anna = await logIn(url, "anna");

@@ -349,6 +349,9 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.fill("#token", "wrong");
       await tab.press("Enter");
       await tab.see("#login-reason", "doesn't know this token");
+      await tab.fill("#token", "“abc”");
+      await tab.press("Enter");
+      await tab.see("#login-reason", "only ASCII");
       await tab.fill("#token", "abc");
       await tab.press("Enter");
       await tab.click("#pipelines a", "orders");
@@ -356,6 +359,90 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.see("#definition", '"name": "orders"');
       assert.deepEqual(await tab.texts("#publish, #edit, #group-create"), []);
     });
+  });
+
+  it("a double click publishes once", () =>
+    withServer({ pipelines: [{ name: "orders" }] }, async (tab) => {
+      await tab.click("#pipelines a", "orders");
+      await tab.fill("#publish-data", "1");
+      await tab.doubleClick("#publish button", () => tab.see("#publish-status", "Published as event 0."));
+      await tab.fill("#publish-data", "2");
+      await tab.click("#publish button");
+      await tab.see("#events li:nth-child(2) code", "2");
+    }));
+
+  it("counts outlast a restart, and the graph follows someone else's edit", () =>
+    withTarget(async (tab, server) => {
+      await server.publish("orders", { quantity: 0 }, { quantity: 1 }, { quantity: 2 });
+      await tab.click("#pipelines a", "orders");
+      const passed = "#stage-rows td:nth-child(6)";
+      await tab.until(passed, (counts) => counts.join() === "2,2");
+      await server.pause();
+      await server.resume();
+      await tab.page.reload();
+      await tab.until(passed, (counts) => counts.join() === "2,2");
+
+      await tab.see("#graph", "notify");
+      const { definition } = JSON.parse(await server.call("/api/v1/disruptor/orders"));
+      await server.send("PUT", "/api/v1/disruptor/orders", { ...definition, flow: "< (check, notify) >" });
+      await tab.until('#graph svg:not([aria-label*="check -> notify"])', (graphs) => graphs.length === 1);
+    }));
+
+  it("the list of events is what its controls say", () =>
+    withTarget(async (tab, server) => {
+      await server.publish("orders", { quantity: 0 }, { quantity: 7 });
+      await tab.click("#pipelines a", "orders");
+      await tab.fill("#events-filter", "sequence");
+      await server.publish("orders", { quantity: 8 });
+      await tab.see("#events-status", "Read up to 2, 0 with this text from 0 on");
+      await tab.fill("#events-filter", "");
+      await tab.until("#events li", (events) => events.length === 3);
+      await tab.page.select("#events-after", "check");
+      await tab.until("#events li", (events) => events.length === 2);
+      await tab.page.goto(`${server.url}/#/`);
+      await tab.click("#pipelines a", "orders");
+      await tab.see("#graph", "notify");
+      assert.equal(await tab.value("#events-after"), "check");
+    }));
+
+  it("a deleted group's letter holds up no other, and dismissing all needs a confirmation", () =>
+    withTarget(async (tab, server, target) => {
+      const group = "/api/v1/disruptor/orders/groups/billing";
+      await server.publish("orders", { quantity: 0 });
+      await server.send("PUT", group, {});
+      const { lease } = await server.send("POST", `${group}/pull`);
+      await server.send("POST", `${group}/reject`, { sequences: [0], lease });
+      await fetch(server.url + group, { method: "DELETE" });
+      target.status = 400;
+      await server.publish("orders", { quantity: 1 });
+      await tab.click("#pipelines a", "orders");
+      await tab.click("#dead-send-all", "Send all 2 again");
+      await tab.see("#dead-result", "1 sent again. 1 refused");
+      await tab.see("#dead summary", "Event 2");
+      await tab.click("#dead-dismiss-all");
+      await tab.click("#dialog-submit", "Dismiss all");
+      await tab.see("#dead-result", "2 dismissed.");
+    }));
+
+  it("a killed leader leads nothing, and its lag is unknown", async () => {
+    const names = ["node-0", "node-1", "node-2"];
+    const peers = (await Promise.all(names.map(async (it) => `${it}=127.0.0.1:${await freePort()}`))).join();
+    const config = { server: { cluster: { balance: false } }, pipelines: [{ name: "orders" }] };
+    const start = (/** @type {string} */ it) => Server.start(config, {}, ["--node", it, "--peers", peers]);
+    const servers = await Promise.all(names.map(start));
+    try {
+      const tab = await Tab.open(browser, `${servers[0]?.url}/#/cluster`);
+      await tab.see("#copies td:nth-child(4)", names.join(", "));
+      const leader = await tab.see("#copies td:nth-child(2)", "node-");
+      await tab.page.goto(`${servers[leader === "node-0" ? 1 : 0]?.url}/#/cluster`);
+      await servers[names.indexOf(leader)]?.kill();
+      await tab.see("#copies td:nth-child(3)", `${leader} (down)`);
+      await tab.see("#members tr", "unknown");
+      await tab.until("#members td:nth-child(3)", (leads) => leads.toSorted().join() === "0,0,1");
+      await tab.close();
+    } finally {
+      await Promise.all(servers.map((server) => server.stop()));
+    }
   });
 
   it("a cluster: who leads what, and what to do while a server is down", async () => {
@@ -388,7 +475,7 @@ describe("dashboard", { concurrency: 4 }, () => {
       await tab.until(ALERTS, (alerts) => alerts.length === 0);
       await tab.click("#cluster-link");
       await tab.click("#copies button", "Make this server the leader");
-      await tab.see("#copies-status", "This server leads orders now.");
+      await tab.see("#copies-status", "This server took over orders");
       await first.pause();
       await tab.see("#members tr", "left");
       await tab.close();
@@ -405,8 +492,9 @@ describe("dashboard", { concurrency: 4 }, () => {
   ]) {
     it(`${phone ? "phone" : "desktop"}, ${dark ? "dark" : "light"}: it fits, and is legible for all`, () => {
       const text = '<img src=x onerror="document.title=1">\u202e';
-      const stages = { check: { map: `error("${"<i>wrong</i>"}")` }, save: { file: {} } };
-      const orders = { name: "orders", flow: "< journal -> check -> save >", stages };
+      const save = "save_each_order_in_the_daily_archive";
+      const stages = { check: { map: `error("${"<i>wrong</i>"}")` }, [save]: { file: {} } };
+      const orders = { name: "orders", flow: `< journal -> check -> ${save} >`, stages };
       const other = { name: "a-name-that-is-much-too-long-".repeat(3) };
       const options = {
         phone,

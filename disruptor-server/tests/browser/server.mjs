@@ -145,6 +145,10 @@ export class Server {
     await this.#process?.stop("SIGTERM");
   }
 
+  async kill() {
+    await this.#process?.stop("SIGKILL");
+  }
+
   async stop() {
     await this.pause();
     await rm(this.data, { recursive: true, force: true });

@@ -160,6 +160,19 @@ export class Tab {
   }
 
   /**
+   * Double-clicks a button, so slowly that the first click's request has finished before the second.
+   * @param {string} selector
+   * @param {() => Promise<unknown>} finished
+   */
+  async doubleClick(selector, finished) {
+    await this.click(selector);
+    await finished();
+    await this.page.$eval(selector, (button) =>
+      button.dispatchEvent(new MouseEvent("click", { detail: 2, bubbles: true, cancelable: true })),
+    );
+  }
+
+  /**
    * Replaces what a field has.
    * @param {string} selector
    * @param {string} text

@@ -22,6 +22,8 @@ let auction;
 let shown = -1;
 /** When the lot of each countdown will be sold, by `performance.now()`. @type {Map<HTMLElement, number>} */
 const deadlines = new Map();
+/** The messages of this tab, which outlast a reload. @type {string[]} */
+const notices = JSON.parse(sessionStorage.getItem("notices") ?? "[]");
 
 /** @param {unknown} error */
 function complain(error, place = find("#problem")) {
@@ -34,6 +36,8 @@ function complain(error, place = find("#problem")) {
  * @param {(fields: Record<string, FormDataEntryValue>) => Promise<void>} action
  */
 function onSubmit(form, action) {
+  // A double click submits once.
+  find("button", form).addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     const place = find("output", form);
@@ -113,18 +117,26 @@ function onMessage(notice) {
     refresh().catch(complain);
     return;
   }
-  const line = document.createElement("p");
-  line.textContent =
+  const text =
     notice.kind === "won"
       ? `You have won ${notice.item} for ${notice.amount}.`
       : `You were outbid on ${notice.item} with ${notice.amount}.`;
-  find("#notices").prepend(line);
+  notices.push(text);
+  sessionStorage.setItem("notices", JSON.stringify(notices));
+  showNotice(text);
 }
 
-onSubmit(find("#login"), async ({ user }) => {
+/** @param {string} text */
+function showNotice(text) {
+  find("#notices").prepend(Object.assign(document.createElement("p"), { textContent: text }));
+}
+
+/** @param {string} user */
+function logIn(user) {
+  sessionStorage.setItem("user", user);
   // Tickets expire, so the client asks for a new one whenever it connects.
   const token = async () => {
-    const response = await fetch("/login", { method: "POST", body: String(user) });
+    const response = await fetch("/login", { method: "POST", body: user });
     return response.ok ? response.text() : Promise.reject(new Error(await response.text()));
   };
   const onClose = (/** @type {Error} */ error) => complain(`Reload the page: ${error.message}`);
@@ -133,6 +145,19 @@ onSubmit(find("#login"), async ({ user }) => {
   auction = new Connection(servers, "auction", { token, onMessage, onClose, onState, renewSession: true });
   find("#greeting").textContent = `You are bidding as ${user}.`;
   find("#room").hidden = false;
+}
+
+onSubmit(find("#login"), async ({ user }) => {
+  const name = String(user).trim();
+  if (name === "") {
+    throw new Error("Enter a name.");
+  }
+  logIn(name);
 });
 onSubmit(find("#offer"), ({ item, seconds }) => call({ offer: { item, seconds: Number(seconds) } }));
 setInterval(countDown, COUNTDOWN_INTERVAL_MILLIS);
+notices.forEach(showNotice);
+const returning = sessionStorage.getItem("user");
+if (returning) {
+  logIn(returning);
+}

@@ -196,7 +196,7 @@ pub(super) fn servers_down(down: &[(String, SystemTime)]) -> Option<Finding> {
     let since = down.iter().map(|(_, since)| *since).min()?;
     let names: Vec<_> = down.iter().map(|(name, _)| name.as_str()).collect();
     let text = format!("These servers of the cluster are down: {}", names.join(", "));
-    let help = "Restart these servers; they catch up by themselves. Other servers now lead their pipelines.";
+    let help = "Restart these servers; they catch up by themselves. Pipelines need a majority.";
     Some(Finding::new(Warning, AlertKind::ServerDown, text, help).with_since(Some(since)))
 }
 
