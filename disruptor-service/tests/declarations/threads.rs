@@ -5,7 +5,7 @@ use std::thread::{ThreadId, current};
 use std::time::Duration;
 
 use disruptor_service::__private::service::cores;
-use disruptor_service::{Declaration, Service, WaitStrategy, disruptor};
+use disruptor_service::{Declaration, Service, disruptor};
 
 use super::{Job, Total, calls, directory};
 
@@ -153,7 +153,8 @@ fn the_feeder_runs_the_stages_unless_they_have_cores() {
     let (directory, declare) = (directory(), || Plain { add: Total(0) }.service());
     let is_usable = |core: &usize| declare().detached().place(vec![*core], None).is_ok();
     let core = (0..1_024).find(is_usable).unwrap();
-    let service = declare().cores([core]).wait(WaitStrategy::Sleeping).start(&directory).unwrap();
+    let service =
+        declare().cores([core]).wait(disruptor_service::WaitStrategy::Sleeping).start(&directory).unwrap();
     assert_eq!(calls(&service, &[1, 2]), [1, 3]);
     let plan = service.monitor().unwrap().plan();
     let threads: Vec<_> = plan.threads.iter().map(|it| (it.stages.join(" + "), it.core)).collect();
