@@ -6,11 +6,14 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{Gate, until, within};
+#[cfg(target_os = "linux")]
+use crate::common::Gate;
+use crate::common::{until, within};
 use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, Sequence, disruptor};
 
 /// The length of the idle period.
+#[cfg(target_os = "linux")]
 const QUIET: Duration = Duration::from_millis(400);
 
 /// Returns the number of threads whose names begin with `prefix`, and their CPU time.

@@ -1,10 +1,13 @@
 //! Where threads run: chosen cores, priorities and huge pages, and the plan that reports them.
 
+#[cfg(target_os = "linux")]
 use std::sync::{Arc, Mutex};
 
 use crate::common::within;
 use disruptor_pipeline::dynamic::{Builder, Stage};
-use disruptor_pipeline::{RunError, RunPlan, Scheduling, SpawnError, Warning, disruptor};
+use disruptor_pipeline::{RunError, SpawnError, Warning, disruptor};
+#[cfg(target_os = "linux")]
+use disruptor_pipeline::{RunPlan, Scheduling};
 
 /// Returns a line of the calling thread's status in `/proc`.
 #[cfg(target_os = "linux")]
@@ -32,9 +35,11 @@ fn scheduled() -> (u32, u32) {
 }
 
 /// What each stage has reported about its thread.
+#[cfg(target_os = "linux")]
 #[derive(Clone, Default)]
 struct Reports(Arc<Mutex<Vec<(&'static str, String)>>>);
 
+#[cfg(target_os = "linux")]
 impl Reports {
     fn report(&self, stage: &'static str, what: impl ToString) {
         self.0.lock().expect("not poisoned").push((stage, what.to_string()));
