@@ -102,6 +102,18 @@ pub enum Error {
         /// The field.
         field: String,
     },
+    /// A stage would continue in the middle of the stream with a new handler.
+    #[error(
+        "ring `{ring}`: stage `{stage}` would continue without what its handler has learnt from earlier events; \
+         if it needs none of that, add `Options::resume`, and otherwise recover it in a new ring with \
+         `OnDeath::End` and `Options::discard`"
+    )]
+    StateLost {
+        /// The ring's name.
+        ring: String,
+        /// The stage.
+        stage: String,
+    },
     /// [`OnDeath::Skip`](crate::OnDeath::Skip) was chosen for a stage that writes to events.
     #[error(
         "stage `{stage}` can't be skipped: it writes (`{access}`), and its death could leave an event half \

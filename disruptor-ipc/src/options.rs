@@ -8,7 +8,7 @@ use std::time::Duration;
 #[repr(u32)]
 pub enum OnDeath {
     /// The pipeline waits until a process runs the stage again. The stage then resumes at its last position,
-    /// and up to one batch of events is redelivered.
+    /// and up to one batch of events is redelivered. A handler that holds data needs [`Options::resume`].
     #[default]
     Hold = 0,
     /// The pipeline continues without the stage, and doesn't keep events for it. When the stage is restarted,
@@ -31,6 +31,7 @@ pub struct Options {
     pub(crate) wait: Option<Duration>,
     pub(crate) on_death: Vec<(String, OnDeath)>,
     pub(crate) on_producer_death: OnDeath,
+    pub(crate) resumes: bool,
     pub(crate) discard: bool,
     pub(crate) replace: bool,
     pub(crate) users: Vec<u32>,
@@ -51,6 +52,7 @@ impl Options {
             wait: None,
             on_death: Vec::new(),
             on_producer_death: OnDeath::Hold,
+            resumes: false,
             discard: false,
             replace: false,
             users: Vec::new(),
@@ -97,6 +99,13 @@ impl Options {
     /// new ring.
     pub fn on_producer_death(mut self, then: OnDeath) -> Self {
         self.on_producer_death = then;
+        self
+    }
+
+    /// Lets this process take over stages whose handlers hold data. Use it if that data doesn't depend on
+    /// earlier events, as a socket doesn't, or if the handlers restore it themselves.
+    pub fn resume(mut self) -> Self {
+        self.resumes = true;
         self
     }
 

@@ -53,7 +53,7 @@ where
     };
     let segment = Arc::new(segment);
     let wanted = Wanted { stages: options.stages.clone(), pollers: with_pollers, producer: true };
-    let placed = place(pipeline, &segment, wanted)?;
+    let placed = place(pipeline, &segment, wanted, options)?;
     let begin = watch::start(&segment, placed.member(), Claims::of::<P>())?;
     if segment.is_new {
         segment.link(old.as_ref())?;
@@ -102,7 +102,7 @@ where
     ring.segment().compare(&declaration::<E>(topology, &layout))?;
     let segment = Arc::new(ring.into_segment());
     let wanted = Wanted { stages: options.stages.clone(), pollers: with_pollers, producer: false };
-    let placed = place(pipeline, &segment, wanted)?;
+    let placed = place(pipeline, &segment, wanted, options)?;
     if !segment.has_name() {
         // The ring was removed before this process took its seats.
         return Err(Error::Ended { ring: options.name.clone() });
@@ -227,6 +227,7 @@ fn place<S, I, E, P, W, const N: usize, const COUNT: usize>(
     pipeline: Pipeline<S, I, E, P, W, N, COUNT>,
     segment: &Arc<Segment>,
     wanted: Wanted,
+    options: &Options,
 ) -> Result<Placed<S, I, E, P, W, N, COUNT>, Error>
 where
     S: StageSet<MemoryOf<E, P, N, COUNT>, W> + 'static,
@@ -260,6 +261,12 @@ where
         let was_taken = segment.seat(seat).state() != SeatState::Absent;
         segment.take(seat)?;
         let stage = &topology.stages[topology.stage_of(word)];
+        // A journal's handlers keep their state in its files.
+        let has_state =
+            placed.holder(word).is_some_and(|handler| !handler.starts_with("disruptor_journal::"));
+        if was_taken && has_state && segment.on_death(seat) == OnDeath::Hold && !options.resumes {
+            return Err(Error::StateLost { ring: ring(), stage: stage.name.to_owned() });
+        }
         for field in stage.access.iter().filter_map(|access| access.strip_prefix("&mut ")) {
             let field = Some(field.trim_start_matches("r#")).filter(|field| !matches!(*field, "*" | "[*]"));
             if !was_taken || E::takes_any_bits(field) {

@@ -88,7 +88,7 @@ impl Part {
     pub fn of_process() -> Option<Self> {
         let name = env::var(PART).ok()?;
         let folder = disruptor_crash::directory().expect("the test has set it");
-        let options = Options::new(env::var(RING).expect("the test has set it")).folder(folder);
+        let options = Options::new(env::var(RING).expect("the test has set it")).folder(folder).resume();
         // Let a stage wait indefinitely for its ring to be created. The process can't outlive the test,
         // because it exits when its input from the test is closed.
         let options = options.wait(std::time::Duration::MAX);

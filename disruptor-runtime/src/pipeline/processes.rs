@@ -59,6 +59,7 @@ where
         let (collect, pollers) = unsafe { self.stages.launch(&mut plan) };
         let places = plan.places();
         let (elsewhere, polled, mut warnings) = (places.elsewhere.clone(), places.polled.clone(), Vec::new());
+        let holders = places.holders.clone();
         let mut roles = vec![(None, Role::Thread(<W as Waiters>::WAKE))];
         roles.extend(places.roles.iter().map(|(word, role)| (Some(*word), *role)));
         let Self { event, wait, overflow, settings, .. } = self;
@@ -68,7 +69,20 @@ where
             warnings.push(Warning::HugePagesRefused { reason });
         }
         let plan = RunPlan::new(&*memory, &tasks, None, warnings);
-        Ok(Placed { memory, event, wait, overflow, tasks, elsewhere, polled, roles, collect, pollers, plan })
+        Ok(Placed {
+            memory,
+            event,
+            wait,
+            overflow,
+            tasks,
+            elsewhere,
+            polled,
+            holders,
+            roles,
+            collect,
+            pollers,
+            plan,
+        })
     }
 }
 
@@ -99,6 +113,7 @@ where
     elsewhere: Vec<usize>,
     /// The progress words of the pollers that this process owns.
     polled: Vec<usize>,
+    holders: Vec<(usize, &'static str)>,
     /// The role of each stage, by progress word, and of the producer, as compiled into this process.
     roles: Vec<(Option<usize>, Role)>,
     collect: Collect<'static, S::Handlers>,
@@ -117,6 +132,13 @@ where
     /// Returns the progress words of the stages that this process runs on threads.
     pub fn words(&self) -> Vec<usize> {
         self.tasks.iter().flat_map(|task| &task.words).copied().collect()
+    }
+
+    /// Returns the name of a stage's handler type, if the handler holds data and the stage has had events.
+    pub fn holder(&self, word: usize) -> Option<&'static str> {
+        let (_, handler) = self.holders.iter().find(|(holder, _)| *holder == word)?;
+        // Relaxed: the caller has the stage's seat, whose file lock orders the last write before this load.
+        (progress::count(self.memory.stage(word).word.load(Ordering::Relaxed)) > 0).then_some(*handler)
     }
 
     /// Returns the progress words of the pollers that this process has requested.

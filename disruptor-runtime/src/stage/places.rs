@@ -2,6 +2,7 @@
 
 use crate::error::SpawnError;
 use crate::notes::Role;
+use crate::stage::HandlerSlot;
 use crate::stage_list::StageList;
 
 /// The parts of a pipeline that a process has asked to run.
@@ -39,6 +40,8 @@ pub(crate) struct Places {
     pub(crate) polled: Vec<usize>,
     /// The role of each progress word, wherever it runs.
     pub(crate) roles: Vec<(usize, Role)>,
+    /// The handlers that hold data, each with its progress word and the name of its type.
+    pub(crate) holders: Vec<(usize, &'static str)>,
     /// The word of the stage that the setting `clear` has added.
     clear: Option<usize>,
     /// The words of a thread whose stages are split between this process and other processes.
@@ -55,6 +58,13 @@ impl Places {
         self.roles.push((word, role));
         if is_clear {
             self.clear = Some(word);
+        }
+    }
+
+    /// Notes the handler of a stage that was added.
+    pub(crate) fn add_handler<K: HandlerSlot>(&mut self, word: usize) {
+        if size_of::<K>() > 0 && self.clear != Some(word) {
+            self.holders.push((word, std::any::type_name::<K::Handler>()));
         }
     }
 
