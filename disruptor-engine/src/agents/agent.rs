@@ -71,7 +71,8 @@ pub trait Agent<M: MessageType> {
     }
 }
 
-impl<M: MessageType, F: FnMut(&M, &mut Context<'_, M>) -> Result<(), BoxError>> Agent<M> for F {
+/// A closure is an agent without state. It can't be an `FnMut`, because a failure would reset it.
+impl<M: MessageType, F: Fn(&M, &mut Context<'_, M>) -> Result<(), BoxError>> Agent<M> for F {
     fn handle(&mut self, message: &M, context: &mut Context<'_, M>) -> Result<(), BoxError> {
         self(message, context)
     }

@@ -12,8 +12,8 @@ use super::{Check, Context, Kind};
 
 /// A custom stage. The server creates the stage on a dedicated thread at startup, and again after a panic.
 ///
-/// A closure is a stage, too: `|event: &Event<'_>| Ok(Verdict::Pass)`. Its captured state is lost on each
-/// restart, unless it is [`replayed`].
+/// A closure is a stage, too: `|event: &Event<'_>| Ok(Verdict::Pass)`. One that changes what it has captured
+/// must be [`replayed`], because a restart would lose that state.
 ///
 /// A stateful stage implements [`save`](Self::save) and [`load`](Self::load). After an error, a panic, a
 /// restart or a failover, the server recreates the stage, loads its last snapshot, and replays the events
@@ -76,15 +76,14 @@ pub trait Stage: Send {
     }
 }
 
-/// Rebuilds a stage's state by replaying all events whenever the stage is created. The stage doesn't have to
-/// implement [`save`](Stage::save). However, the replay takes longer as the pipeline grows, and the stage
-/// halts once retention has removed an event.
-pub fn replayed(stage: impl Stage) -> impl Stage {
-    struct Replayed<S>(S);
+/// Rebuilds a closure's state by replaying all events whenever the stage is created. The replay takes longer as
+/// the pipeline grows, and the stage halts once retention has removed an event.
+pub fn replayed(closure: impl FnMut(&Event<'_>) -> Result<Verdict, BoxError> + Send) -> impl Stage {
+    struct Replayed<F>(F);
 
-    impl<S: Stage> Stage for Replayed<S> {
+    impl<F: FnMut(&Event<'_>) -> Result<Verdict, BoxError> + Send> Stage for Replayed<F> {
         fn handle(&mut self, event: &Event<'_>) -> Result<Verdict, BoxError> {
-            self.0.handle(event)
+            self.0(event)
         }
 
         // This is what causes the replay: `has_state` is true, but the default `save` returns no snapshot.
@@ -93,10 +92,10 @@ pub fn replayed(stage: impl Stage) -> impl Stage {
         }
     }
 
-    Replayed(stage)
+    Replayed(closure)
 }
 
-impl<F: FnMut(&Event<'_>) -> Result<Verdict, BoxError> + Send> Stage for F {
+impl<F: Fn(&Event<'_>) -> Result<Verdict, BoxError> + Send> Stage for F {
     fn handle(&mut self, event: &Event<'_>) -> Result<Verdict, BoxError> {
         self(event)
     }

@@ -113,13 +113,12 @@ fn a_stage_keeps_its_state_and_resumes_its_retries_while_the_pipeline_is_idle() 
     let (is_down, total) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let shared = (Arc::clone(&is_down), Arc::clone(&total));
     let count = move || {
-        let ((is_down, total), mut count) = (shared.clone(), 0);
+        let ((is_down, total), count) = (shared.clone(), AtomicU64::new(0));
         move |_: &Event<'_>| -> Result<Verdict, BoxError> {
             if is_down.swap(false, Ordering::Relaxed) {
                 return Err("down".into());
             }
-            count += 1;
-            total.store(count, Ordering::Relaxed);
+            total.store(count.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
             Ok(Verdict::Pass)
         }
     };

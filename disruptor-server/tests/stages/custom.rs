@@ -41,14 +41,11 @@ fn kinds() -> StageKinds {
     let (mut kinds, panics) = (StageKinds::default(), Arc::default());
     let sum = move || Sum { sum: 0, panics: Arc::clone(&panics) };
     kinds.add("saved", sum.clone());
-    kinds.add("replayed", move || replayed(sum()));
-    kinds.add("closure", || {
-        let mut events = 0;
-        move |_: &Event<'_>| {
-            events += 1;
-            Ok(Verdict::Reject(events.to_string()))
-        }
+    kinds.add("replayed", move || {
+        let mut sum = sum();
+        replayed(move |event| sum.handle(event))
     });
+    kinds.add("closure", || |event: &Event<'_>| Ok(Verdict::Reject(event.sequence.to_string())));
     kinds
 }
 
@@ -75,11 +72,11 @@ fn state_survives_errors_panics_and_restarts() {
         let kinds = kinds();
         let pipeline = create(scratch.path(), ALL, &kinds);
         numbers(&pipeline, &[1, 7, 13, 2]);
-        assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "5"]);
+        assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "4"]);
         assert!(pipeline.stop(LONG).is_empty());
         drop(pipeline);
         let pipeline = Pipeline::open(scratch.path(), &kinds).expect("opened");
-        assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "1"]);
+        assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "5"]);
         for stage in pipeline.report().stages.iter().filter(|stage| stage.name != "closure") {
             assert_eq!((stage.position, stage.counts.rejected, stage.counts.dead), (6, 5, 1), "{stage:?}");
             assert_eq!(stage.withheld, 1, "a replay isn't counted");
