@@ -253,7 +253,7 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
     set_socket_options(&stream).map_err(lost)?;
-    let mut decoder = new_decoder(input);
+    let (mut decoder, mut is_first_read) = (new_decoder(input), true);
     let mut chunk = vec![0; CHUNK_BYTES];
     // A line that is longer than `chunk` needs extra memory from the budget, which `long_line` reserves.
     let mut long_line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
@@ -271,12 +271,12 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
             continue;
         }
 
+        // Any web page can make a browser post to this port, and the lines of its body would be events.
+        if std::mem::take(&mut is_first_read) && chunk.starts_with(b"POST ") {
+            return Err(format!("{client}: this is a TCP input, and doesn't speak HTTP"));
+        }
         let mut responses = Vec::new();
-        let published = if input.answers {
-            publish_with_responses(&mut decoder, &mut feed, &mut responses)
-        } else {
-            publish_without_responses(&mut decoder, &mut feed)
-        };
+        let published = publish(&mut decoder, &mut feed, &mut responses, (!input.answers).then_some(&client));
         // The client gets the responses so far even if publishing has stopped.
         stream.write_all(&responses).map_err(lost)?;
         if let Err(Stop::Error(reason)) = &published {
@@ -321,38 +321,39 @@ fn receive(stream: &mut TcpStream, chunk: &mut [u8], decoder: &mut Decoder) -> i
     }
 }
 
-/// Publishes the decoder's complete events for a client that gets no responses. Fails at the first invalid or
-/// rejected event. That closes the connection, so that the client notices.
-fn publish_without_responses(decoder: &mut Decoder, feed: &mut Feed) -> Result<(), Stop> {
-    let skips_errors = false;
-    for found in decoder {
-        let events = found.map_err(|error| Stop::Error(reading::with_format_hint(error).to_string()))?;
-        for outcome in feed.publish(&events, None, skips_errors)? {
-            if let Outcome::Refused(reason) = outcome {
-                return Err(Stop::Error(reason));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Publishes the decoder's complete events, and appends a line to `responses` for each event or error. It
-/// goes on after an invalid or rejected event, unless the rest of the data can't be decoded.
-fn publish_with_responses(
+/// Publishes the decoder's complete events. It goes on after an invalid or rejected event, unless the rest of
+/// the data can't be decoded.
+///
+/// Each event or error adds a line to `responses`. A `silent_client` gets none, so its errors are counted
+/// instead, which raises an alert.
+fn publish(
     decoder: &mut Decoder,
     feed: &mut Feed,
     responses: &mut Vec<u8>,
+    silent_client: Option<&String>,
 ) -> Result<(), Stop> {
     let skips_errors = true;
     for found in decoder {
         match found.map_err(reading::with_format_hint) {
             Ok(events) => {
                 for outcome in feed.publish(&events, None, skips_errors)? {
-                    append_outcome(responses, outcome);
+                    match (silent_client, outcome) {
+                        (None, outcome) => append_outcome(responses, outcome),
+                        (Some(client), Outcome::Refused(why)) => {
+                            feed.progress.count_skipped(format!("{client}: {why}"))
+                        }
+                        (Some(_), Outcome::Published { .. }) => {}
+                    }
                 }
             }
             Err(error) => {
-                append_line(responses, json!({"detail": error.text, "help": error.help}));
+                match silent_client {
+                    None => append_line(responses, json!({"detail": error.text, "help": error.help})),
+                    Some(client) if !error.is_fatal => {
+                        feed.progress.count_skipped(format!("{client}: {error}"))
+                    }
+                    Some(_) => {}
+                }
                 if error.is_fatal {
                     return Err(Stop::Error(error.to_string()));
                 }

@@ -218,6 +218,26 @@ fn stage_that_is_added_again_writes_the_lines_that_have_changed() {
 }
 
 #[test]
+fn stage_that_is_added_again_keeps_the_files_with_the_newest_events() {
+    within("a stage that is added again keeps the newest events", || {
+        let rig = Rig::new();
+        let pipeline = rig.create("orders", &["save"], "keep: 2, rotate: 1 KiB");
+        write(&pipeline, 0..200);
+        let (newest, directory) = (rig.names(), rig.close(pipeline));
+        drop(create(&directory, "name: orders", &rig.kinds));
+        let file = format!("{{directory: '{}', keep: 2, rotate: 1 KiB}}", rig.out.display());
+        let stages = format!("{{old: {{filter: . < 100}}, save: {{file: {file}}}}}");
+        settle(&create(
+            &directory,
+            &format!("name: orders\nflow: < old -> save >\nstages: {stages}"),
+            &rig.kinds,
+        ));
+        assert!(newest.iter().all(|name| rig.names().contains(name)), "{newest:?} became {:?}", rig.names());
+        assert_eq!(rig.names().len(), newest.len() + 1);
+    });
+}
+
+#[test]
 fn stage_waits_while_it_cannot_write() {
     within("the stage waits while it cannot write", || {
         let rig = Rig::new();

@@ -78,19 +78,19 @@ fn tcp_client_gets_an_answer_for_each_line() {
 }
 
 #[test]
-fn tcp_client_without_answers_is_cut_off_at_a_mistake() {
-    within("a TCP client without answers is cut off at a mistake", || {
+fn tcp_client_without_answers_loses_only_its_mistakes() {
+    within("a TCP client without answers loses only its mistakes", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let text = "name: a\ninputs: {lines: {tcp: {bind: '127.0.0.1:0'}}}";
         let pipeline = create(scratch.path(), text, &StageKinds::default());
         let input = wait(&pipeline, "the input listens", |input| input.address.is_some());
-        let mut stream = TcpStream::connect(input.address.expect("it listens")).expect("connected");
-        stream.write_all(b"1\n2\nx\n3\n").expect("sent");
-        let mut rest = String::new();
-        let read = BufReader::new(stream).read_line(&mut rest);
-        assert!(matches!(read, Ok(0) | Err(_)), "{rest}");
-        assert_eq!(events(&pipeline, 2), ["1", "2"]);
-        let input = wait(&pipeline, "the mistake is shown", |input| input.last_error.is_some());
+        let address = input.address.expect("it listens");
+        let send = |text: &str| TcpStream::connect(&address).and_then(|mut it| it.write_all(text.as_bytes()));
+        send("POST / HTTP/1.1\r\n\r\n7\n").expect("sent");
+        wait(&pipeline, "the browser is refused", |input| input.last_error.is_some());
+        send("1\n2\nx\n3\n").expect("sent");
+        assert_eq!(events(&pipeline, 3), ["1", "2", "3"]);
+        let input = wait(&pipeline, "the mistake is shown", |input| input.skipped == 1);
         assert!(input.last_error.expect("one").contains("line 3, column 1"));
     });
 }

@@ -426,17 +426,24 @@ impl Ledger {
         Ok(())
     }
 
-    /// Removes all but the newest `keep` files.
+    /// Removes all but `keep` files, those with the oldest events first. The file being written stays.
     pub(super) fn remove_old(&mut self, keep: usize) -> io::Result<()> {
         self.forget_missing()?;
         let excess = self.entries.len().saturating_sub(keep);
         if excess == 0 {
             return Ok(());
         }
-        for entry in &self.entries[..excess] {
+        // A stage that is added again writes old events to new files. Those must not displace newer events, so
+        // the file being written takes no other file's place if it has the oldest.
+        let current = self.entries.last().cloned();
+        let mut old = self.entries.clone();
+        old.sort_by_key(|entry| entry.first.sequence);
+        old.truncate(excess);
+        old.retain(|entry| Some(entry) != current.as_ref());
+        for entry in &old {
             fs::remove_file(self.path(entry))?;
         }
-        self.entries.drain(..excess);
+        self.entries.retain(|entry| !old.contains(entry));
         self.save()
     }
 

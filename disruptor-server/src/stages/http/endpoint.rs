@@ -197,10 +197,10 @@ fn failure_for_status(response: &Response<Vec<u8>>, secrets: &[String]) -> Failu
                 "the target redirects to {to}, which this stage doesn't follow: change its `url`"
             ))
         }
-        // The target is busy, and the event isn't the cause.
-        429 | 503 => Failure::Wait(reason),
+        // The target is busy, or refuses the stage's credentials. The event isn't the cause.
+        401 | 429 | 503 => Failure::Wait(reason),
         // These statuses concern timing, credentials or the URL, so the same request can succeed later.
-        401 | 403 | 404 | 408 | 425 => Failure::Attempt(reason),
+        403 | 404 | 408 | 425 => Failure::Attempt(reason),
         // Any other client error is the event's fault, unless the target asks for a retry.
         400..500 if delay.is_none() => Failure::Event(reason),
         _ => Failure::Attempt(reason),
