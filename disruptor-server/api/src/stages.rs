@@ -136,9 +136,10 @@ pub struct NatsStage {
     #[cfg_attr(feature = "utoipa", schema(example = "orders.new"))]
     pub subject: String,
     /// Whether to publish to a JetStream stream. The stream acknowledges each message, and drops the
-    /// duplicates that are sent after a crash. The default is false.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "utoipa", schema(default = false))]
+    /// duplicates that are sent after a crash. Core NATS drops a message that has no subscriber. The default is
+    /// true.
+    #[serde(default = "uses_jetstream")]
+    #[cfg_attr(feature = "utoipa", schema(default = true))]
     pub jetstream: bool,
     /// The token, if the server requires one. It is never shown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -159,6 +160,10 @@ pub struct NatsStage {
     #[serde(default = "ten_seconds")]
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "10 s"))]
     pub timeout: TimeSpan,
+}
+
+fn uses_jetstream() -> bool {
+    true
 }
 
 impl NatsStage {

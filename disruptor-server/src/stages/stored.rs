@@ -1,9 +1,10 @@
 //! The format of a definition in `pipeline.json`, in backups and in the cluster's list of pipelines.
 //!
-//! It is the definition's JSON with its secrets, except that some keys have a stored name of their own. The
-//! text must stay the same for the same definition, because backups and replicas compare definitions by it.
+//! It is the definition's JSON with its secrets, except that some keys have a stored name of their own, and
+//! that `jetstream` is false if it is missing. The text must stay the same for the same definition, because
+//! backups and replicas compare definitions by it.
 
-use disruptor_api::{Definition, Problem};
+use disruptor_api::{Definition, Problem, StageDefinition};
 use disruptor_engine::config::Document;
 use serde_json::Value;
 
@@ -46,6 +47,11 @@ pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
             *table = std::mem::take(table).into_iter().map(rename).collect();
         }
     }
+    for name in definition.stages.keys() {
+        if let Some(Value::Object(nats)) = json.pointer_mut(&(pointer("stages", name) + "/nats")) {
+            nats.retain(|key, value| key != "jetstream" || *value == true);
+        }
+    }
     serde_json::to_string_pretty(&json)
 }
 
@@ -55,7 +61,13 @@ pub(crate) fn from_stored(file: &str, text: &[u8]) -> Result<Definition, Vec<Pro
     for (table, name, stored) in places(&document.get()?) {
         document.rename(&format!("{table}/{stored}"), &format!("{table}/{name}"));
     }
-    Ok(document.get()?)
+    let (json, mut definition): (Value, Definition) = (document.get()?, document.get()?);
+    for (name, stage) in &mut definition.stages {
+        if let StageDefinition::Nats(nats) = stage {
+            nats.jetstream = json["stages"][name]["nats"]["jetstream"] == true;
+        }
+    }
+    Ok(definition)
 }
 
 #[cfg(test)]

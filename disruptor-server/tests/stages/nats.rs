@@ -68,6 +68,9 @@ impl Server {
     fn text(&self, more: &str) -> String {
         let url = format!("url: 'nats://127.0.0.1:{}'", self.port);
         let login = "user: gateway, password: secret";
+        // JetStream is the default.
+        let more =
+            more.strip_prefix(", jetstream: true").map_or(format!(", jetstream: false{more}"), str::to_owned);
         format!("name: orders\nstages: {{notify: {{nats: {{{url}, {login}, subject: orders.new{more}}}}}}}")
     }
 }

@@ -325,7 +325,7 @@ impl Nats {
             }
             if reply.has_no_responders {
                 return Err(Failure::Wait(format!(
-                    "no JetStream stream listens on the subject `{}`: create one, or leave `jetstream` out",
+                    "no JetStream stream listens on the subject `{}`: create one, or set `jetstream: false`",
                     self.stage.subject
                 )));
             }
