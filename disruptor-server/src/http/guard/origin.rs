@@ -67,8 +67,22 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(
     // rebinding).
     if settings.tokens.is_empty() {
         check_host(settings, headers)?;
+        check_not_proxied(settings, headers)?;
     }
     Ok(())
+}
+
+/// A proxy opens a loopback address to whoever reaches the proxy. `server.origins` says that this is meant.
+fn check_not_proxied(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
+    let is_proxied = ["forwarded", "x-forwarded-for", "via"].iter().any(|name| headers.contains_key(*name));
+    if !is_proxied || !settings.origins.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        StatusCode::FORBIDDEN,
+        "the server has no tokens, so it accepts no request from a proxy",
+    )
+    .help("add `server.tokens`, or add the proxy's origin to `server.origins` if it lets in only admins"))
 }
 
 /// Accepts a request only if its `Host` is safe from DNS rebinding, or belongs to one of `server.origins`.
@@ -104,6 +118,17 @@ fn is_safe_from_rebinding(host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_server_without_tokens_refuses_a_proxy_unless_it_lists_an_origin() {
+        let mut headers = HeaderMap::new();
+        let mut settings = Settings::default();
+        assert!(check_origin(&settings, &headers).is_ok());
+        headers.insert("x-forwarded-for", "192.0.2.1".parse().expect("ASCII"));
+        assert_eq!(check_origin(&settings, &headers).map_err(|it| it.status()), Err(403));
+        settings.origins.push("https://events.example".to_owned());
+        assert!(check_origin(&settings, &headers).is_ok());
+    }
 
     #[test]
     fn only_names_of_this_machine_are_local() {
