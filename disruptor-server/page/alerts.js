@@ -35,7 +35,7 @@ const LABELS = {
   stuck: "is stuck",
   no_progress: "makes no progress",
   backlog: "is behind",
-  failing: "keeps failing",
+  failing: "has failed often",
   slow: "is slow",
   input: "has a problem",
   stopped: "stages are stopped",

@@ -248,7 +248,7 @@ pub(super) fn dead_letters(letters: &OpenLetters) -> Finding {
     let reason: String = reason.chars().take(MAX_REASON_CHARACTERS).collect();
     let text = match count {
         1 => format!("An event failed in {stage}: {reason}"),
-        _ => format!("{count} events failed, most recently in {stage}: {reason}"),
+        _ => format!("{count} dead letters are open, the newest from {stage}: {reason}"),
     };
     let help = "Fix the cause or correct the events' data, then resend the events.";
     Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count).with_since(Some(*since))

@@ -72,7 +72,7 @@ impl Stage<'_> {
             // The remaining reasons are too many restarts and too many errors.
             _ => alert(
                 AlertKind::Failing,
-                format!("{name} keeps failing{}", self.error_suffix()),
+                format!("{name} has failed often in the last minute{}", self.error_suffix()),
                 format!("{} Events that keep failing may become dead letters.", self.fix_hint()),
             ),
         };
