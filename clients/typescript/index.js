@@ -7,7 +7,7 @@ const HELLO = 1, CALL = 2, QUERY = 3, ACKNOWLEDGEMENT = 4, RESUME = 5, RECEIVED 
 const LEAVE = 7, CANCEL = 8;
 const WELCOME = 129, REPLY = 130, ANSWER = 131, ERROR = 132;
 const SESSION = 133, MESSAGE = 134, HEARTBEAT = 135, CLOSED = 136;
-const NEVER = -(2n ** 63n), NONE = 2n ** 64n - 1n, LINEARIZABLE = -2;
+const NEVER = -(2n ** 63n), NONE = 2n ** 64n - 1n, AFTER = { linearizable: -2, stale: -1 };
 // Every server takes a message of this size.
 const BATCH_BYTES = 64 << 10;
 // With more queries in flight, the server would stop reading the answers to its heartbeats.
@@ -70,7 +70,8 @@ const encoder = new TextEncoder(), decoder = new TextDecoder();
  */
 /**
  * @typedef {object} QueryOptions
- * @property {number | bigint | "linearizable"} [after] A sequence that the state must include.
+ * @property {number | bigint | "linearizable" | "stale"} [after] A sequence that the state must include. By
+ *   default, the state includes every call that was answered before.
  * @property {AbortSignal} [signal]
  */
 
@@ -810,9 +811,9 @@ export class Connection {
    * @param {string} [name] @param {unknown} [body] @param {QueryOptions} [options]
    * @returns {Promise<Replied<any>>}
    */
-  query(name = "", body = undefined, { after = -1, signal } = {}) {
+  query(name = "", body = undefined, { after = "linearizable", signal } = {}) {
     const fields = () => {
-      const text = encoder.encode(name), sequence = after === "linearizable" ? LINEARIZABLE : after;
+      const text = encoder.encode(name), sequence = typeof after === "string" ? AFTER[after] : after;
       if (text.length > 0xffff) throw new RangeError("the name of a query has at most 65,535 bytes");
       return [int(8, sequence), int(4, QUERY_TIMEOUT_MILLIS), int(2, text.length), text, this.#encode(body)];
     };

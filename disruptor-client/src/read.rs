@@ -29,6 +29,7 @@ pub struct Read {
     pipeline: Pipeline,
     start: Start,
     follows: bool,
+    is_stale: bool,
     /// The number of events that are still wanted.
     left: Option<u64>,
     after: Option<String>,
@@ -43,6 +44,7 @@ impl Pipeline {
             pipeline: self.clone(),
             start: Start::First,
             follows: false,
+            is_stale: false,
             left: None,
             after: None,
             key: None,
@@ -70,6 +72,11 @@ impl Read {
     /// Keeps reading new events as they arrive. Without this, reading stops at the current end of the stream.
     pub fn follow(self) -> Self {
         Self { follows: true, ..self }
+    }
+
+    /// Stops at the last event that the server has, which may lag. That needs no leader.
+    pub fn stale(self) -> Self {
+        Self { is_stale: true, ..self }
     }
 
     /// Stops after this number of events.
@@ -111,6 +118,7 @@ impl Read {
             ("since", self.since.map(|time| humantime::format_rfc3339_nanos(time).to_string())),
             ("key", self.key.clone()),
             ("follow", follows.then(|| "true".to_owned())),
+            ("stale", self.is_stale.then(|| "true".to_owned())),
             ("limit", self.left.map(|left| left.to_string())),
             ("after", self.after.clone()),
         ];

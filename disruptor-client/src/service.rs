@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use disruptor_api::wire::STALE;
 use disruptor_api::{AtSequence, Reply, ResumeChannel, ServiceStatus, Ticket, Upgrade, build};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -252,16 +253,20 @@ impl ServiceRequest<'_> {
         Self { options: QueryOptions { timeout: Some(timeout), ..self.options }, ..self }
     }
 
-    /// Makes a query wait until the state includes the call with this sequence. Use this option to read your
-    /// own writes from a standby.
+    /// Makes a query wait until the state includes the call with this sequence, instead of asking a majority.
     pub fn after(self, sequence: i64) -> Self {
-        Self { options: QueryOptions { after: Some(sequence), ..self.options }, ..self }
+        Self { options: QueryOptions { after: Some(sequence.max(STALE)), ..self.options }, ..self }
     }
 
-    /// Makes a query see every call that was answered before, whichever server answers it. This costs a round
-    /// trip from the leader to a majority.
+    /// Makes a query see every call that was answered before, whichever server answers it. This is the
+    /// default, and costs a round trip from the leader to a majority.
     pub fn linearizable(self) -> Self {
-        Self { options: QueryOptions { is_linearizable: true, ..self.options }, ..self }
+        Self { options: QueryOptions { after: None, ..self.options }, ..self }
+    }
+
+    /// Lets the server answer a query from its own state, which may lag. That needs no leader.
+    pub fn stale(self) -> Self {
+        self.after(STALE)
     }
 
     /// Chooses one of the service's named queries.

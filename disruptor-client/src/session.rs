@@ -6,6 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use disruptor_api::Reply;
+use disruptor_api::wire::STALE;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -139,12 +140,17 @@ impl Drop for Session {
 impl SessionQuery<'_> {
     /// See [`ServiceRequest::after`](crate::ServiceRequest::after).
     pub fn after(self, sequence: i64) -> Self {
-        Self { options: QueryOptions { after: Some(sequence), ..self.options }, ..self }
+        Self { options: QueryOptions { after: Some(sequence.max(STALE)), ..self.options }, ..self }
     }
 
     /// See [`ServiceRequest::linearizable`](crate::ServiceRequest::linearizable).
     pub fn linearizable(self) -> Self {
-        Self { options: QueryOptions { is_linearizable: true, ..self.options }, ..self }
+        Self { options: QueryOptions { after: None, ..self.options }, ..self }
+    }
+
+    /// See [`ServiceRequest::stale`](crate::ServiceRequest::stale).
+    pub fn stale(self) -> Self {
+        self.after(STALE)
     }
 
     /// Starts the query, as [`Service::send_query`](crate::Service::send_query) does.

@@ -146,7 +146,7 @@ class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
         name: str = "",
         body: object = b"",
         *,
-        after: After = -1,
+        after: After = "linearizable",
         answer_type: type[T],
         timeout_seconds: float | None = None,
     ) -> Replied[T]: ...
@@ -157,7 +157,7 @@ class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
         name: str = "",
         body: object = b"",
         *,
-        after: After = -1,
+        after: After = "linearizable",
         answer_type: object = None,
         timeout_seconds: float | None = None,
     ) -> Replied[Any]: ...
@@ -167,11 +167,11 @@ class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
         name: str = "",
         body: object = b"",
         *,
-        after: After = -1,
+        after: After = "linearizable",
         answer_type: object = None,
         timeout_seconds: float | None = None,
     ) -> Replied[Any]:
-        """Ask a query. `after` is a sequence that the state must include."""
+        """Ask a query. `after` is a sequence that the state must include, or "stale" for any state."""
         return _wait(
             self._connection.query(name, body, after=after, answer_type=answer_type), timeout_seconds
         )

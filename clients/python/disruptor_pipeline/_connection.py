@@ -23,7 +23,7 @@ InputT = TypeVar("InputT")
 ReplyT = TypeVar("ReplyT")
 MessageT = TypeVar("MessageT")
 
-After = int | Literal["linearizable"]
+After = int | Literal["linearizable", "stale"]
 
 # Servers send no more heartbeats than this silence needs.
 MIN_SILENCE_SECONDS = 0.5
@@ -123,23 +123,23 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
 
     @overload
     async def query(
-        self, name: str = "", body: object = b"", *, after: After = -1, answer_type: type[T]
+        self, name: str = "", body: object = b"", *, after: After = "linearizable", answer_type: type[T]
     ) -> Replied[T]: ...
 
     @overload
     async def query(
-        self, name: str = "", body: object = b"", *, after: After = -1, answer_type: object = None
+        self, name: str = "", body: object = b"", *, after: After = "linearizable", answer_type: object = None
     ) -> Replied[Any]: ...
 
     async def query(
-        self, name: str = "", body: object = b"", *, after: After = -1, answer_type: object = None
+        self, name: str = "", body: object = b"", *, after: After = "linearizable", answer_type: object = None
     ) -> Replied[Any]:
-        """Ask a query. `after` is a sequence that the state must include."""
+        """Ask a query. `after` is a sequence that the state must include, or "stale" for any state."""
         if len(name.encode()) > MAX_NAME_BYTES:
             message = f"the name of a query has at most {MAX_NAME_BYTES} bytes"
             raise ValueError(message)
         client = self._enter_for_request()
-        sequence = wire.LINEARIZABLE if after == "linearizable" else after
+        sequence = wire.AFTER[after] if isinstance(after, str) else after
         query = client.requests.add_query(name.encode(), values.encode(body), sequence)
         return await self._ask(client, query, answer_type)
 

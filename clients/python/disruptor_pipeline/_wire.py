@@ -8,7 +8,7 @@ HELLO, CALL, QUERY, ACKNOWLEDGEMENT, RESUME, RECEIVED, LEAVE, CANCEL = range(1, 
 WELCOME, REPLY, ANSWER, ERROR, SESSION, MESSAGE, HEARTBEAT, CLOSED = range(129, 137)
 NEVER = -(2**63)
 NONE = 2**64 - 1
-LINEARIZABLE = -2
+AFTER = {"linearizable": -2, "stale": -1}
 # Every server takes a message of this size.
 BATCH_BYTES = 64 << 10
 

@@ -57,10 +57,13 @@ pub(crate) enum Service {
         /// Run the query with this name; `disruptor service status` lists the names
         #[arg(long = "name", value_name = "QUERY")]
         query: Option<String>,
-        /// Wait until the state includes the call with this sequence
+        /// Wait until the state includes the call with this sequence, instead of asking a majority
         #[arg(long, value_name = "SEQUENCE")]
         after: Option<i64>,
-        /// See every call that was answered before, on any server
+        /// Answer from this server's state, which may lag; needs no leader
+        #[arg(long, conflicts_with = "linearizable")]
+        stale: bool,
+        /// See every call that was answered before, on any server; the default without --after and --stale
         #[arg(long)]
         linearizable: bool,
     },
@@ -166,9 +169,10 @@ impl Service {
                 let reply = client::send_keyed(shared, call)?;
                 return print(reply.map_err(|error| CommandError::of_change(error, 0, Some(&id)))?);
             }
-            Self::Query { request, query, after, linearizable } => {
+            Self::Query { request, query, after, stale, linearizable } => {
                 let (service, body) = (client.service(&request.name), request.body()?);
                 let query = query.into_iter().fold(request.to(&service), ServiceRequest::named);
+                let query = if stale { query.stale() } else { query };
                 let query = after.into_iter().fold(query, ServiceRequest::after);
                 let query = if linearizable { query.linearizable() } else { query };
                 return print(query.query_bytes(&body)?);

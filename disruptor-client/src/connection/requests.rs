@@ -13,8 +13,8 @@ use crate::key::new_key;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QueryOptions {
     pub(crate) timeout: Option<Duration>,
+    /// The sequence that the state must include, or `STALE`. Without one, the query is linearizable.
     pub(crate) after: Option<i64>,
-    pub(crate) is_linearizable: bool,
     pub(crate) name: Option<String>,
 }
 
@@ -31,10 +31,7 @@ pub(crate) fn query_request<'a>(service: &str, options: &QueryOptions, body: &'a
         Some(name) => Call::new("POST /api/v1/disruptor/{pipeline}/query/{name}", &[service, name]),
         None => Call::new("POST /api/v1/disruptor/{pipeline}/query", &[service]),
     };
-    let after = [
-        ("after", options.after.map(|sequence| sequence.to_string())),
-        ("linearizable", options.is_linearizable.then(|| "true".to_owned())),
-    ];
+    let after = [("after", options.after.map(|sequence| sequence.to_string()))];
     with_timeout(call, options.timeout).query(&after).body("application/json", body).idempotent()
 }
 

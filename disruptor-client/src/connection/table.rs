@@ -311,7 +311,7 @@ impl Table {
             self.unsent += 1;
         }
         while let Some(query) = self.queries.iter_mut().find(|it| !it.is_sent && it.retry_at.is_none()) {
-            let (QueryOptions { timeout, after, is_linearizable, name }, body) =
+            let (QueryOptions { timeout, after, name }, body) =
                 (&query.options, &self.slots[query.slot].bytes);
             let (number, name) = (query.number, name.as_deref().unwrap_or_default());
             let bytes = name.len() + body.len();
@@ -320,8 +320,7 @@ impl Table {
             } else if fits(message, bytes) {
                 let timeout_millis =
                     timeout.unwrap_or(QUERY_TIMEOUT).as_millis().try_into().unwrap_or(u32::MAX);
-                let after =
-                    if *is_linearizable { disruptor_api::wire::LINEARIZABLE } else { after.unwrap_or(-1) };
+                let after = after.unwrap_or(disruptor_api::wire::LINEARIZABLE);
                 Frame::Query { number, after, timeout_millis, name, body }.encode(message);
                 query.is_sent = true;
             } else {

@@ -7,6 +7,7 @@ use disruptor_engine::{Sequence, Stream};
 use super::lookup::find;
 use super::problem::ApiError;
 use crate::app::App;
+use crate::pipelines::Hosted;
 
 /// How long a request waits for events that were published earlier to be committed.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,15 +32,48 @@ pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result<(), Ap
     wait_for_commit(hosted.pipeline.stream(), committed_end).await
 }
 
+/// Waits until a read of this pipeline sees every event that was acknowledged before, on any server.
+pub(super) async fn make_linearizable(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
+    let Some(cluster) = &app.cluster else { return Ok(()) };
+    let definition = hosted.pipeline.spec();
+    let log = definition.service.as_deref().unwrap_or(&definition.name);
+    if definition.service.is_none() && !definition.is_replicated() {
+        return Ok(());
+    }
+    let end = cluster.read_index(log).await.map_err(unconfirmed)? + 1;
+    // Each server derives a service's outputs from the service's log.
+    let service =
+        if log == definition.name { None } else { app.pipelines.kinds().services.get(log).cloned() };
+    let reached =
+        || service.as_ref().map_or_else(|| hosted.pipeline.stream().committed(), |it| it.status().processed);
+    if wait_until(|| reached() >= end).await {
+        return Ok(());
+    }
+    Err(unconfirmed(format!("this server has reached only sequence {} of {end} in `{log}`", reached())))
+}
+
+/// Returns the error for a read that can't be made linearizable.
+pub(super) fn unconfirmed(reason: impl ToString) -> ApiError {
+    ApiError::later(reason.to_string()).help("try again, or ask for a `stale` read of what this server has")
+}
+
 /// Waits until the events below `end` are committed, and fails after `TIMEOUT`. `end` is a closure, so that a
 /// caller can lower it if the stream becomes shorter during the wait.
 pub(super) async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result<(), ApiError> {
+    if wait_until(|| stream.committed() >= end()).await {
+        return Ok(());
+    }
+    Err(ApiError::later(format!("event {} isn't committed yet", stream.committed())))
+}
+
+/// Returns false after `TIMEOUT`.
+async fn wait_until(is_done: impl Fn() -> bool) -> bool {
     let started = Instant::now();
-    while stream.committed() < end() {
+    while !is_done() {
         if started.elapsed() >= TIMEOUT {
-            return Err(ApiError::later(format!("event {} isn't committed yet", stream.committed())));
+            return false;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+    true
 }

@@ -47,7 +47,9 @@ fn is_same_tag(listed: &str, current: &str, comparison: Comparison) -> bool {
         Comparison::Strong => listed,
         Comparison::Weak => listed.strip_prefix("W/").unwrap_or(listed),
     };
-    listed.trim_matches('"') == current.trim_matches('"')
+    let (listed, current) = (listed.trim_matches('"'), current.trim_matches('"'));
+    // A client that writes a tag itself names only the sequence.
+    listed == current || current.split_once('~').is_some_and(|(sequence, _)| listed == sequence)
 }
 
 /// Returns the response to a request whose `If-Match` doesn't have the current tag.

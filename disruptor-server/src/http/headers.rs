@@ -4,6 +4,7 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::content::JSON;
+use crate::pipelines::Instance;
 
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -104,8 +105,9 @@ pub(super) fn is_structured(headers: &HeaderMap) -> bool {
     start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
 }
 
-/// Returns the `ETag` of a pipeline whose last event has this sequence.
-pub(super) fn entity_tag(last: i64) -> (HeaderName, HeaderValue) {
-    let tag = ["\"", itoa::Buffer::new().format(last), "\""].concat();
+/// Returns the `ETag` of a pipeline whose last event has this sequence. A restored or recreated pipeline reuses
+/// sequences, but has another instance.
+pub(super) fn entity_tag(last: i64, instance: Option<Instance>) -> (HeaderName, HeaderValue) {
+    let tag = instance.map_or_else(|| format!("\"{last}\""), |instance| format!("\"{last}~{instance}\""));
     (ETAG, HeaderValue::try_from(tag).expect("it is ASCII"))
 }

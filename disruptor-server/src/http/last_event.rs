@@ -76,15 +76,14 @@ impl LastEvent {
 
     /// Whether this id provably names an event that the pipeline doesn't have.
     pub(super) fn is_foreign_to(self, hosted: &Hosted) -> bool {
-        // An id without a time is only a sequence, and names no particular event.
-        let Some(time) = self.time else { return false };
-        // The pipeline has no committed event at that sequence.
-        if self.sequence >= hosted.pipeline.stream().committed() {
-            return true;
-        }
         // The id's `instance` may show that the event is from another pipeline, such as a deleted one of the
         // same name.
         if self.instance.is_some_and(|instance| hosted.lacks_event_of(instance, self.sequence)) {
+            return true;
+        }
+        let Some(time) = self.time else { return false };
+        // The pipeline has no committed event at that sequence.
+        if self.sequence >= hosted.pipeline.stream().committed() {
             return true;
         }
         // If the event at that sequence has another time, it is another event. If retention has removed that

@@ -76,8 +76,8 @@ impl ClientSchemas {
         let reply = schema_or_any(self.reply, written);
         paths.insert(format!("{base}/call"), operation("call", json!([timeout, key]), input, reply));
         let after = parameter("after", "query", "integer", "Wait until the state includes this sequence");
-        let linearizable =
-            parameter("linearizable", "query", "boolean", "See every call that was answered before");
+        let stale = parameter("stale", "query", "boolean", "Answer from this server's state, which may lag");
+        let linearizable = parameter("linearizable", "query", "boolean", "Ask a majority even with `after`");
         for ClientQuery { name, schemas } in &self.queries {
             let body = schema_or_any(schemas.map(|schemas| schemas.body), read);
             let result = schema_or_any(schemas.map(|schemas| schemas.result), written);
@@ -86,7 +86,7 @@ impl ClientSchemas {
                 None => "query".to_owned(),
             };
             let id = path.replace('/', "_");
-            let parameters = json!([timeout, after, linearizable]);
+            let parameters = json!([timeout, after, stale, linearizable]);
             paths.insert(format!("{base}/{path}"), operation(&id, parameters, body, result));
         }
         paths

@@ -40,9 +40,12 @@ fn a_read_checks_its_conditions() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());
     let read = |path: &str, headers: &[&str]| call(server.address(), &format!("GET {path}"), headers, b"");
-    curl(server.address(), EVENTS, "[1, 2]").expect(200);
+    let published = curl(server.address(), EVENTS, "[1, 2]").expect(200);
     let unchanged = read(EVENTS, &["If-None-Match: \"0\", W/\"1\""]).expect(304);
-    assert_eq!((unchanged.header("etag"), unchanged.header("vary")), (Some("\"1\""), Some("accept")));
+    assert_eq!(
+        (unchanged.header("etag"), unchanged.header("vary")),
+        (published.header("etag"), Some("accept"))
+    );
     for (path, headers, status) in [
         (EVENTS, &["If-None-Match: \"0\""][..], 200),
         (EVENTS, &["If-None-Match: *"], 304),

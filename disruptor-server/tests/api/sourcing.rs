@@ -128,19 +128,24 @@ fn if_match_compares_the_entity_tag_of_the_whole_pipeline() {
     let server = start(scratch.path());
     let address = server.address();
     let publish = |tag: &str| call(address, &format!("POST {EVENTS}"), &[&format!("If-Match: {tag}")], b"1");
-    assert_eq!(get(address, EVENTS).header("etag"), Some("\"-1\""));
-    for (sequence, tag) in ["\"-1\"", "0", "W/\"1\"", "\"7\", \"2\"", "*"].into_iter().enumerate() {
-        assert_eq!(publish(tag).expect(200).header("etag"), Some(&*format!("\"{sequence}\"")));
+    let empty = get(address, EVENTS).header("etag").expect("a tag").to_owned();
+    let tag_of = |sequence: usize| empty.replacen("-1~", &format!("{sequence}~"), 1);
+    for (sequence, tag) in [&empty, "0", "W/\"1\"", "\"7\", \"2\"", "*"].into_iter().enumerate() {
+        assert_eq!(publish(tag).expect(200).header("etag"), Some(&*tag_of(sequence)));
     }
     for tag in ["\"3\"", "\"5\"", "\"-1\"", "\"other\""] {
         assert_conflict(publish(tag), 4);
     }
-    assert_eq!(get(address, &format!("{EVENTS}?limit=1")).header("etag"), Some("\"4\""));
+    assert_eq!(get(address, &format!("{EVENTS}?limit=1")).header("etag"), Some(&*tag_of(4)));
     call(address, "POST /api/v1/events/batch", &["If-Match: 4"], br#"{"orders": [1]}"#).expect(412);
     call(address, "POST /api/v1/events/batch?key=a&expect=4", &[], br#"{"orders": [1]}"#).expect(400);
     call(address, "DELETE /api/v1/disruptor/orders", &[], b"").expect(204);
     curl(address, "/api/v1/disruptor", r#"{"name": "orders"}"#).expect(201);
     assert_conflict(publish("4"), -1);
+    // The new pipeline reaches the same sequence with other events.
+    curl(address, EVENTS, "[5, 6, 7, 8, 9]").expect(200);
+    call(address, &format!("GET {EVENTS}"), &[&format!("If-None-Match: {}", tag_of(4))], b"").expect(200);
+    publish(&tag_of(4)).expect(412);
 }
 
 #[test]

@@ -418,10 +418,10 @@ fn calls_in_flight_through_a_standby_are_applied_once_across_failovers() {
 }
 
 #[test]
-fn a_linearizable_query_sees_each_answered_call_on_any_server() {
-    within("a linearizable query sees each answered call", || {
+fn a_query_or_read_sees_each_answered_call_on_any_server() {
+    within("a query or read sees each answered call", || {
         let mut trio = Trio::started();
-        let path = format!("{SERVICE}/query?linearizable=true");
+        let path = format!("{SERVICE}/query");
         for amount in 1..=12 {
             let (leader, reader) = (amount as usize / 5, amount as usize % 3);
             if amount % 5 == 0 {
@@ -429,10 +429,16 @@ fn a_linearizable_query_sees_each_answered_call_on_any_server() {
             }
             let total = trio.add(leader, amount)["reply"].take();
             assert_eq!(trio.retry(reader, &path, &[], "")["reply"], total);
+            let sequence = trio.add(leader, 0)["sequence"].take();
+            let last = trio.request(reader, &format!("GET {SERVICE}/events?from=-1"), &[], "").expect(200);
+            assert_eq!(last.json()["sequence"], sequence);
         }
         // A server without a majority can't know whether its state is current.
         [0, 1].into_iter().for_each(|node| trio.stop(node));
-        trio.post(2, &path, "").expect(503);
+        for request in [format!("POST {path}"), format!("GET {SERVICE}/events")] {
+            trio.request(2, &request, &[], "").expect(503);
+            trio.request(2, &format!("{request}?stale=true"), &[], "").expect(200);
+        }
     });
 }
 

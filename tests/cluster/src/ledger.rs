@@ -241,7 +241,7 @@ fn query(
     is_linearizable: bool,
 ) -> Result<Query, Option<String>> {
     let body = json!({"account": ACCOUNTS[account]}).to_string();
-    let (route, sent) = (if is_linearizable { "query?linearizable=true" } else { "query" }, Instant::now());
+    let (route, sent) = (if is_linearizable { "query" } else { "query?stale=true" }, Instant::now());
     let (sequence, balance) = request(client, node, route, None, &body, |reply| reply["balance"].as_i64())?;
     Ok(Query { account, sequence, balance, span: is_linearizable.then(|| (sent, Instant::now())) })
 }

@@ -35,6 +35,9 @@ pub(crate) struct Read {
     /// Keep printing new events as they arrive, even across server restarts
     #[arg(long, short)]
     follow: bool,
+    /// Print what this server has, which may lag; needs no leader
+    #[arg(long)]
+    stale: bool,
     /// Stop after this many events
     #[arg(long, short = 'n')]
     limit: Option<u64>,
@@ -68,6 +71,7 @@ impl Tap {
             since: None,
             key: None,
             follow: true,
+            stale: false,
             limit,
             after: stage,
             data: false,
@@ -121,6 +125,9 @@ impl Read {
         }
         if self.follow {
             read = read.follow();
+        }
+        if self.stale {
+            read = read.stale();
         }
         if let Some(limit) = self.limit {
             read = read.limit(limit);

@@ -13,12 +13,13 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::node::Node;
+use super::reads::Reads;
 use super::recovery::{Recovered, RecoveryPlan};
 use crate::Error;
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing, Slot};
 use crate::raft::decisions::resolution::Resolution;
-use crate::raft::formats::message::{Call, Reply, Request};
+use crate::raft::formats::message::{Reply, Request};
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
 use crate::raft::transport::link::unexpected;
@@ -45,6 +46,7 @@ pub struct Cluster {
     node: Option<Arc<Node>>,
     /// The handle of this node's replica of the list. `None` after `leave`.
     list_replica: Mutex<Option<Replication>>,
+    reads: Arc<Reads>,
     thread: Mutex<Option<Thread>>,
 }
 
@@ -149,6 +151,7 @@ impl Cluster {
             runtime: handle,
             node: Some(node),
             list_replica: Mutex::new(Some(list)),
+            reads: Arc::default(),
             thread: Mutex::new(Some(thread)),
         })
     }
@@ -338,12 +341,10 @@ impl Cluster {
         name: &str,
         id: u64,
     ) -> impl Future<Output = Result<Sequence, Error>> + Send + use<> {
-        let key = Key::new(name, id);
-        let node = Arc::clone(self.node());
-        // The call runs on the node's runtime, so that any executor can poll the future.
-        let reading = self.runtime.spawn(async move { node.call_leader(&key, || Call::ReadIndex).await });
+        let confirmed = self.reads.join(&self.runtime, self.node(), Key::new(name, id));
         async move {
-            reading.await.unwrap_or_else(|error| Err(error.into())).map_err(unavailable("confirm the leader"))
+            let stopped = |_| Err(io::Error::other("the node has stopped"));
+            confirmed.await.unwrap_or_else(stopped).map_err(unavailable("confirm the leader"))
         }
     }
 

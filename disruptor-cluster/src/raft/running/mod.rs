@@ -12,6 +12,7 @@
 //! | `upkeep`, `catch_up`, `heal` | keeps the log short, finishes a copy, and repairs damaged files |
 //! | `resolve`, `recovery`, `doubt`, `leaving` | what follows a lost majority, a copied disk, or a leave |
 //! | `respond`, `leader_calls`, `list` | responds to other nodes, calls leaders, and edits the list |
+//! | `reads` | confirms a leader for linearizable reads |
 //! | `following`, `founding`, `election` | watches a leader, begins a group, and searches for a leader |
 //! | `group` | a replica's life, which starts the tasks above |
 //! | `start`, `cluster` | starts a node, and runs it on a thread of its own |
@@ -30,6 +31,7 @@ mod leaving;
 mod list;
 pub(super) mod node;
 mod proposals;
+mod reads;
 pub(super) mod recovery;
 mod registry;
 mod replica;

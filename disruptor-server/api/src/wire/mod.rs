@@ -21,6 +21,9 @@ use std::fmt;
 /// As a query's `after`, makes the query see every call that was answered before, on any server.
 pub const LINEARIZABLE: i64 = -2;
 
+/// As a query's `after`, lets the server answer from its own state, which may lag.
+pub const STALE: i64 = -1;
+
 /// The version of the protocol.
 pub const VERSION: u16 = 2;
 

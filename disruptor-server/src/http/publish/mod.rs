@@ -208,7 +208,7 @@ fn queued_field_bytes(hosted: &Hosted, envelope: &Envelope, events: &Events) -> 
 /// `SEQUENCE@TIME`, the response's `ETag` names the last published event in that form too.
 #[inline]
 fn response_for(hosted: &Hosted, envelope: &Envelope, published: &Published) -> Response {
-    let mut response = acknowledge(published);
+    let mut response = acknowledge(published, hosted.instance);
     if envelope.expects_timed_event() {
         let (header_name, etag) = LastEvent::of(hosted, published.sequence).to_tag();
         response.headers_mut().insert(header_name, etag);

@@ -25,6 +25,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
 use super::access::Caller;
+use super::commits::make_linearizable;
 use super::conditions::Volatile;
 use super::connection::Connection;
 use super::extract::{Count, Path, Query};
@@ -61,6 +62,9 @@ pub(super) struct ReadQuery {
     /// Keep streaming new events as they arrive. Without it, reading ends with the last event.
     #[param(required = false)]
     follow: Option<bool>,
+    /// End with the last event that this server has, which may lag. That needs no leader.
+    #[param(required = false)]
+    stale: Option<bool>,
     /// The maximum number of events. For a page of JSON, the default is 1,000.
     #[param(required = false, value_type = i64, minimum = 0)]
     limit: Option<Count>,
@@ -74,10 +78,19 @@ pub(super) struct ReadQuery {
     /// status is 410. It overrides `from`.
     #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z(~[0-9a-z]+)?)?$")]
     last_event_id: Option<String>,
-    /// Return the id of the pipeline's last event as the `ETag`, instead of only its sequence. Such a tag
-    /// doesn't match again after the pipeline was replaced or has lost events.
+    /// Add the last event's time to the `ETag`, so that it doesn't match again after a lost majority or a
+    /// truncation either. Looking that time up can be slow.
     #[param(required = false)]
     strict_etag: Option<bool>,
+}
+
+impl ReadQuery {
+    /// Whether reading goes on with new events.
+    fn follows(&self, frame: Frame) -> bool {
+        let is_websocket = frame == Frame::Nothing;
+        // Server-sent events follow new events by default, because a browser reconnects if their stream ends.
+        self.follow.unwrap_or(frame == Frame::ServerSent || is_websocket)
+    }
 }
 
 /// How browsers resume after a broken connection, and the conditions of a read.
@@ -164,6 +177,9 @@ pub(super) async fn read(
     if let Some(stage) = &query.after {
         check_stage(&hosted, stage)?;
     }
+    if !query.follows(frame) && query.stale != Some(true) {
+        make_linearizable(&app, &hosted).await?;
+    }
     // A service's output events become readable only after a sync, which is normally delayed. Sync now, so
     // that a client that has the reply to a call also finds that call's events.
     hosted.flush().await;
@@ -211,10 +227,7 @@ struct ReadPlan<'a> {
 
 impl<'a> ReadPlan<'a> {
     fn new(hosted: &'a Hosted, query: &'a ReadQuery, frame: Frame, beginning: Beginning) -> Self {
-        let is_websocket = frame == Frame::Nothing;
-        // Server-sent events follow new events by default, because a browser reconnects if their stream ends.
-        let follows_by_default = frame == Frame::ServerSent || is_websocket;
-        let follows = query.follow.unwrap_or(follows_by_default);
+        let follows = query.follows(frame);
         let end = hosted.pipeline.stream().committed();
         Self { hosted, query, frame, beginning, end, follows }
     }
@@ -292,12 +305,12 @@ impl<'a> ReadPlan<'a> {
         depends_on_stage || depends_on_retention
     }
 
-    /// Returns the `ETag`: the sequence of the last event, or with `strict_etag`, that event's whole id.
+    /// Returns the `ETag`: the last event's sequence and instance, and with `strict_etag` its time too.
     fn etag_header(&self) -> (HeaderName, HeaderValue) {
         let last = self.end - 1;
         match self.query.strict_etag {
             Some(true) => LastEvent::of(self.hosted, last).to_tag(),
-            _ => entity_tag(last),
+            _ => entity_tag(last, self.hosted.instance),
         }
     }
 }

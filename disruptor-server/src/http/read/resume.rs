@@ -114,7 +114,8 @@ impl LastEvent {
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
         // Resume on the leader as the reader would, but ask for no events. Only the status matters.
-        let request = Request::get(format!("/api/v1/disruptor/{name}/events?limit=0")).body(Body::empty());
+        let request =
+            Request::get(format!("/api/v1/disruptor/{name}/events?limit=0&stale=true")).body(Body::empty());
         let mut request = request.expect("the name is that of a pipeline");
         request.headers_mut().clone_from(headers);
         request.headers_mut().insert(LAST_EVENT_ID, self.to_header());

@@ -56,13 +56,16 @@ pub(super) struct QueryOptions {
     /// How long to wait for the reply, in seconds. The default is 20.
     #[param(required = false, minimum = 0, maximum = 300)]
     timeout: Option<f64>,
-    /// Wait until the state includes the call with this sequence. Use it to read your own writes from a
-    /// standby.
+    /// Wait until the state includes the call with this sequence, instead of asking a majority.
     #[param(required = false)]
     after: Option<i64>,
-    /// Have a majority confirm that the state includes every call that was answered before, on any server.
+    /// Answer from this server's state, which may lag. That needs no leader.
     #[param(required = false)]
-    linearizable: bool,
+    stale: bool,
+    /// Have a majority confirm that the state includes every call that was answered before, on any server.
+    /// That is the default without `after` and `stale`.
+    #[param(required = false)]
+    linearizable: Option<bool>,
 }
 
 /// The response to a call or a query.
@@ -131,9 +134,8 @@ pub(super) async fn call(
 
 /// Query a service
 ///
-/// A query reads the service's state, and isn't written to the log. On the leader, a query sees every call
-/// that was answered before the query was sent. A standby answers from its own replica, which may lag, and so
-/// may a leader that was just cut off. `linearizable=true` rules both out.
+/// A query reads the service's state, and isn't written to the log. On any server, it sees every call that
+/// was answered before the query was sent.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/query",
@@ -273,9 +275,8 @@ async fn limits_of_query(
     arrived: Instant,
     timeout: Duration,
 ) -> Result<QueryLimits, ApiError> {
-    // The sequence -1 is before the first call, so by default a query waits for no call.
     let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
-    if options.linearizable {
+    if options.linearizable.unwrap_or(!options.stale && options.after.is_none()) {
         // The query must also see every call that is already committed. The cluster knows the last one.
         let confirmed = read_index(app, service, limits).await?;
         limits.after = limits.after.max(confirmed);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use disruptor_service::CallError;
 
 use crate::app::App;
+use crate::http::commits::unconfirmed;
 use crate::http::problem::ApiError;
 use crate::services::{Changed, QueryLimits, Replied, RequestError, Responding, ServiceHost};
 
@@ -32,8 +33,8 @@ pub(super) async fn read_index(
         tokio::time::timeout_at((limits.arrived + limits.timeout).into(), cluster.read_index(&service.name));
     match reading.await {
         Ok(Ok(sequence)) => Ok(sequence),
-        Ok(Err(error)) => Err(ApiError::later(error.to_string())),
-        Err(_) => Err(ApiError::later("no majority has confirmed the leader within the timeout")),
+        Ok(Err(error)) => Err(unconfirmed(error)),
+        Err(_) => Err(unconfirmed("no majority has confirmed the leader within the timeout")),
     }
 }
 

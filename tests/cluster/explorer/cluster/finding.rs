@@ -19,7 +19,7 @@ pub(crate) enum Check {
     Reordered,
     /// A reply or a query's answer differs from an earlier one, or from the model
     WrongReply,
-    /// A linearizable query misses an answered call
+    /// A linearizable query or read misses an answered write
     StaleRead,
     /// Two appends have passed the same condition
     Condition,

@@ -51,7 +51,7 @@ impl Cluster {
         let Some(query) = fastrand::choice(&service.queries) else { return Ok(()) };
         let is_linearizable = self.is_replicated.get() && fastrand::u8(..4) > 0;
         let name = query.name.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
-        let parameter = if is_linearizable { "?linearizable=true&timeout=0.3" } else { "" };
+        let parameter = if is_linearizable { "?timeout=0.3" } else { "?stale=true" };
         let era = self.model.borrow().era;
         // A standby that has read an event may not have applied it, so only answered calls count.
         let answered = self.model.borrow().logs[&service.name].replies.keys().next_back().copied();

@@ -14,12 +14,41 @@ use crate::cluster::server::Server;
 /// A reader gets so many of the last events.
 const TAIL_EVENTS: u64 = 20;
 
+/// Checks that a read whose `last` event is this one has reached the event that a client has `seen` before.
+fn check_fresh(server: &Server, pipeline: &str, last: u64, seen: u64) -> Checked {
+    ensure!(last >= seen, StaleRead, "on {server}, {pipeline} ends at {last}, after a client saw {seen}");
+    Ok(())
+}
+
 impl Cluster {
     pub(super) async fn read_some(&self) {
         let pipelines: Vec<_> = self.model.borrow().logs.keys().cloned().collect();
         let pipeline = fastrand::choice(pipelines).expect("there is a pipeline");
+        let (server, is_stale) = (self.any_member(), fastrand::bool());
+        let era = self.model.borrow().era;
+        let seen = self.model.borrow().logs[&pipeline].events.keys().next_back().copied();
+        let counted = self.counts_read(server, &pipeline, era);
         // Reads fail during faults. Whether they work afterwards is checked when the cluster settles.
-        let _ = self.read(self.any_member(), &pipeline, &format!("?from=-{TAIL_EVENTS}")).await;
+        let Ok(events) =
+            self.read(server, &pipeline, &format!("?from=-{TAIL_EVENTS}&stale={is_stale}")).await
+        else {
+            return;
+        };
+        // Retention may have left no event.
+        if let (Some(seen), Some(&last)) = (seen, events.keys().next_back())
+            && !is_stale
+            && self.is_replicated.get()
+            && counted
+            && self.counts_read(server, &pipeline, era)
+        {
+            self.note(check_fresh(server, &pipeline, last, seen));
+        }
+    }
+
+    /// Whether a read that began in this era says something about the pipeline that the model knows.
+    fn counts_read(&self, server: &Server, pipeline: &str, era: u64) -> bool {
+        let model = self.model.borrow();
+        model.trusts(pipeline, era) && model.logs[pipeline].trusts_reads && !server.is_apart.get()
     }
 
     /// Returns the data of the events by their sequences, or the server's error.
@@ -30,10 +59,7 @@ impl Cluster {
         query: &str,
     ) -> Result<BTreeMap<u64, Value>, String> {
         let era = self.model.borrow().era;
-        let counts = || {
-            let model = self.model.borrow();
-            model.trusts(pipeline, era) && model.logs[pipeline].trusts_reads && !server.is_apart.get()
-        };
+        let counts = || self.counts_read(server, pipeline, era);
         let counted = counts();
         let response = self.get(server, &format!("{API}/{pipeline}/events{query}")).await;
         if !response.is_ok() {

@@ -70,8 +70,9 @@ impl Cluster {
         self.await_divergence(server).await;
         if let Some(query) = service.queries.first() {
             let name = query.name.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
-            let response =
-                self.ask(server, format!("POST {API}/{}/query{name}", service.name), &query.body).await;
+            let response = self
+                .ask(server, format!("POST {API}/{}/query{name}?stale=true", service.name), &query.body)
+                .await;
             self.note(check!(!response.is_ok(), WrongReply, "{server} has diverged, but answers a query"));
         }
         Ok(())
