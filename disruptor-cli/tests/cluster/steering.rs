@@ -77,10 +77,11 @@ fn resolve_goes_on_without_a_server_that_is_lost() {
         b.wait_for_events("trades", &["1"]);
         drop(a);
 
-        b.retry(&["cluster", "resolve", "trades"]);
+        b.retry(&["cluster", "resolve", "trades", "--yes"]);
         b.run(&["event", "publish", "trades", "2"]);
         assert_eq!(b.data("trades"), ["1", "2"]);
-        b.fail(&["cluster", "resolve", "orders"], 5);
+        b.fail(&["cluster", "resolve", "orders", "--yes"], 5);
+        b.fail(&["cluster", "resolve", "trades"], 2);
     });
 }
 

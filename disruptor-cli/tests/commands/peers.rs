@@ -333,7 +333,7 @@ fn a_resolve_outranks_the_recovery_of_a_server_that_is_down() {
         let epoch = || status(&a)["pipelines"][0]["epoch"].as_u64();
         retry(&a, &["cluster", "promote", "orders"]);
         let before = epoch();
-        retry(&a, &["cluster", "resolve", "orders"]);
+        retry(&a, &["cluster", "resolve", "orders", "--yes"]);
         assert!(epoch() > before, "a promotion of the leader would have changed nothing");
     });
 }
@@ -345,7 +345,7 @@ fn a_resolve_is_refused_while_a_server_is_silent_and_the_others_can_commit() {
         retry(&d, &["cluster", "leave"]);
         retry(&a, &["cluster", "promote", "orders"]);
         until("the server to lose its vote", || voters(&a) == json!(["n0", "n1", "n2"]));
-        let error = a.fail(&["cluster", "resolve", "orders"], 3);
+        let error = a.fail(&["cluster", "resolve", "orders", "--yes"], 3);
         assert!(error.contains("`n3` is down or has no open replica"), "{error}");
     });
 }

@@ -55,6 +55,9 @@ Run this only when an alert tells you to. Events that the target server lacks ar
     Resolve {
         /// The name of the pipeline
         pipeline: String,
+        /// Don't ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Make the target server join another server's cluster
     #[command(after_help = "Example:\n  disruptor cluster join 10.0.0.2:7946")]
@@ -104,7 +107,9 @@ impl Cluster {
                     "`{pipeline}` is `{consistency}`; `disruptor cluster lag` shows its replicas"
                 );
             }
-            Self::Resolve { pipeline } => {
+            Self::Resolve { pipeline, yes } => {
+                let question = format!("`{pipeline}` loses any events that this server lacks. Continue?");
+                crate::output::confirm(&question, yes)?;
                 let node = client()?.pipeline(&pipeline).resolve()?.node;
                 anstream::eprintln!(
                     "`{pipeline}` is now led by `{node}`, and resumes with that server's events"

@@ -173,7 +173,7 @@ impl Cluster {
             let Some(index) = pipelines.iter().position(is_named) else { return false };
             let is_longest = |member: &&Server| ran.output.contains(&format!("`{member}`, whose replica"));
             let Some(longest) = self.members().into_iter().find(is_longest) else { return false };
-            let line = format!("cluster resolve {}", pipelines.remove(index));
+            let line = format!("cluster resolve --yes {}", pipelines.remove(index));
             if !self.command(longest, &line).await.is_ok() {
                 return false;
             }

@@ -276,7 +276,7 @@ impl Cluster {
         for pipeline in ends.keys().filter(|_| options.resolve) {
             self.note(self.check_names_no_leader(chosen, pipeline).await);
             // It refuses for a pipeline that has a leader, which then loses nothing.
-            self.command(chosen, &format!("cluster resolve {pipeline}")).await;
+            self.command(chosen, &format!("cluster resolve --yes {pipeline}")).await;
         }
         self.insist("cluster recover", async || self.run_recover(chosen, &survivors).await).await;
         for (pipeline, log) in &mut self.model.borrow_mut().logs {

@@ -216,7 +216,7 @@ impl Cluster {
         let faults = self.disturbances();
         absent.stop().await;
         let pipeline = self.main_pipeline();
-        self.command(server, &format!("cluster resolve {pipeline}")).await;
+        self.command(server, &format!("cluster resolve --yes {pipeline}")).await;
         let report = self.check_reports_absence(server, absent).await;
         if self.disturbances() == faults {
             self.note(report);
@@ -228,7 +228,11 @@ impl Cluster {
 
     async fn resolve_needlessly(&self, server: &'static Server) -> Result<(), Skipped> {
         self.prepare_needless_resolve()?;
-        if self.routine_command(server, &format!("cluster resolve {}", self.main_pipeline())).await.is_ok() {
+        if self
+            .routine_command(server, &format!("cluster resolve --yes {}", self.main_pipeline()))
+            .await
+            .is_ok()
+        {
             self.leader.set(Some(server));
         }
         Ok(())
