@@ -14,13 +14,14 @@ use crate::http::Call;
 pub struct Pipeline {
     pub(crate) client: Client,
     pub(crate) name: String,
+    forces: bool,
 }
 
 impl Client {
     /// Returns a handle to the pipeline with this name, without checking that it exists.
     #[must_use]
     pub fn pipeline(&self, name: impl Into<String>) -> Pipeline {
-        Pipeline { client: self.clone(), name: name.into() }
+        Pipeline { client: self.clone(), name: name.into(), forces: false }
     }
 }
 
@@ -54,6 +55,18 @@ impl Pipeline {
         self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/stop").idempotent())
     }
 
+    /// Returns a handle whose changes of the definition may drop a backlog, or repeat events. The server
+    /// otherwise refuses those with [`Code::ForceNeeded`](disruptor_api::Code::ForceNeeded).
+    #[must_use]
+    pub fn force(&self) -> Self {
+        Self { forces: true, ..self.clone() }
+    }
+
+    fn change_call<'a>(&self, revision: Option<String>, text: &'a [u8]) -> Call<'a> {
+        let query = [("revision", revision), ("force", self.forces.then(|| "true".to_owned()))];
+        self.call("PUT /api/v1/disruptor/{pipeline}").query(&query).body("text/plain", text)
+    }
+
     /// Changes the definition. The events are kept, and stages that keep their name resume at their
     /// positions.
     ///
@@ -85,9 +98,7 @@ impl Pipeline {
                 }
             }
             is_retry = true;
-            let query = [("revision", Some(revision.clone()))];
-            let call = self.call("PUT /api/v1/disruptor/{pipeline}").query(&query).body("text/plain", &body);
-            http.text(&mut http.attempt(&call)?)
+            http.text(&mut http.attempt(&self.change_call(Some(revision.clone()), &body))?)
         };
         let is_idempotent = true;
         http.parse(http.repeat(attempt, is_idempotent)?.as_bytes())
@@ -103,9 +114,7 @@ impl Pipeline {
 
     /// Like [`change`](Self::change), but takes a definition in TOML, YAML or JSON.
     pub fn change_to(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
-        self.client
-            .http
-            .json(&self.call("PUT /api/v1/disruptor/{pipeline}").body("text/plain", text.as_ref()))
+        self.client.http.json(&self.change_call(None, text.as_ref()))
     }
 
     /// Deletes the pipeline with all its events.

@@ -73,6 +73,12 @@ impl DeadLetter<'_> {
 }
 
 impl Stream {
+    /// Returns what a consumer did with an event, or `None` if it hasn't handled it yet.
+    #[must_use]
+    pub fn outcome(&self, consumer: &str, sequence: Sequence) -> Option<Outcome> {
+        self.core().consumers.outcome(consumer, sequence)
+    }
+
     /// Returns the dead letters: the events that consumers failed to handle.
     ///
     /// # Errors

@@ -48,7 +48,8 @@
  *
  * @typedef {{retention?: string, stages?: Record<string, unknown>}} Definition
  * @typedef {{definition: Definition, text: string, revision: string, first: number, next: number}} Details
- * @typedef {{text: string, help?: string, line?: number, column?: number, pointer?: string}} Problem
+ * @typedef {{line?: number, column?: number, pointer?: string}} Place
+ * @typedef {{text: string, code?: string, help?: string} & Place} Problem
  *
  * @typedef {object} ServiceStatus
  * @property {string} phase

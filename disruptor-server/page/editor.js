@@ -4,7 +4,7 @@ import { Refused, address, readDetails, request } from "./api.js";
 import { ask } from "./dialog.js";
 import { act, find, make, setText } from "./dom.js";
 
-/** @import { Definition, Details, Problem } from "./api.js" */
+/** @import { Details, Problem } from "./api.js" */
 /** @import { View } from "./main.js" */
 /** @typedef {{text: string, revision: string}} Original The definition from which an edit started. */
 
@@ -108,7 +108,8 @@ function showConflict(details) {
   if (details) {
     const [old, now] = [original.text, details.text];
     const changes = [...linesOnlyIn("−", old, now), ...linesOnlyIn("+", now, old)];
-    const text = old === now ? "The pipeline was deleted and created again." : changes.join("\n") || now;
+    const unseen = "A secret was changed, or the pipeline was deleted and created again.";
+    const text = old === now ? unseen : changes.join("\n") || now;
     setText(find("editor-changes", HTMLElement), text);
     conflict.scrollIntoView({ block: "nearest" });
   }
@@ -128,45 +129,24 @@ function begin({ text: originalText, revision }, text = originalText) {
 }
 
 /**
- * Lists what the edit would destroy. The page can compare only JSON.
- * @param {Original} current
+ * @param {Original} current The definition to replace.
+ * @param {boolean} isConfirmed Whether the user accepts what the edit destroys.
  */
-function findLosses(current) {
-  /** @type {Definition} */
-  const old = JSON.parse(current.text);
-  /** @type {Definition} */
-  let edited;
-  try {
-    edited = JSON.parse(input.value) ?? {};
-  } catch {
-    const warning =
-      "Stages that this definition omits lose their positions, and its retention may delete events.";
-    return input.value.trimStart().startsWith("{") ? [] : [warning];
-  }
-  const removed = Object.keys(old.stages ?? {}).filter((stage) => !Object.hasOwn(edited.stages ?? {}, stage));
-  const losses = removed.map(
-    (stage) => `The stage ${stage} is removed. It loses its position and its backlog.`,
-  );
-  const { retention = "all" } = edited;
-  if (retention !== "all" && retention !== old.retention) {
-    losses.push(
-      `Retention changes from ${old.retention ?? "all"} to ${retention}. Older events are deleted.`,
-    );
-  }
-  return losses;
-}
-
-/** @param {Original} current The definition to replace. */
-async function submit({ revision }) {
+async function submit(current, isConfirmed) {
   const [own, key] = [turn, draftKey()];
   const [method, path] = name
-    ? ["PUT", `${address(name)}?revision=${revision}`]
+    ? ["PUT", `${address(name)}?revision=${current.revision}`]
     : ["POST", "/api/v1/disruptor"];
+  const send = (query = "") =>
+    request(path + query, { method, body: input.value, signal: AbortSignal.timeout(60_000) });
   showProblems([]);
   // Text that is typed during the request would be lost, or would shift the positions of the errors.
   input.readOnly = true;
   try {
-    const response = await request(path, { method, body: input.value, signal: AbortSignal.timeout(60_000) });
+    if (name && !isConfirmed) {
+      await send("&dry_run=true");
+    }
+    const response = await send(isConfirmed ? "&force=true" : "");
     const { status } = await response.json();
     sessionStorage.removeItem(key);
     if (own === turn) {
@@ -178,7 +158,10 @@ async function submit({ revision }) {
       throw error;
     }
     const [first] = error.problems;
-    if (error.status === 412) {
+    if (error.status === 409 && first?.code === "force_needed") {
+      confirmLosses(current, error.problems);
+      return "";
+    } else if (error.status === 412) {
       showConflict(await readDetails(name));
     } else if (error.status === 422 && first) {
       showProblems(error.problems);
@@ -192,16 +175,15 @@ async function submit({ revision }) {
   }
 }
 
-/** @param {Original} current The definition to replace. */
-function confirmAndSubmit(current) {
-  const losses = name ? findLosses(current) : [];
-  const run = () => void act(save, status, () => submit(current));
-  if (losses.length === 0) {
-    run();
-  } else {
-    // The dialog closes first, so that the editor can take the focus to show an error.
-    ask({ title: `Change ${name}`, text: losses, button: "Save", action: async () => void setTimeout(run) });
-  }
+/** @type {(current: Original, isConfirmed?: boolean) => void} */
+const run = (current, isConfirmed = false) => void act(save, status, () => submit(current, isConfirmed));
+
+/** @type {(current: Original, losses: Problem[]) => void} */
+function confirmLosses(current, losses) {
+  // The dialog closes first, so that the editor can take the focus to show an error.
+  const action = async () => void setTimeout(() => run(current, true));
+  const text = ["With this change:", ...losses.map((loss) => loss.text)];
+  ask({ title: `Change ${name}`, text, button: "Save", action });
 }
 
 async function open(pipeline = "") {
@@ -244,18 +226,20 @@ export const editor = {
 };
 
 input.addEventListener("input", () => {
+  // The user has seen the other change, and now merges it.
+  original = newer ? { text: newer.text, revision: newer.revision } : original;
   showLines();
   storeDraft();
 });
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  confirmAndSubmit(original);
+  run(original);
 });
 find("editor-cancel", HTMLButtonElement).addEventListener("click", () => {
   sessionStorage.removeItem(draftKey());
   location.hash = pipelineLink();
 });
-find("editor-overwrite", HTMLButtonElement).addEventListener("click", () => newer && confirmAndSubmit(newer));
+find("editor-overwrite", HTMLButtonElement).addEventListener("click", () => newer && run(newer));
 find("editor-reload", HTMLButtonElement).addEventListener("click", () => {
   begin(newer ?? original);
   setText(status, "");

@@ -15,7 +15,7 @@
 //! |---|---|
 //! | `STAGE/HASH` | of this stage with this reason: a stage that is added again may fail differently |
 //! | `STAGE` | of this stage; releases up to 63fbeac wrote this |
-//! | `*` | of all stages: an event that is resent unchanged reaches them all |
+//! | `*` | of all stages; releases up to c84ff104 wrote this |
 //!
 //! Releases up to 63fbeac wrote a file called `settled` next to the stream. That file identifies a dead
 //! letter by its number instead of by stage and event.
@@ -41,7 +41,7 @@ const OPEN_LETTER_BYTES: usize = 256;
 const SETTLED_LETTER_BYTES: usize = 160;
 
 /// The scope that covers all dead letters of an event.
-pub(crate) const ALL_STAGES: &str = "*";
+const ALL_STAGES: &str = "*";
 
 /// Returns the scope that covers only this dead letter: `STAGE/HASH`, with 32 bits of its reason's hash.
 pub(crate) fn scope(letter: &DeadLetter<'_>) -> String {
@@ -190,8 +190,11 @@ fn parse_time_line(line: &str) -> Option<u64> {
 
 /// Whether a settlement for `scope` applies to a dead letter whose own scope is `letter_scope`.
 fn covers(scope: &str, letter_scope: &str) -> bool {
-    let stage = letter_scope.split('/').next();
-    scope == ALL_STAGES || scope == letter_scope || stage == Some(scope)
+    scope == ALL_STAGES || scope == letter_scope || scope == stage_of(letter_scope)
+}
+
+pub(crate) fn stage_of(scope: &str) -> &str {
+    scope.split_once('/').map_or(scope, |(stage, _hash)| stage)
 }
 
 impl Note {
@@ -296,6 +299,12 @@ impl Settlements {
         self.find_in_scope(ALL_STAGES, letter).or(own)
     }
 
+    /// Returns the scopes of an event's open letters.
+    pub(crate) fn open_scopes(&self, event: EventId) -> Vec<String> {
+        let letters = self.open.get(&event.sequence).into_iter().flatten();
+        letters.filter(|letter| letter.time == event.time).map(|letter| letter.scope.clone()).collect()
+    }
+
     /// Returns the numbers of the letters that aren't settled.
     pub(crate) fn open_numbers(&self) -> &BTreeSet<Sequence> {
         &self.open_numbers
@@ -303,7 +312,7 @@ impl Settlements {
 
     /// Returns the settlement that was recorded for this dead letter or for its stage. Unlike `find`, this
     /// ignores a settlement that was recorded for all stages.
-    pub(crate) fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
+    fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
         // A settlement is stored under a *scope*, which says which of an event's dead letters it covers.
         // `scope(letter)` covers only this letter. Releases up to 63fbeac used the name of the stage as the
         // scope.

@@ -164,6 +164,14 @@ impl TicketKeys {
         Ok(keys.clone())
     }
 
+    /// Signs a definition. Returns `None` if the server's secret can't be read or stored.
+    pub(crate) fn sign_revision(&self, definition: &str) -> Option<String> {
+        // No ticket's text begins with this word.
+        let signature =
+            hmac::sign(self.keys(true).ok()?.first()?, format!("revision.{definition}").as_bytes());
+        Some(URL_SAFE_NO_PAD.encode(signature))
+    }
+
     /// Reads a single server's secret. Returns `None` if the file is missing or too short.
     fn stored_secret(&self) -> io::Result<Option<String>> {
         match fs::read_to_string(&self.file) {

@@ -348,3 +348,20 @@ fn neither_a_bundle_nor_a_reader_sees_the_key_in_a_url() {
     let text = std::io::read_to_string(archive).expect("a text");
     assert!(text.contains("tonumber") && !text.contains("PRIVATE"), "{text}");
 }
+
+#[test]
+fn a_pipeline_without_its_directory_starts_over_only_after_a_deletion() {
+    let mut server = Server::start();
+    server.run(&["event", "publish", "orders", "1"]);
+    server.process.kill();
+    std::fs::remove_dir_all(server.directory.path().join("data/orders")).expect("removed");
+    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
+    let error = server.fail(&["event", "publish", "orders", "2"], 3);
+    assert!(error.contains("orders is missing"), "{error}");
+
+    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    server.process.kill();
+    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
+    server.run(&["event", "publish", "orders", "2"]);
+    assert_eq!(server.data("orders"), ["2"]);
+}

@@ -49,6 +49,8 @@ pub enum Code {
     Conflict,
     /// A pipeline of this name exists with a different definition.
     PipelineExists,
+    /// The change of a definition would drop or repeat events, and needs `force`. Nothing was changed.
+    ForceNeeded,
     /// The pipeline has `producers: single`, and another request is publishing.
     ProducerBusy,
     /// The `Idempotency-Key` was already used for different data. Nothing was stored.

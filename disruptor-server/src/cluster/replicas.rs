@@ -35,7 +35,9 @@ pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 impl Cluster {
     /// Whether this server has a pipeline with this name that is local, that is, not replicated.
     pub(super) fn has_local(&self, name: &str) -> bool {
-        !self.has_replica(name) && is_local(&self.pipelines.directory().join(name))
+        let directory = self.pipelines.directory().join(name);
+        !self.has_replica(name)
+            && (is_local(&directory) || crate::pipeline::witness::find_loss(&directory).is_some())
     }
 
     /// Returns a copy of the record of this server's replica, or `None` if there is no replica. As a side

@@ -467,7 +467,7 @@ pub(super) async fn restore_pipeline(
         let backup_end = unpacker.backup_end().expect("a complete backup has its bounds");
         pipelines.adopt_restored(unpacker.directory(), &definition, backup_end, query.local)
     });
-    let details = details_after_change(&*restoring.await??);
+    let details = details_after_change(&app, &*restoring.await??);
     log(format_args!("pipeline `{pipeline}`: restored from a backup; its next sequence is {}", details.next));
     Ok(json(StatusCode::CREATED, &details))
 }

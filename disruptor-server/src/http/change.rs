@@ -4,7 +4,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use disruptor_api::{Definition, PipelineDetails, Problem, build};
+use disruptor_api::{Code, Definition, PipelineDetails, Problem, build};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -29,6 +29,13 @@ pub(super) struct ChangeQuery {
     /// changed.
     #[param(required = false)]
     revision: Option<String>,
+    /// Make the change even if it drops a backlog, filters it in another way, or repeats events.
+    #[param(required = false)]
+    force: bool,
+    /// Change nothing. The response is 409 if the change needs `force`, removes a stage, or shortens the
+    /// retention.
+    #[param(required = false)]
+    dry_run: bool,
 }
 
 /// Change the definition of a pipeline
@@ -45,6 +52,12 @@ pub(super) struct ChangeQuery {
     request_body(content = Definition, example = json!({"name": "orders", "retention": "7 days"})),
     responses(
         (status = 200, description = "It has this definition", body = PipelineDetails),
+        (
+            status = 409,
+            description = "The change would drop or repeat events, as `problems` says, and needs `force`",
+            body = ApiError,
+            content_type = "application/problem+json",
+        ),
         (
             status = 412,
             description = "The definition has changed since `revision`",
@@ -67,17 +80,17 @@ pub(super) async fn change(
     access: Access,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let job = move || change_definition(&app, &pipeline, query.revision.as_deref(), &access, &body);
+    let job = move || change_definition(&app, &pipeline, &query, &access, &body);
     let details = blocking(job).await??;
     Ok(json(StatusCode::OK, &details))
 }
 
-/// Gives a pipeline the definition in `body`. With an `expected_revision`, this fails if the pipeline has
-/// another revision. Returns the pipeline's details, which also say whether the definition has changed.
+/// Gives a pipeline the definition in `body`. Returns the pipeline's details, which also say whether the
+/// definition has changed.
 fn change_definition(
     app: &Shared,
     pipeline: &str,
-    expected_revision: Option<&str>,
+    query: &ChangeQuery,
     access: &Access,
     body: &Bytes,
 ) -> Result<PipelineDetails, ApiError> {
@@ -90,18 +103,39 @@ fn change_definition(
     // Keep other edits out, from the check of the revision until the definition is replaced.
     let _one_at_a_time = lock(&app.editing);
     // `original` is the pipeline as the client has read it, or `None` if the request names no revision.
-    let original = check_revision(app, pipeline, expected_revision)?;
+    let original = check_revision(app, pipeline, query.revision.as_deref())?;
     // Clients see secrets masked as `***`. If `body` still has such a mask, the secret comes from `original`.
     let secrets_source = original.as_ref().map(|original| &original.definition);
     let definition = read_definition(app, access, body, secrets_source).map_err(ApiError::definition)?;
     check_same_name(&definition, pipeline)?;
 
+    if query.dry_run {
+        let hosted = find(app, pipeline)?;
+        let losses = hosted.pipeline.losses(&definition, &app.pipelines.kinds());
+        refuse_losses([losses, hosted.pipeline.removals(&definition)].concat())?;
+        return Ok(details_after_change(app, &hosted));
+    }
+    // A replica that can't be opened has no backlog to look at, and the change may be its cure.
+    if !query.force
+        && let Some(hosted) = app.pipelines.get(pipeline)
+    {
+        refuse_losses(hosted.pipeline.losses(&definition, &app.pipelines.kinds()))?;
+    }
     let previous = app.pipelines.get(pipeline).map(|hosted| hosted.pipeline.spec().clone());
     // If there is an `original`, `change` fails if the pipeline has since been recreated, or changed to a
     // definition other than the requested one. The stages have `STOP_TIMEOUT` to finish their events.
     let hosted = app.pipelines.change(definition, original.as_ref(), STOP_TIMEOUT)?;
     let is_changed = previous.as_ref() != Some(hosted.pipeline.spec());
-    Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(&hosted) }))
+    Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(app, &hosted) }))
+}
+
+fn refuse_losses(losses: Vec<String>) -> Result<(), ApiError> {
+    if losses.is_empty() {
+        return Ok(());
+    }
+    let problems = losses.into_iter().map(|loss| Problem::new(loss).code(Code::ForceNeeded)).collect();
+    let failure = ApiError::problems(StatusCode::CONFLICT, problems).code(Code::ForceNeeded);
+    Err(failure.help("let the backlogs drain and keep the stages' names, or add `force=true`"))
 }
 
 /// Fails if the definition would rename the pipeline.
@@ -130,7 +164,7 @@ fn check_revision(
     }
     let hosted = find(app, pipeline)?;
     let Some(expected) = expected else { return Ok(None) };
-    if expected != revision(&hosted) {
+    if expected != revision(app, &hosted) {
         return Err(Refusal::Outdated.into());
     }
     Ok(Some(Original { definition: hosted.pipeline.spec().clone(), instance: hosted.instance }))

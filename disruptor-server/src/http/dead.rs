@@ -2,9 +2,7 @@
 //!
 //! A *resend* publishes a dead letter's event again, under a new sequence. A *retry* makes a consumer group
 //! deliver the event again, under its old sequence. A dead letter is *open* until it is *settled*, that is,
-//! resent, retried or dismissed. Settlements are saved in the stream's notes. Several stages may have a dead
-//! letter for one event, so each settlement has a *scope*: either one dead letter, or all dead letters of the
-//! event (`ALL_STAGES`).
+//! resent, retried or dismissed. Settlements are saved in the stream's notes.
 
 use std::sync::Arc;
 
@@ -15,9 +13,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use disruptor_api::{Code, Published, build};
-use disruptor_engine::{
-    DeadLetter, DeadLetters, GROUP_STAGE_PREFIX, GroupError, Receipt, Sequence, Start, Stream,
-};
+use disruptor_engine::{DeadLetter, DeadLetters, GROUP_STAGE_PREFIX, GroupError, Sequence, Start, Stream};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use utoipa::{IntoParams, ToSchema};
@@ -31,7 +27,7 @@ use super::lookup::{find, find_as_leader};
 use super::object::expect_empty;
 use super::ownership::refuse_resend_in_replicated_service;
 use super::problem::{ApiError, OtherResponses, json};
-use crate::letters::{ALL_STAGES, EventId, Settlement, Settlements, dead_letters, scope};
+use crate::letters::{EventId, Settlement, Settlements, dead_letters, scope, stage_of};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 
@@ -296,12 +292,9 @@ struct RequestedLetter {
     /// The scope that covers only this dead letter.
     scope: String,
     event: EventId,
-    /// What was done about this dead letter. An unchanged resend of another stage's dead letter for the same
-    /// event counts too.
     settlement: Option<Settlement>,
-    /// Whether this particular dead letter was resent or dismissed. This ignores the dead letters that other
-    /// stages created for the same event.
-    own_settlement: Option<Settlement>,
+    /// The scopes of all open dead letters of the event.
+    open_scopes: Vec<String>,
 }
 
 fn letter_not_found(number: Sequence) -> ApiError {
@@ -333,85 +326,43 @@ impl RequestedLetter {
             scope: scope(letter),
             event: EventId::of(letter),
             settlement: settlements.find(letter),
-            own_settlement: settlements.find_own(letter),
+            open_scopes: settlements.open_scopes(EventId::of(letter)),
             letters: letters.clone(),
             number,
         }
     }
 
-    /// Publishes the event again as it is, unless it has been resent already. Other stages may have dead
-    /// letters for the same event, and this marks all of them as resent too.
-    fn resend_unchanged(&self, hosted: &Hosted) -> Result<Published, ApiError> {
+    /// Publishes the event again, unless it has been resent already. `data` replaces its data, unless it is
+    /// empty.
+    fn resend(&self, hosted: &Hosted, data: &[u8]) -> Result<Published, ApiError> {
         let stream = hosted.pipeline.stream();
+        let correction = if data.is_empty() { None } else { Some(to_json_line(data)?) };
         if let Some(sequence) = self.earlier_resend(stream, self.settlement) {
+            correction.iter().try_for_each(|line| ensure_same_correction(stream, sequence, line))?;
             // The earlier request has saved its resend in a note, which may not be replicated yet.
             wait_for_replicated_notes(hosted)?;
             return Ok(duplicate_of(sequence));
         }
-        let receipt = self.publish_with(|letter| publish_unchanged(stream, letter, self.event))?;
-        self.finish_resend(hosted, &receipt, &[&self.scope, ALL_STAGES])
-    }
-
-    /// Publishes the event again with corrected `data`, unless this dead letter has been resent already. If
-    /// several stages have a dead letter for the event, each stage can get its own correction.
-    fn resend_corrected(&self, hosted: &Hosted, data: &[u8]) -> Result<Published, ApiError> {
-        let stream = hosted.pipeline.stream();
-        if let Some(sequence) = self.earlier_resend(stream, self.own_settlement) {
-            // The earlier request has saved its resend in a note, which may not be replicated yet.
-            wait_for_replicated_notes(hosted)?;
-            return Ok(duplicate_of(sequence));
-        }
-        let line = to_json_line(data)?;
-        let receipt = self.publish_with(|letter| publish_corrected(stream, letter, &line))?;
-        // This stage may have a second dead letter for the same event, a *sibling*. If the sibling was
-        // corrected first, the stream has just dropped `line` as a duplicate, because both corrections get
-        // the same message id. That is acceptable only if they also have the same data.
-        if !receipt.is_new() && self.has_sibling()? {
-            ensure_same_correction(stream, receipt.wait()?, &line)?;
-        }
-        self.finish_resend(hosted, &receipt, &[&self.scope])
-    }
-
-    /// Whether there is a second dead letter with the same stage and the same event, but another reason.
-    fn has_sibling(&self) -> Result<bool, ApiError> {
-        let is_sibling = |letter: &DeadLetter<'_>| {
-            let has_same_stage_and_event = letter.consumer == self.stage && EventId::of(letter) == self.event;
-            // `scope` returns the stage's name plus a hash of the reason. The stages are equal here, so
-            // different scopes mean different reasons.
-            has_same_stage_and_event && scope(letter) != self.scope
-        };
-        let mut is_found = false;
-        let oldest = 0;
-        self.letters.read_while(oldest, |letter| {
-            is_found = is_sibling(letter);
-            !is_found
-        })?;
-        Ok(is_found)
-    }
-
-    /// Reads the dead letter again, and passes it to `publish`.
-    fn publish_with(
-        &self,
-        publish: impl FnOnce(&DeadLetter<'_>) -> Result<Receipt, ApiError>,
-    ) -> Result<Receipt, ApiError> {
-        match self.letters.get(self.number, publish)? {
-            Some(published) => published,
-            None => Err(letter_not_found(self.number)),
-        }
-    }
-
-    /// Waits until the resent event is committed, and then marks dead letters of the event as resent.
-    /// `scopes` says which ones. Returns the response once the notes that store these marks are replicated.
-    fn finish_resend(
-        &self,
-        hosted: &Hosted,
-        receipt: &Receipt,
-        scopes: &[&str],
-    ) -> Result<Published, ApiError> {
+        let open: Vec<_> = self.open_scopes.iter().map(|scope| stage_of(scope)).collect();
+        let (id, recipients) = hosted.pipeline.plan_resend(&self.stage, &open, self.event)?;
+        let published = self.letters.get(self.number, |letter| {
+            let message = match &correction {
+                Some(line) => letter.event.with_payload(line).message().json(),
+                None => letter.event.message(),
+            };
+            stream.publisher().publish(message.id(&id))
+        });
+        let receipt = published?.ok_or_else(|| letter_not_found(self.number))??;
         let sequence = receipt.wait()?;
-        self.settle(hosted, scopes, Settlement::Sent(sequence))?;
-        wait_for_replicated_notes(hosted)?;
+        // A concurrent or interrupted request has published the event under the same id.
         let duplicate = !receipt.is_new();
+        if duplicate && let Some(line) = &correction {
+            ensure_same_correction(stream, sequence, line)?;
+        }
+        let others = self.open_scopes.iter().filter(|scope| **scope != self.scope);
+        let others = others.map(String::as_str).filter(|scope| recipients.contains(&stage_of(scope)));
+        self.settle(hosted, &Vec::from_iter(others.chain([&*self.scope])), Settlement::Sent(sequence))?;
+        wait_for_replicated_notes(hosted)?;
         Ok(build!(Published { sequence, events: 1, duplicate }))
     }
 
@@ -490,8 +441,7 @@ impl RequestedLetter {
         sequence.parse::<Sequence>() == Ok(self.event.sequence)
     }
 
-    /// Marks dead letters of the event as sent again or dismissed. `scopes` says which ones: `self.scope`
-    /// stands for this dead letter, and `ALL_STAGES` for every dead letter of the event.
+    /// Marks dead letters of the event as sent again or dismissed. `scopes` says which ones.
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), ApiError> {
         let saved = hosted.settlements.settle(&self.letters, scopes, self.event, settlement);
         saved.map_err(|error| {
@@ -515,9 +465,8 @@ fn unreadable(error: std::io::Error) -> ApiError {
 
 /// Publish a dead letter's event again
 ///
-/// The event gets a new sequence, and passes through all stages. A request body replaces its data. The
-/// request is idempotent: the event is published only once. Every group gets the new event, so retry a
-/// group's dead letter instead.
+/// The event gets a new sequence, and goes to the stage or group that failed, and to those after it. A request
+/// body replaces its data. The request is idempotent: the event is published only once.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/dead/{number}",
@@ -539,23 +488,8 @@ pub(super) async fn resend(
 ) -> Result<Response, ApiError> {
     let hosted = find_as_leader(&app, &pipeline)?;
     refuse_resend_in_replicated_service(&app, &hosted)?;
-    let publish = move || {
-        let letter = RequestedLetter::find(&hosted, number)?;
-        if body.is_empty() {
-            letter.resend_unchanged(&hosted)
-        } else {
-            letter.resend_corrected(&hosted, &body)
-        }
-    };
+    let publish = move || RequestedLetter::find(&hosted, number)?.resend(&hosted, &body);
     Ok(json(StatusCode::OK, &blocking(publish).await??))
-}
-
-/// Publishes a dead letter's event again as it is. `event` identifies that event.
-fn publish_unchanged(stream: &Stream, letter: &DeadLetter<'_>, event: EventId) -> Result<Receipt, ApiError> {
-    // Several stages may have a dead letter for this event, and those may be resent concurrently. The message
-    // id depends only on the event, so the stream drops all but the first resend as duplicates.
-    let id = format!("dead/event-{}@{:x}", event.sequence, event.time);
-    Ok(stream.publisher().publish(letter.event.message().id(&id))?)
 }
 
 /// Puts the data of a correction on one line. Fails if it isn't JSON.
@@ -568,21 +502,15 @@ fn to_json_line(data: &[u8]) -> Result<Vec<u8>, ApiError> {
     Ok(data.iter().map(|byte| if is_break(byte) { b' ' } else { *byte }).collect())
 }
 
-/// Publishes a dead letter's event again with other data, which is one line of JSON.
-fn publish_corrected(stream: &Stream, letter: &DeadLetter<'_>, line: &[u8]) -> Result<Receipt, ApiError> {
-    let message = letter.event.with_payload(line).message().json();
-    Ok(letter.send_again(message, &mut stream.publisher())?)
-}
-
 /// Fails with 409 unless the correction that was published with this sequence has `line` as its data.
 fn ensure_same_correction(stream: &Stream, sequence: Sequence, line: &[u8]) -> Result<(), ApiError> {
     let mut consumer = stream.consumer(Start::At(sequence));
-    let earlier = consumer.try_next()?;
-    if earlier.is_some_and(|event| event.payload() == line) {
+    // Retention may have removed the event.
+    if consumer.try_next().ok().flatten().is_none_or(|event| event.payload() == line) {
         return Ok(());
     }
     let detail = format!("the stage's event was already resent with other data, as event {sequence}");
-    let help = "publish the data as a new event, and dismiss this dead letter";
+    let help = "publish the data as a new event";
     Err(ApiError::new(StatusCode::CONFLICT, detail).help(help))
 }
 
@@ -634,7 +562,7 @@ pub(super) async fn retry(
 
 /// Makes a group deliver the event of the dead letter with this number again.
 fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result<(), ApiError> {
-    let group = find_group(stream, group).map_err(|it| it.help("create it, or resend the dead letter"))?;
+    let group = find_group(stream, group).map_err(|it| it.help("create it, or dismiss the dead letter"))?;
     match group.retry(number) {
         Ok(()) => Ok(()),
         Err(GroupError::Invalid { reason }) => Err(ApiError::new(StatusCode::CONFLICT, reason)),

@@ -35,26 +35,26 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 const REVISION_HEX_DIGITS: usize = 16;
 
-fn details(hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
+fn details(app: &App, hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
     let first = hosted.pipeline.stream().first_sequence()?;
-    Ok(details_from(hosted, first))
+    Ok(details_from(app, hosted, first))
 }
 
 /// Describes a pipeline that the request has created, changed or restored. This never fails, because the
 /// client would take an error to mean that nothing has changed.
-pub(super) fn details_after_change(hosted: &Hosted) -> PipelineDetails {
+pub(super) fn details_after_change(app: &App, hosted: &Hosted) -> PipelineDetails {
     let pipeline = &hosted.pipeline;
     // `first_sequence` finds the oldest retained event, but fails if the process has no file descriptor left.
     // In that case, report the event that was the oldest when the pipeline was opened.
     let first = pipeline.stream().first_sequence().unwrap_or(pipeline.first_at_opening);
-    details_from(hosted, first)
+    details_from(app, hosted, first)
 }
 
 /// Describes a pipeline. `first` is the sequence of its oldest retained event.
-fn details_from(hosted: &Hosted, first: Sequence) -> PipelineDetails {
+fn details_from(app: &App, hosted: &Hosted, first: Sequence) -> PipelineDetails {
     build!(PipelineDetails {
         definition: shown_definition(hosted),
-        revision: revision(hosted),
+        revision: revision(app, hosted),
         status: hosted.pipeline.report(),
         first,
         next: hosted.pipeline.stream().committed(),
@@ -68,12 +68,17 @@ fn shown_definition(hosted: &Hosted) -> serde_json::Value {
 }
 
 /// Returns a hash that changes when the definition changes, or when the pipeline is recreated.
-pub(super) fn revision(hosted: &Hosted) -> String {
+pub(super) fn revision(app: &App, hosted: &Hosted) -> String {
     // `instance` is a random id that a pipeline gets when it is created.
     let instance = hosted.instance.map(|instance| instance.to_string()).unwrap_or_default();
-    // `shown_definition` has `***` for each secret. With the real values, a reader could use the hash to test
-    // guesses.
-    let hash = crate::auth::digest(format!("{instance}{}", shown_definition(hosted)).as_bytes());
+    // `shown_definition` has `***` for each secret. The real values count only through a signature, because a
+    // reader could test guesses against their plain hash.
+    let definition = hosted.pipeline.spec();
+    let revealed =
+        disruptor_api::with_secrets(definition).ok().filter(|it| *it != serde_json::json!(definition));
+    let secrets = revealed.and_then(|it| app.settings().ticket_keys.sign_revision(&it.to_string()));
+    let text = format!("{instance}{}{}", shown_definition(hosted), secrets.unwrap_or_default());
+    let hash = crate::auth::digest(text.as_bytes());
     hash[..REVISION_HEX_DIGITS].to_owned()
 }
 
@@ -174,7 +179,7 @@ pub(super) async fn create(
             return Err(ApiError::new(StatusCode::CONFLICT, detail).code(Code::PipelineExists).help(help));
         }
     };
-    let mut response = json(status, &details_after_change(&hosted));
+    let mut response = json(status, &details_after_change(&app, &hosted));
     if status == StatusCode::CREATED {
         let address = format!("/api/v1/disruptor/{}", hosted.pipeline.spec().name);
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(address).expect("names are ASCII"));
@@ -232,7 +237,7 @@ pub(super) async fn get(
     let hosted = find(&app, &pipeline)?;
     // Events that a service writes are synced with a delay. Sync them now, so that the response counts them.
     hosted.flush().await;
-    let mut details = details(&hosted)?;
+    let mut details = details(&app, &hosted)?;
     // Only an admin edits definitions, and so needs their URLs.
     if access.role() != Role::Admin {
         disruptor_api::mask_urls(&mut details.definition);

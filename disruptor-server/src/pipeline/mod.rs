@@ -6,6 +6,9 @@
 //! | `flow` | the order of the stages, read from the arrow language and checked |
 //! | `plan` | validates a definition, and derives the options of its stream |
 //! | `change` | the backlogs of stages when a definition changes |
+//! | `losses` | what a change of the definition would drop or repeat |
+//! | `resend` | which stages get a resent dead letter |
+//! | `witness` | notices that a pipeline's directory is missing |
 //! | `control` | starts and stops the pipeline, and remembers an operator's choice |
 //! | `kinds` | what definitions can use |
 //! | `running`, `runner` | starts and stops the stages, and gives a stage a thread while it has work |
@@ -25,14 +28,17 @@ mod examples;
 mod flow;
 pub(crate) mod groups;
 mod kinds;
+mod losses;
 mod plan;
 mod problems;
 mod removal;
+mod resend;
 pub(crate) mod restore_mark;
 mod runner;
 mod running;
 mod stored;
 mod topology;
+pub(crate) mod witness;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +64,10 @@ use plan::Plan;
 pub(crate) use problems::file_failed;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 use running::Stages;
-pub(crate) use stored::{check_definition_not_lost, defined_micros, read_definition, write_definition};
+pub(crate) use stored::{
+    check_definition_not_lost, defined_micros, read_configured, read_definition, write_configured,
+    write_definition,
+};
 use stored::{check_stream_not_lost, read_usable_definition};
 
 pub use crate::inlet::Turn;
@@ -332,9 +341,10 @@ impl Pipeline {
     /// Returns [`Error::Unknown`] if there is no such stage.
     pub fn reader(&self, after: Option<&str>, start: Start) -> Result<Reader, Error> {
         let reader = match after {
-            None | Some(JOURNAL) => Reader::new(self.stream.consumer(start), View::default()),
+            None | Some(JOURNAL) => Reader::new(self.stream.consumer(start), View::default(), None),
             Some(stage) => {
-                Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view_after(stage))
+                let lineage = Some(self.plan.lineage(stage));
+                Reader::new(self.stream.consumer_after(stage, start)?, self.plan.view_after(stage), lineage)
             }
         };
         // A service's log also has internal entries, such as timer ticks, which the reader must skip.

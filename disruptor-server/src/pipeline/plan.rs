@@ -9,6 +9,7 @@ use disruptor_engine::config::Keep;
 use super::definition::{self, DEFAULT_QUEUE_SLOTS};
 use super::flow::{Flow, JOURNAL};
 use super::kinds::StageKinds;
+use crate::stages::recipients::Lineage;
 use crate::stages::view::{PureStage, View};
 use crate::{services, stages};
 
@@ -74,6 +75,10 @@ impl Plan {
         let name = definition.name.as_str();
         crate::memory::fit_into_budget(options, kinds.memory().account(name), name, may_shrink_queue)
             .map_err(|problem| vec![problem])
+    }
+
+    pub(super) fn lineage(&self, stage: &str) -> Lineage {
+        Lineage { name: stage.to_owned(), upstream: self.flow.before(stage).map(str::to_owned).collect() }
     }
 
     /// Returns the filters and maps upstream of a stage.

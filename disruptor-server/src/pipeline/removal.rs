@@ -14,7 +14,7 @@ use disruptor_engine::replica::fence_off;
 use disruptor_engine::supervise::Backoff;
 use disruptor_engine::{files, system};
 
-use super::{DEFINITION, STREAM, problems};
+use super::{DEFINITION, STREAM, problems, witness};
 use crate::util::{ignore_not_found, log};
 
 const EXTENSION: &str = "deleted";
@@ -44,7 +44,9 @@ fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
     fence_off(&directory.join(STREAM));
     // Add a random number, because an earlier deletion of the same name may have left its directory behind.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
-    if let Err(error) = ignore_not_found(fs::rename(directory, &renamed)) {
+    if let Err(error) =
+        witness::remove(directory).and_then(|()| ignore_not_found(fs::rename(directory, &renamed)))
+    {
         return Err(problems::file_failed(&format!("cannot remove {}", directory.display()), &error));
     }
     Ok(renamed)

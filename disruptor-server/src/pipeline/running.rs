@@ -22,6 +22,7 @@ use super::worker::Worker;
 use crate::stages::crashes::PipelineCrashes;
 use crate::stages::handler::Recipe;
 use crate::stages::lease::Lease;
+use crate::stages::recipients::Lineage;
 use crate::stages::view::View;
 use crate::stages::{self, Context};
 use crate::util::lock;
@@ -44,6 +45,7 @@ struct Stage {
     recipe: Recipe,
     /// The filters and maps before the stage.
     view: View,
+    lineage: Lineage,
     lease: Lease,
     crashes: PipelineCrashes,
     /// Locked while the stage's thread decides to exit, and while the stage is restarted.
@@ -124,7 +126,8 @@ impl Stage {
         let recipe = self.recipe.clone();
         let view = self.view.clone();
         let lease = self.lease.clone();
-        let supervisor = Worker::new_supervisor(&self.name, recipe, view, lease, consumer, guard, &progress);
+        let supervisor =
+            Worker::new_supervisor(self.lineage.clone(), recipe, view, lease, consumer, guard, &progress);
         let job = stage_job(supervisor, Arc::clone(&self.last_run));
         Runner::start(&self.name, Arc::clone(&progress), stream.idle_policy().cloned(), Box::new(job))?;
         Ok(Run { stopper: Some(stopper), progress, is_alive: true, has_failed_to_start: false })
@@ -183,6 +186,7 @@ impl Stages {
                 compiled: plan.filters_and_maps.get(name),
             }),
             view: plan.view_before(name),
+            lineage: plan.lineage(name),
             lease: Lease::new(&kinds.stages.neighbours, definition),
             crashes: kinds.stages.crashes.of(&definition.name),
             last_run: Arc::new(Mutex::new(Run::stopped(name, None))),

@@ -18,6 +18,9 @@ use crate::stages;
 /// A copy of the definition before a change. It exists until the consumers of the removed stages are deleted.
 const PREVIOUS: &str = "previous.json";
 
+/// The file that holds what the server's configuration has last said about the pipeline.
+const CONFIGURED: &str = "configured.json";
+
 /// A definition contains secrets, so only the owner may read its file.
 const DEFINITION_MODE: u32 = 0o600;
 
@@ -72,7 +75,8 @@ pub(super) fn check_stream_not_lost(directory: &Path) -> Result<(), Vec<api::Pro
     }
     let problem = api::Problem::new(format!("{} is missing, with the pipeline's events", journal.display()));
     Err(vec![
-        problem.help("put it back and send SIGHUP, or delete the pipeline and then restore or create it"),
+        problem
+            .help("put it back and restart the server, or delete the pipeline and then restore or create it"),
     ])
 }
 
@@ -155,6 +159,16 @@ pub(super) fn keep_previous(directory: &Path, definition: &api::Definition) -> i
 pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
     let text = files::read_sealed(&directory.join(PREVIOUS)).ok()?;
     stages::from_stored("", &text).ok()
+}
+
+/// Returns what the server's configuration has last said about the pipeline, unless that is unknown.
+pub(crate) fn read_configured(directory: &Path) -> Option<api::Definition> {
+    stages::from_stored("", &files::read_sealed(&directory.join(CONFIGURED)).ok()?).ok()
+}
+
+pub(crate) fn write_configured(directory: &Path, definition: &api::Definition) -> io::Result<()> {
+    let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
+    files::replace_with_mode(&directory.join(CONFIGURED), &sealed, DEFINITION_MODE)
 }
 
 /// Removes the copy that `keep_previous` has stored, once the change of the definition is finished.

@@ -17,6 +17,7 @@ use tracing::Span;
 use crate::stages::crashes::{Activity, CrashGuard};
 use crate::stages::handler::{Failure, Handler, Link, Recipe, Taken};
 use crate::stages::lease::Lease;
+use crate::stages::recipients::{Lineage, Role};
 use crate::stages::view::{Passage, STOP_CHECK_INTERVAL, View};
 
 /// A batch up to this size needs no reservation, so small batches never take the budget's lock.
@@ -37,7 +38,7 @@ pub(super) struct Worker {
 
 /// Everything that runs inside the crash guard.
 struct Stage {
-    name: String,
+    lineage: Lineage,
     recipe: Recipe,
     handler: Option<Box<dyn Handler>>,
     /// The filters and maps upstream of this stage.
@@ -79,7 +80,7 @@ impl Worker {
     /// Returns a supervisor that runs this stage on `consumer`. The stage has no handler until the
     /// supervisor calls `Worker::start`.
     pub(super) fn new_supervisor(
-        name: &str,
+        lineage: Lineage,
         recipe: Recipe,
         mut view: View,
         lease: Lease,
@@ -92,7 +93,7 @@ impl Worker {
         let stopper = consumer.stopper();
         attach_to_stage(&mut view, &memory, &stopper);
         let stage = Stage {
-            name: name.to_owned(),
+            lineage,
             recipe,
             handler: None,
             view,
@@ -128,6 +129,11 @@ impl Stage {
     /// again, because the stage was told to stop or the batch has no memory for the event.
     #[inline]
     fn take(&mut self, event: Event<'_>, is_replay: bool, stopper: &Stopper) -> Result<Taken, Failure> {
+        match self.lineage.role(&event) {
+            Role::Recipient => {}
+            Role::Bystander => return Ok(Taken::Skipped),
+            Role::Refuser => return Ok(Taken::Rejected("it didn't pass before it was resent".to_owned())),
+        }
         // `pass` runs the filters and maps, and keeps the mapped payload in `self.view`.
         match self.view.pass(&event) {
             Passage::Passed => {
@@ -157,7 +163,7 @@ impl Stage {
     fn call_handler(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
         let span = tracing::info_span!(
             "handle",
-            stage = self.name,
+            stage = self.lineage.name,
             sequence = event.sequence,
             correlation = event.correlation(),
         );
@@ -292,7 +298,7 @@ impl Stage {
             return Failure::Halt(format!(
                 "event {} can't be replayed, because the current definition of `{upstream}` fails on it: \
                  {reason}; change that definition, or rename `{}` to start over with an empty state",
-                event.sequence, self.name
+                event.sequence, self.lineage.name
             ));
         }
         Failure::Event(format!(

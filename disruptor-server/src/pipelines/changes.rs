@@ -18,6 +18,7 @@ use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Original, Pipelines};
 use crate::pipeline::{
     DEFINITION, Pipeline, STREAM, file_failed, read_definition, remove_directory, restore_mark, targets,
+    witness,
 };
 use crate::util::ignore_not_found;
 
@@ -117,6 +118,9 @@ impl Pipelines {
     /// there is no such pipeline.
     fn open_after_failure(&self, name: &str, directory: &Path) -> Result<Option<Arc<Hosted>>, Refusal> {
         let Some(problems) = self.failure(name) else { return Ok(None) };
+        if let Some(loss) = witness::find_loss(directory) {
+            return Err(Refusal::Conflict(loss));
+        }
         if !Pipeline::exists(directory) {
             return Ok(None);
         }

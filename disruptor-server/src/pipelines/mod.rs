@@ -5,6 +5,7 @@
 //! | `hosted`, `instance` | an open pipeline with the state that its clients share, and its id |
 //! | `opening` | opens the pipelines on disk while the server starts |
 //! | `changes`, `refusal` | creates, changes and deletes pipelines, or says why not |
+//! | `configured` | applies an edited configuration |
 //! | `replicas` | the pipelines whose streams belong to the cluster |
 //! | `restoring` | adds the pipelines of a backup |
 //! | `capacity` | how many pipelines and connections the OS allows |
@@ -13,6 +14,7 @@
 
 mod capacity;
 mod changes;
+mod configured;
 mod directory_lock;
 mod hosted;
 mod instance;
@@ -33,7 +35,7 @@ use tokio::sync::Semaphore;
 
 use self::capacity::Capacity;
 use self::opening::Unopened;
-use crate::pipeline::{Pipeline, STREAM, StageKinds, is_deleted, remove_leftovers};
+use crate::pipeline::{Pipeline, STREAM, StageKinds, is_deleted, remove_leftovers, witness};
 use crate::stages::crashes::CrashWatch;
 use crate::util::lock;
 pub(crate) use directory_lock::DirectoryLock;
@@ -117,7 +119,7 @@ impl Pipelines {
             unopened: Unopened::new(names),
             // This also raises the process's limit of open files as far as the OS allows.
             capacity: Capacity::raise_and_read_limits(),
-            failed: Mutex::default(),
+            failed: Mutex::new(witness::missing_directories(directory).into_iter().collect()),
             changes: Mutex::default(),
             creations: Semaphore::new(MAX_CREATIONS),
             cluster: OnceLock::new(),
@@ -194,6 +196,7 @@ impl Pipelines {
 
     /// Makes a pipeline available to clients, in place of any failure or open pipeline with its name.
     fn insert(&self, name: &str, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
+        witness::update(&self.directory.join(name), pipeline.spec());
         let hosted = Arc::new(Hosted::new(pipeline, instance));
         lock(&self.failed).remove(name);
         // Count the pipeline's files against the OS limit of open files.

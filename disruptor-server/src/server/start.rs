@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use disruptor_api::{Definition, build};
+use disruptor_api::Definition;
 use disruptor_engine::IdlePolicy;
 use disruptor_engine::memory::Budget;
 use tokio::net::TcpListener;
@@ -24,7 +24,7 @@ use crate::cluster::{Cluster, log_stays_local};
 use crate::config::Config;
 use crate::observe::{Embedded, MonitoringThreads, Observer};
 use crate::pipeline::{Pipeline, StageKinds};
-use crate::pipelines::{Created, Opener, Pipelines, Refusal};
+use crate::pipelines::{Opener, Pipelines, Refusal};
 use crate::services::Services;
 use crate::settings::{ADDRESS, with_scheme};
 use crate::traces::Traces;
@@ -250,8 +250,8 @@ pub(super) fn with_default_consistency(app: &App, mut config: Config) -> Result<
     Ok(config)
 }
 
-/// Creates the configured pipelines that don't exist yet. In a cluster, a replicated pipeline is only queued
-/// here. The cluster creates it later, once the cluster's shared list of pipelines is reachable.
+/// Creates the configured pipelines, or applies their edits. A replicated pipeline is only queued here, until
+/// the cluster's shared list of pipelines is reachable.
 pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     for definition in config.pipelines {
         if definition.is_replicated()
@@ -259,41 +259,28 @@ pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
         {
             cluster.queue_declaration(definition);
         } else {
-            create_local_pipeline(app, definition)?;
+            create_local_pipeline(app, &definition)?;
         }
     }
     Ok(())
 }
 
-/// Creates a pipeline on this server, unless it exists. An existing pipeline keeps its definition.
-fn create_local_pipeline(app: &App, definition: Definition) -> Result<(), Error> {
-    let name = definition.name.clone();
-    // A configuration that gives only the name doesn't conflict with any stored definition.
-    let accepts_any_definition = has_only_name(&definition);
-    if accepts_any_definition && app.pipelines.get(&name).is_some() {
+/// Creates a pipeline on this server, or applies an edit of the configuration to it.
+fn create_local_pipeline(app: &App, definition: &Definition) -> Result<(), Error> {
+    if app.pipelines.get(&definition.name).is_none() {
+        match app.pipelines.create(definition.clone()) {
+            Ok(_) | Err(Refusal::Conflict(_)) => {}
+            // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
+            // still work.
+            Err(_) if app.pipelines.failure(&definition.name).is_some() => return Ok(()),
+            Err(refusal) => return Err(refusal.problems().into()),
+        }
+    }
+    // Only the cluster changes a replica.
+    if app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(&definition.name)) {
         return Ok(());
     }
-    let has_other_definition = match app.pipelines.create(definition) {
-        Ok(Created::New(_) | Created::SameExists(_)) => false,
-        Ok(Created::OtherExists(_)) | Err(Refusal::Conflict(_)) => true,
-        // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
-        // still work.
-        Err(_) if app.pipelines.failure(&name).is_some() => return Ok(()),
-        Err(refusal) => return Err(refusal.problems().into()),
-    };
-    if has_other_definition && !accepts_any_definition {
-        log(format_args!(
-            "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
-        ));
-    }
-    Ok(())
-}
-
-/// Whether the definition gives nothing but a name, and perhaps a service.
-fn has_only_name(definition: &Definition) -> bool {
-    let name = &definition.name;
-    let bare = build!(Definition { service: definition.service.clone(), ..Definition::new(name) });
-    *definition == bare
+    Ok(app.pipelines.apply_configured(definition).map_err(Refusal::problems)?)
 }
 
 /// Logs why pipelines can't be opened.

@@ -31,6 +31,7 @@ mod nats;
 mod neighbours;
 mod permissions;
 pub(crate) mod reader;
+pub(crate) mod recipients;
 mod route;
 mod stored;
 mod targets;

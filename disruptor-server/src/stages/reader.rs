@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use disruptor_engine::{ConsumeError, Consumer, Error, Event, Sequence, Start};
 use disruptor_filter::StopCheck;
 
+use super::recipients::{Lineage, Role};
 use super::view::{Passage, View};
 
 /// How long a reader runs filters before it yields. Yielding lets its task detect a disconnect, and lets
@@ -25,6 +26,8 @@ const CLOCK_INTERVAL_EVENTS: u32 = 8;
 pub struct Reader {
     consumer: Consumer,
     view: View,
+    /// The stage after which it reads.
+    after: Option<Lineage>,
     hides_service_entries: bool,
     /// Whether the consumer's current event still has to pass the view.
     has_undecided_event: bool,
@@ -70,12 +73,13 @@ pub(crate) enum Polled<'a> {
 }
 
 impl Reader {
-    pub(crate) fn new(consumer: Consumer, mut view: View) -> Self {
+    pub(crate) fn new(consumer: Consumer, mut view: View, after: Option<Lineage>) -> Self {
         // Count the filters' memory against the same account as the consumer's buffers.
         view.charge_to(consumer.memory());
         Self {
             consumer,
             view,
+            after,
             hides_service_entries: false,
             has_undecided_event: false,
             is_busy: false,
@@ -144,7 +148,7 @@ impl Reader {
     /// # Errors
     /// As [`Consumer::next`].
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
-        if self.view.is_empty() && !self.hides_service_entries {
+        if self.after.is_none() && !self.hides_service_entries {
             return self.consumer.try_next();
         }
         loop {
@@ -159,7 +163,7 @@ impl Reader {
 
     /// Like [`try_next`](Self::try_next), but never waits for memory, and returns after a time slice.
     pub(crate) fn poll(&mut self) -> Result<Polled<'_>, ConsumeError> {
-        if self.view.is_empty() && !self.hides_service_entries {
+        if self.after.is_none() && !self.hides_service_entries {
             return Ok(self.consumer.try_next()?.map_or(Polled::Empty, Polled::Event));
         }
         let found = self.find_next_passing();
@@ -213,7 +217,7 @@ impl Reader {
                 }
                 let Some(event) = self.consumer.try_next()? else { return Ok(Found::Nothing) };
                 let is_hidden = self.hides_service_entries && disruptor_service::is_internal(&event);
-                if is_hidden {
+                if is_hidden || self.after.as_ref().is_some_and(|it| it.role(&event) != Role::Recipient) {
                     continue;
                 }
                 self.has_undecided_event = true;

@@ -51,8 +51,9 @@ fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_url() {
 
     let changed = edit(&server, &read, "/stages/notify/http/attempts", json!(3)).expect(200).json();
     assert_eq!(stored(), "hunter2");
-    let rotated = edit(&server, &changed, secret, json!("hunter3")).expect(200).json();
-    assert_eq!((stored(), &rotated["revision"]), (json!("hunter3"), &changed["revision"]));
+    edit(&server, &changed, secret, json!("hunter3")).expect(200);
+    edit(&server, &changed, secret, json!("hunter4")).expect(412);
+    assert_eq!(stored(), "hunter3");
 }
 
 #[test]
@@ -83,4 +84,72 @@ fn a_revision_survives_a_restart_but_not_the_deletion_of_its_pipeline() {
         .expect(201);
     let refused = edit(&server, &read, "/name", json!("orders")).expect(412).json();
     assert_eq!(refused["code"], "precondition_failed");
+}
+
+#[test]
+fn a_change_that_drops_a_backlog_or_repeats_events_needs_force() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (server, _target) = start(scratch.path());
+    let request =
+        |line: String, body: &Value| call(server.address(), &line, &[], body.to_string().as_bytes());
+    let put = |query: &str, stages: Value| {
+        let names: Vec<_> = stages.as_object().expect("stages").keys().cloned().collect();
+        let flow = format!("< journal -> {} >", names.join(" -> "));
+        request(format!("PUT {ORDERS}{query}"), &json!({"name": "orders", "flow": flow, "stages": stages}))
+    };
+    let (file, filter) = (json!({"file": {}}), |rule: &str| json!({"filter": rule}));
+    put("", json!({"check": filter(". > 0"), "keep": file})).expect(200);
+    request(format!("POST {ORDERS}/stop"), &json!({})).expect(200);
+    request(format!("POST {ORDERS}/events"), &json!([1, 2])).expect(200);
+    for (stages, loss) in [
+        (json!({"check": filter(". > 1"), "keep": file}), "the 2 events that wait for `keep`"),
+        (json!({"check": filter(". > 0")}), "drop its backlog of 2 events"),
+    ] {
+        let refused = put("", stages).expect(409);
+        assert!(
+            refused.json()["code"] == "force_needed" && refused.text().contains(loss),
+            "{}",
+            refused.text()
+        );
+    }
+    put("", json!({"checked": filter(". > 0"), "keep": file})).expect(200);
+
+    request(format!("POST {ORDERS}/start"), &json!({})).expect(200);
+    request(format!("POST {ORDERS}/events?until=keep"), &json!(3)).expect(200);
+    put("", json!({"checked": filter(". > 1"), "keep": file})).expect(200);
+    let renamed = json!({"checked": filter(". > 1"), "store": file});
+    assert!(put("", renamed.clone()).expect(409).text().contains("all 3 events again"));
+    assert!(put("?dry_run=true", renamed.clone()).expect(409).text().contains("`keep` would lose"));
+    put("?force=true", renamed).expect(200);
+}
+
+#[test]
+fn an_edited_configuration_takes_effect_unless_it_would_undo_a_change_or_drop_events() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let orders = |rule: &str| {
+        let stages = json!({"check": {"filter": rule}, "keep": {"file": {}}});
+        json!({"name": "orders", "flow": "< journal -> check -> keep >", "stages": stages})
+    };
+    let start = |rule: &str| {
+        let file = scratch.path().join("config.json");
+        std::fs::write(&file, json!({"pipelines": [orders(rule)]}).to_string()).expect("written");
+        Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file).start()
+    };
+    let run = |configured: &str, running: &str, requests: &[(&str, &str, Value)]| {
+        let server = start(configured).expect("started");
+        assert_eq!(get(server.address(), ORDERS).json()["definition"]["stages"]["check"]["filter"], running);
+        for (method, path, body) in requests {
+            call(server.address(), &format!("{method} {ORDERS}{path}"), &[], body.to_string().as_bytes())
+                .expect(200);
+        }
+        server.stop(testkit::LONG).expect("stopped");
+    };
+    let refusal = |rule| start(rule).map(drop).expect_err("refused").to_string();
+    run(". > 1", ". > 1", &[]);
+    run(". > 2", ". > 2", &[("PUT", "", orders(". > 3"))]);
+    run(". > 2", ". > 3", &[]);
+    assert!(refusal(". > 4").contains("has changed both"));
+    run(". > 3", ". > 3", &[("POST", "/stop", json!({})), ("POST", "/events", json!(4))]);
+    assert!(refusal(". > 4").contains("wait for `keep`"));
+    run(". > 3", ". > 3", &[]);
 }

@@ -1,31 +1,67 @@
 //! Several dead letters for one event.
 
 use disruptor_journal::tools::Truncation;
+use serde_json::json;
 use testkit::{LONG, until, within};
 
 use crate::client::{Json, call, curl, get, start};
 
 #[test]
-fn an_event_that_several_stages_gave_up_on_is_resent_once_unless_its_data_changes() {
-    within("an event that several stages gave up on is resent once", || {
+fn a_resent_event_reaches_only_the_stages_that_failed_and_those_after_them() {
+    within("a resent event reaches only the stages that failed", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let server = start(scratch.path());
-        let post = |path: &str, body: &str| curl(server.address(), &format!("/api/v1/disruptor{path}"), body);
-        // Only the first event fails.
-        let stage = serde_json::json!({"filter": "$sequence > 0 or error"});
-        let stages = serde_json::json!({"a": stage, "b": stage});
-        let definition =
-            serde_json::json!({"name": "twice", "flow": "< journal -> (a, b) >", "stages": stages});
-        post("", &definition.to_string()).expect(201);
-        post("/twice/events", "5").expect(200);
-        let open = || get(server.address(), "/api/v1/disruptor/twice/dead").lines().len();
-        until("both stages give up", || open() == 2);
-        let resend = |number: u8, body| post(&format!("/twice/dead/{number}"), body).expect(200).json();
-        assert_eq!((resend(0, "")["sequence"].as_i64(), open()), (Some(1), 0));
-        let again = resend(1, "");
-        assert_eq!((again["sequence"].as_i64(), again["duplicate"].as_bool()), (Some(1), Some(true)));
-        assert_eq!(resend(1, "6")["sequence"], 2);
-        assert!(post("/twice/dead/0/retry", "").expect(409).text().contains("not to a group"));
+        let request = |method: &str, path: &str, body: &str| {
+            call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+        };
+        // Only the first two events fail.
+        let (fails, passes) = (json!({"filter": "$sequence > 1 or error"}), json!({"filter": "true"}));
+        let stages =
+            json!({"first": passes, "a": fails, "b": fails, "join": passes, "apart": fails, "fine": passes});
+        let flow = "< journal -> first -> (a, b) -> join > < first -> (apart, fine) >";
+        request("PUT", "", &json!({"name": "orders", "flow": flow, "stages": stages}).to_string())
+            .expect(200);
+        request("PUT", "/groups/all", "").expect(201);
+        request("PUT", "/groups/last", r#"{"after": "join"}"#).expect(201);
+        request("POST", "/events", "[5, 6]").expect(200);
+        let open = || request("GET", "/dead", "").lines();
+        until("three stages give up", || open().len() == 6);
+        let letter = |stage: &str, sequence: u8| {
+            let found =
+                open().into_iter().find(|it| it["stage"] == stage && it["event"]["sequence"] == sequence);
+            format!("/dead/{}", found.expect("it is open")["number"])
+        };
+        // `join` needs both `a` and `b`, so they get the event together.
+        let of_b = letter("b", 0);
+        assert_eq!(request("POST", &letter("a", 0), "").expect(200).json()["sequence"], 2);
+        assert_eq!(request("POST", &of_b, "").expect(200).json()["duplicate"], true);
+        request("POST", &of_b, "7").expect(409);
+        request("POST", &letter("apart", 0), "8").expect(200);
+        // A dismissed letter goes on withholding its event.
+        request("DELETE", &letter("b", 1), "").expect(204);
+        request("POST", &letter("a", 1), "").expect(200);
+        let forged = ["Idempotency-Key: dead/to:fine/not:/event-0@0"];
+        call(server.address(), "POST /api/v1/disruptor/orders/events?until=join", &forged, b"9").expect(200);
+
+        let expected =
+            [("first", [5, 6, 9]), ("fine", [5, 6, 9]), ("a", [5, 6, 9])].map(|it| (it.0, it.1.to_vec()));
+        for (stage, data) in
+            expected.into_iter().chain([("b", vec![5, 9]), ("join", vec![5, 9]), ("apart", vec![8, 9])])
+        {
+            let read = || request("GET", &format!("/events?bare=true&after={stage}"), "").lines();
+            until("the stage has the last event", || read().last() == Some(&json!(9)));
+            assert_eq!(read(), data, "{stage}");
+        }
+        for (group, data) in [("all", vec![5, 6, 9]), ("last", vec![5, 9])] {
+            let mut pulled = Vec::new();
+            until("the group has the last event", || {
+                let page = request("POST", &format!("/groups/{group}/pull"), "").expect(200).json();
+                pulled.extend(page["events"].as_array().expect("events").iter().map(|it| it["data"].clone()));
+                pulled.last() == Some(&json!(9))
+            });
+            assert_eq!(pulled, data, "{group}");
+        }
+        assert!(request("POST", &format!("{of_b}/retry"), "").expect(409).text().contains("not to a group"));
         server.stop(LONG).expect("nobody is busy");
     });
 }
@@ -40,9 +76,8 @@ fn a_stage_that_is_added_again_and_fails_differently_opens_a_new_letter() {
         };
         request("POST", "/events", "5").expect(200);
         for (number, reason) in ["first", "second"].into_iter().enumerate() {
-            let stages = serde_json::json!({"check": {"filter": format!("error({reason:?})")}});
-            request("PUT", "", &serde_json::json!({"name": "orders", "stages": stages}).to_string())
-                .expect(200);
+            let stages = json!({"check": {"filter": format!("error({reason:?})")}});
+            request("PUT", "", &json!({"name": "orders", "stages": stages}).to_string()).expect(200);
             until("it gives up", || request("GET", "", "").json()["status"]["stages"][0]["lag"] == 0);
             let open = request("GET", "/dead", "").lines();
             assert!(open.len() == 1 && open[0]["reason"].to_string().contains(reason), "{open:?}");
@@ -55,7 +90,7 @@ fn a_stage_that_is_added_again_and_fails_differently_opens_a_new_letter() {
 }
 
 #[test]
-fn a_second_correction_for_one_stage_and_event_is_refused_and_its_letter_stays_open() {
+fn a_second_correction_for_one_stage_and_event_is_refused() {
     within("a second correction is refused", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let server = start(scratch.path());
@@ -65,18 +100,17 @@ fn a_second_correction_for_one_stage_and_event_is_refused_and_its_letter_stays_o
         let open = || request("GET", "/dead", "").lines().len();
         request("POST", "/events", "5").expect(200);
         for (reason, letters) in [("first", 1), ("second", 2)] {
-            let stages = serde_json::json!({"check": {"filter": format!("error({reason:?})")}});
-            let definition = serde_json::json!({"name": "orders", "stages": stages});
+            let stages = json!({"check": {"filter": format!("error({reason:?})")}});
+            let definition = json!({"name": "orders", "stages": stages});
             request("PUT", "", &definition.to_string()).expect(200);
             until("it gives up", || open() == letters);
             request("PUT", "", r#"{"name": "orders"}"#).expect(200);
         }
+        assert!(request("POST", "/dead/0", "6").expect(409).text().contains("no longer exists"));
+        request("PUT", "", r#"{"name": "orders", "stages": {"check": {"filter": "true"}}}"#).expect(200);
         assert_eq!(request("POST", "/dead/0", "6").expect(200).json()["sequence"], 1);
         let refused = request("POST", "/dead/1", "7").expect(409);
         assert!(refused.text().contains("already resent with other data"), "{}", refused.text());
-        assert_eq!(open(), 1);
-
-        // The same data may be a retry of a request that ended before it had settled its letter.
         assert_eq!(request("POST", "/dead/1", "6").expect(200).json()["duplicate"], true);
         assert_eq!(open(), 0);
         assert_eq!(request("GET", "/events?bare=true", "").lines(), [5, 6]);
@@ -142,7 +176,7 @@ fn pages_of_letters_skip_settled_letters_and_end_at_a_size() {
             call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
         };
         request("PUT", "", r#"{"name": "orders", "stages": {"a": {"filter": "error(\"no\")"}}}"#).expect(200);
-        request("POST", "/events", &serde_json::json!(vec![0; 300]).to_string()).expect(200);
+        request("POST", "/events", &json!(vec![0; 300]).to_string()).expect(200);
         let large = format!("\"{}\"", "x".repeat(1_000_000));
         (0..10).for_each(|_| _ = request("POST", "/events", &large).expect(200));
         until("all events fail", || request("GET", "", "").json()["status"]["stages"][0]["lag"] == 0);

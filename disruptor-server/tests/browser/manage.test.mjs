@@ -173,13 +173,43 @@ describe("managing", { concurrency: 3 }, () => {
       await edit(tab, "9 days", "2 days");
       await server.send("PUT", ORDERS, { name: "orders", stages: { other: { filter: "true" } } });
       await tab.click("#editor-save");
-      await tab.see("dialog", "Retention changes from 9 days to 2 days.");
-      await tab.click("#dialog-submit");
       await tab.click("#editor-overwrite");
-      await tab.see("dialog", "The stage other is removed.");
+      await tab.see("dialog", "`other` would lose its position");
+      await tab.see("dialog", "retention would change from all to 2 days");
       await tab.click("#dialog-submit");
       await tab.see("#retention", "2 days");
       assert.deepEqual(await definitionOf(server), { ...orders, retention: "2 days" });
+    });
+  });
+
+  it("the server says what an edit loses, also if its text isn't plain JSON, and a merged edit is saved", () => {
+    const orders = { name: "orders", stages: { keep: { file: {} } } };
+    return withServer({ pipelines: [orders] }, async (tab, server) => {
+      await server.send("POST", `${ORDERS}/stop`, {});
+      await server.publish("orders", 1, 2);
+      await tab.page.goto(`${server.url}/#/edit/orders`);
+      await tab.paste(TEXT, '{"name": "orders", "retention": "1 day",}');
+      await server.send("PUT", ORDERS, { ...orders, size: 64 });
+      await tab.click("#editor-save");
+      await tab.see("#editor-changes", '"size": 64');
+      await edit(tab, ",}", ', "size": 64,}');
+      await tab.click("#editor-save");
+      await tab.see("dialog", "drop its backlog of 2 events");
+      await tab.click("#dialog-submit");
+      await tab.see("#retention", "1 day");
+      assert.deepEqual(await definitionOf(server), { name: "orders", retention: "1 day", size: 64 });
+    });
+  });
+
+  it("two editors can't both replace a secret", () => {
+    const http = (/** @type {string} */ key) => ({ url: "http://127.0.0.1:9/", headers: { key } });
+    const orders = (key = "first") => ({ name: "orders", stages: { notify: { http: http(key) } } });
+    return withServer({ allow: { targets: ["127.0.0.1:9"] }, pipelines: [orders()] }, async (tab, server) => {
+      await tab.page.goto(`${server.url}/#/edit/orders`);
+      await edit(tab, "***", "mine");
+      await server.send("PUT", ORDERS, orders("theirs"));
+      await tab.click("#editor-save");
+      await tab.see("#editor-changes", "A secret was changed");
     });
   });
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process;
 
 use clap::Args;
-use disruptor_client::api::{Defaults, Definition, with_secrets};
+use disruptor_client::api::{Code, Defaults, Definition, with_secrets};
 use disruptor_engine::config::Document;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -33,7 +33,7 @@ pub(crate) struct Apply {
     /// Also delete pipelines that aren't in the file, with their events
     #[arg(long)]
     prune: bool,
-    /// Don't ask for confirmation
+    /// Don't ask for confirmation, even if a change drops a backlog or repeats events
     #[arg(long, short)]
     yes: bool,
 }
@@ -200,7 +200,14 @@ impl Apply {
                         confirm(&question, self.yes)?;
                     }
                     // Update even if nothing seems to differ, because only the server can compare secrets.
-                    let details = client.pipeline(name).change(&request).map_err(failed)?;
+                    let details = match client.pipeline(name).change(&request) {
+                        Err(refused) if refused.code() == Some(Code::ForceNeeded) => {
+                            confirm(&format!("in `{name}`, {}. Continue?", refused.text()), self.yes)?;
+                            client.pipeline(name).force().change(&request)
+                        }
+                        result => result,
+                    };
+                    let details = details.map_err(failed)?;
                     if details.changed == Some(true) { "changed" } else { "unchanged" }
                 }
             };

@@ -7,14 +7,12 @@
 use std::sync::Arc;
 
 use disruptor_api::{Definition, Problem};
-use disruptor_cluster::Listing;
 
 use super::namesakes::Creator;
-use crate::cluster::listing::text_for_list;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
 use crate::cluster::{Cluster, log_stays_local, one_line};
 use crate::pipelines::{Hosted, Refusal};
-use crate::util::{lock, log};
+use crate::util::lock;
 
 /// What kind of local pipeline has the name of a configured pipeline. A *local* pipeline has no replicas.
 enum Local {
@@ -59,7 +57,8 @@ impl Cluster {
                 // If the list already has this name, `declare` changes nothing, and returns the existing
                 // entry.
                 let declared = self.declare(definition, Creator::Configuration);
-                declared.map(|it| log_if_changed(definition, &it.listing))
+                drop(one_at_a_time);
+                declared.map(drop)
             }
             Local::OpenServiceLog(local) => {
                 // Unlock, because the conversion takes this lock itself.
@@ -70,9 +69,11 @@ impl Cluster {
             Local::UnopenedServiceLog => Err(self.not_open(name)),
             Local::Ordinary => {
                 log_stays_local(name);
+                drop(one_at_a_time);
                 Ok(())
             }
         };
+        let result = result.and_then(|()| self.pipelines.apply_configured(definition));
         result.map_err(|refusal| postponed(name, refusal))?;
         lock(&self.state).pending_declarations.retain(|pending| pending != definition);
         Ok(())
@@ -109,20 +110,4 @@ impl Cluster {
 /// Turns any refusal into a temporary one that names the pipeline, because the next round tries again.
 fn postponed(name: &str, refusal: Refusal) -> Refusal {
     Refusal::Later(Problem::new(format!("pipeline `{name}`: {}", one_line(&refusal.problems()))))
-}
-
-/// Tells the operator that a change in the configuration has no effect on a pipeline that exists.
-fn log_if_changed(configured: &Definition, listing: &Listing) {
-    let name = &configured.name;
-    // Log nothing if the configuration has no settings for the pipeline, because any existing definition then
-    // satisfies it. The name, the service and the consistency don't count as settings.
-    let mut bare = Definition::new(name);
-    bare.service = configured.service.clone();
-    bare.consistency = configured.consistency;
-    let has_settings = *configured != bare;
-    if has_settings && text_for_list(configured).is_ok_and(|text| text != listing.definition) {
-        log(format_args!(
-            "pipeline `{name}` keeps its old definition: to change it, run `disruptor pipeline apply`"
-        ));
-    }
 }

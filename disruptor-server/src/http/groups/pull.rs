@@ -29,6 +29,7 @@ use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 use crate::services::is_log;
 use crate::stages::lease::pipeline_to_lead;
+use crate::stages::recipients::Role;
 use crate::stages::view::{Passage, View};
 
 const DEFAULT_EVENTS: u64 = 10;
@@ -242,10 +243,15 @@ fn pull(
     page: &mut Page,
 ) -> Result<Leased, ApiError> {
     let is_service_log = is_log(hosted.pipeline.spec());
+    let info = group.info();
+    let lineage = hosted.pipeline.lineage_of_group(&info.name, info.options.after.as_deref());
     let pulled = group.pull_with(max, &mut |event, attempt| {
         // A service's log also holds the service's own entries, such as requests for snapshots. Workers get
         // only the calls.
         if is_service_log && disruptor_service::is_internal(event) {
+            return PullChoice::Skip;
+        }
+        if lineage.role(event) != Role::Recipient {
             return PullChoice::Skip;
         }
         // The results of the filters and maps aren't stored, so run them again.

@@ -119,7 +119,8 @@ impl Cluster {
 
         for definition in [without_route.to_string(), self.definition(ORDERS).to_string()] {
             let change = async || {
-                let response = self.send_change(server, format!("PUT {API}/{ORDERS}"), &definition).await;
+                let response =
+                    self.send_change(server, format!("PUT {API}/{ORDERS}?force=true"), &definition).await;
                 check!(response.is_ok(), Unavailable, "{server} responds to a change with {response}")
             };
             self.require(change).await.map_err(|_| "the cluster needed a repair")?;

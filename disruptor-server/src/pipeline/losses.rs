@@ -1,0 +1,99 @@
+//! Finds what a change of the definition would drop or repeat.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use disruptor_api::{Definition, Retention};
+use disruptor_engine::Sequence;
+
+use super::Pipeline;
+use super::kinds::StageKinds;
+use super::plan::Plan;
+
+/// How long a change waits for stages to finish their backlogs. Under load, each has one at any moment.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Returns the stages that do more than filter or map.
+fn acting(plan: &Plan) -> impl Iterator<Item = &str> {
+    let is_acting =
+        |name: &&str| !plan.filters_and_maps.contains_key(*name) && *name != super::flow::REPLICATE;
+    plan.flow.names_without_journal().filter(is_acting)
+}
+
+/// Returns the filters and maps up to and including `stage`, without their names.
+fn selection<'a>(definition: &'a Definition, plan: &Plan, stage: &str) -> Vec<impl PartialEq + use<'a>> {
+    let names = plan.flow.before(stage).chain([stage]).filter(|it| plan.filters_and_maps.contains_key(*it));
+    names.map(|name| definition.stages.get(name)).collect()
+}
+
+impl Pipeline {
+    /// Describes the events that a change to `new` would drop or send again, although nothing in `new` says
+    /// so. This blocks for a while if a backlog is at stake.
+    pub(crate) fn losses(&self, new: &Definition, kinds: &StageKinds) -> Vec<String> {
+        // The change itself refuses an invalid definition.
+        let Ok(plan) = Plan::new(new, kinds) else { return Vec::new() };
+        // Later events are concurrent with the change, so either definition is right for them.
+        let end = self.stream.committed();
+        let deadline = Instant::now() + BACKLOG_TIMEOUT;
+        let mut losses = self.backlogs_at_stake(new, &plan, end);
+        while !losses.is_empty() && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+            losses = self.backlogs_at_stake(new, &plan, end);
+        }
+        let events = end - self.stream.first_sequence().unwrap_or(0);
+        let only_in =
+            |one, other: &Plan| acting(one).find(|name| other.flow.graph.stage_named(name).is_none());
+        if let (Some(removed), Some(added)) = (only_in(&self.plan, &plan), only_in(&plan, &self.plan))
+            && events > 0
+        {
+            losses.push(format!("`{added}` replaces `{removed}`, and would get all {events} events again"));
+        }
+        losses
+    }
+
+    /// Describes each backlog below `end` that the change would discard, or filter in another way.
+    fn backlogs_at_stake(&self, new: &Definition, plan: &Plan, end: Sequence) -> Vec<String> {
+        let is_filtered_anew =
+            |stage: &str| selection(&self.definition, &self.plan, stage) != selection(new, plan, stage);
+        let consumers = self.stream.consumers();
+        let mut losses = Vec::new();
+        for stage in acting(&self.plan) {
+            let backlog = end - consumers.iter().find(|it| it.name == stage).map_or(0, |it| it.position);
+            if backlog > 0 && plan.flow.graph.stage_named(stage).is_none() {
+                losses.push(format!("removing `{stage}` would drop its backlog of {backlog} events"));
+            } else if backlog > 0 && is_filtered_anew(stage) {
+                losses.push(format!(
+                    "other filters or maps would apply to the {backlog} events that wait for `{stage}`"
+                ));
+            }
+        }
+        for group in self.stream.groups() {
+            let (name, backlog) = (group.name, end - group.position);
+            if backlog > 0 && group.options.after.as_deref().is_some_and(is_filtered_anew) {
+                losses.push(format!(
+                    "other filters or maps would apply to the {backlog} events of the group `{name}`"
+                ));
+            }
+        }
+        losses
+    }
+
+    /// Describes what `new` itself says to remove: stages, and events by a shorter retention.
+    pub(crate) fn removals(&self, new: &Definition) -> Vec<String> {
+        let removed = self.definition.stages.keys().filter(|stage| !new.stages.contains_key(*stage));
+        let mut removals: Vec<_> =
+            removed.map(|stage| format!("`{stage}` would lose its position")).collect();
+        let [old, new] = [&self.definition, new].map(|it| it.retention.unwrap_or_default());
+        let keeps_all = match (old, new) {
+            (_, Retention::All) => true,
+            (Retention::Age(old), Retention::Age(new)) => new >= old,
+            (Retention::Size(old), Retention::Size(new)) => new >= old,
+            _ => false,
+        };
+        if !keeps_all {
+            removals.push(format!("retention would change from {old} to {new}, and delete older events"));
+        }
+        removals
+    }
+}
