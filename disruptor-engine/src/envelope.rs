@@ -81,8 +81,8 @@ impl<'a> Message<'a> {
     }
 
     /// Sets an id that makes publishing idempotent. A second message with the same id isn't published, and
-    /// its receipt has the sequence of the first message. The stream remembers the ids of the last
-    /// [`Options::id_window`](crate::Options::id_window) events, even across a restart.
+    /// its receipt has the sequence of the first message. The stream remembers an id for
+    /// [`Options::id_time`](crate::Options::id_time), even across a restart.
     pub fn id(self, id: &'a str) -> Self {
         Self { id: Some(id), ..self }
     }
@@ -458,6 +458,25 @@ impl<'a> Event<'a> {
         }
         // The key is the first optional field.
         Fields(stored.get(PLAIN_BYTES..)?).text_bytes()
+    }
+
+    /// Returns the idempotency key of a stored event, or else its id, without decoding its other fields.
+    #[inline]
+    pub(crate) fn request_of(stored: &[u8]) -> Option<&str> {
+        let flags = *stored.get(FLAGS_OFFSET)?;
+        if flags & ID == 0 {
+            return None;
+        }
+        let mut fields = Fields(stored.get(PLAIN_BYTES..)?);
+        if flags & KEY != 0 {
+            fields.skip_field(KEY)?;
+        }
+        let id = fields.text()?;
+        if flags & KIND != 0 {
+            fields.skip_field(KIND)?;
+        }
+        let mark = if flags & EVENT_VERSION == 0 { None } else { Mark::from_version(fields.u32()?) };
+        Some(mark.and_then(|mark| IdempotencyKey::of_stored(id, mark)).map_or(id, |request| request.key))
     }
 
     /// Returns the time of a stored event in nanoseconds, or `None` for a timer.

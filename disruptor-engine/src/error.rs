@@ -146,6 +146,13 @@ pub enum PublishError {
     /// The [memory budget](crate::memory) has no room for more ids or idempotency keys.
     #[error("the memory budget has no room for more ids: raise the budget, or use shorter ids")]
     TooManyIds,
+    /// The stream can't tell whether an earlier event has this id or idempotency key, because a file can't be
+    /// read. The stream rebuilds a damaged index by itself.
+    #[error("it is unknown whether the id was used before, so retry later with the same id: {reason}")]
+    IdUnknown {
+        /// Why the file can't be read.
+        reason: String,
+    },
     /// The message can't be encoded.
     #[error("the message can't be encoded: {reason}")]
     Encode {

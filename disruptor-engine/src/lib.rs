@@ -41,6 +41,7 @@ mod group;
 #[doc(hidden)]
 pub mod health;
 mod history;
+mod id_index;
 mod id_notes;
 mod idempotency;
 mod idle;

@@ -13,6 +13,9 @@ use crate::{Error, IdlePolicy, WaitStrategy};
 /// The largest value of [`Options::ring`].
 const MAX_RING_SLOTS: usize = 1 << 40;
 
+/// The largest value of [`Options::id_time`], a century. A longer time could overflow an `Instant`.
+const MAX_ID_TIME: Duration = Duration::from_secs(100 * 365 * 86_400);
+
 /// The options of a stream: `Options::new().keep(Retention::Size(1 << 30)).open("orders")`.
 #[derive(Clone, Debug)]
 #[must_use = "options do nothing before `open`"]
@@ -22,6 +25,7 @@ pub struct Options {
     pub(crate) window: usize,
     pub(crate) memory: Account,
     pub(crate) id_window: Sequence,
+    pub(crate) id_time: Duration,
     pub(crate) kept_id_prefix: Option<&'static str>,
     pub(crate) segment_size: u64,
     pub(crate) first_sequence: Sequence,
@@ -52,6 +56,7 @@ impl Default for Options {
             window: 16 << 20,
             memory: Account::default(),
             id_window: 100_000,
+            id_time: Duration::from_secs(3600),
             kept_id_prefix: None,
             segment_size: 256 << 20,
             first_sequence: 0,
@@ -147,8 +152,19 @@ impl Options {
         Self { memory: account, ..self }
     }
 
-    /// Sets the number of recent events whose [ids](crate::Message::id) the stream remembers. The default is
-    /// 100,000. Opening the stream reads this many events.
+    /// Sets how long the stream at least remembers an [id](crate::Message::id) or an
+    /// [idempotency key](crate::IdempotencyKey), however many others follow. The default is an hour. If
+    /// [retention](Self::keep) removes the event earlier, its id may be forgotten then.
+    ///
+    /// Each id takes about 20 bytes on disk and 3 bytes of memory. With zero, the stream remembers only the
+    /// ids of its [id window](Self::id_window).
+    pub fn id_time(self, time: Duration) -> Self {
+        Self { id_time: time.min(MAX_ID_TIME), ..self }
+    }
+
+    /// Sets the number of recent events whose [ids](crate::Message::id) the stream keeps in memory, and
+    /// remembers even after [`id_time`](Self::id_time). The default is 100,000. Opening the stream reads this
+    /// many events. With 0, the stream remembers no ids at all.
     pub fn id_window(self, events: u32) -> Self {
         Self { id_window: events.into(), ..self }
     }
@@ -158,7 +174,7 @@ impl Options {
     ///
     /// This is for publishers that send their last events again after a crash, however late. The limits are:
     ///
-    /// - An id is known only while it is in the [id window](Self::id_window).
+    /// - The id of a removed event is known only while it is in the [id window](Self::id_window).
     /// - Ids can be lost if the disk is nearly full, or the [memory budget](Self::memory) is full.
     /// - Unless retention is [shared](Self::share_retention), an id may be saved up to a minute after its
     ///   event is removed. To cover that gap, the publisher must also call

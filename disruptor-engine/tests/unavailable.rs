@@ -266,3 +266,21 @@ fn a_consumer_does_not_wait_for_a_broken_journal_of_dead_letters() {
         mend(&directory);
     });
 }
+
+#[test]
+fn the_index_of_ids_forgets_lost_events_and_knows_those_that_take_their_place() {
+    within("the index of ids forgets lost events, and knows those that take their place", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let stream = Options::new().id_window(1).open(scratch.path()).expect("opened");
+        let publish = |prefix: &str, count: usize| {
+            let ids: Vec<_> = (0..count).map(|number| format!("{prefix}{number}")).collect();
+            stream.publisher().publish_batch(ids.iter().map(|id| Message::new("").id(id))).ok()?.wait().ok()
+        };
+        fail(scratch.path(), "frame.write.before", 0, ENOSPC);
+        assert_eq!(publish("lost", 2_000), None);
+        mend(scratch.path());
+        until("the stream to recover", || publish("a", 2_000).is_some());
+        assert_eq!((publish("b", 2_000), publish("c", 2_000)), (Some(3_999), Some(5_999)));
+        assert_eq!((publish("a", 2_000), publish("lost", 2_000)), (Some(1_999), Some(7_999)));
+    });
+}

@@ -140,6 +140,7 @@ fn override_limits(mut limits: AlertLimits, config: &AlertConfig) -> AlertLimits
 /// Returns the options, overridden by those that the configuration sets.
 fn override_stream(options: Options, config: &StreamConfig) -> Options {
     let size = |size: Option<config::ByteSize>, old: usize| size.map_or(old, |size| size.0 as usize);
+    let options = if let Some(time) = config.id_time { options.id_time(time.0) } else { options };
     Options {
         max_event: size(config.max_event, options.max_event),
         window: size(config.window, options.window),

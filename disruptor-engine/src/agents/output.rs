@@ -399,7 +399,7 @@ impl<M: MessageType> Output<M> {
     /// sets `has_unrelated_error`, so that the failure doesn't use up one of the message's attempts.
     fn note_error(&mut self, error: PublishError) -> PublishError {
         let is_unrelated_to_message = match error {
-            PublishError::Unavailable { .. } | PublishError::Closed => true,
+            PublishError::Unavailable { .. } | PublishError::IdUnknown { .. } | PublishError::Closed => true,
             // In an engine without a journal, the agent itself may be what keeps the ring full. Unlimited
             // retries might then never end, so the failure must count.
             PublishError::Full => !self.publisher.is_in_memory(),

@@ -67,7 +67,9 @@ pub struct StreamConfig {
     pub max_event: Option<ByteSize>,
     /// The size of the in-memory cache of recent messages, from which agents read. The default is 16 MiB.
     pub window: Option<ByteSize>,
-    /// The number of recent message ids that are remembered for deduplication. The default is 100000.
+    /// How long a message id is at least remembered for deduplication. The default is 1 hour.
+    pub id_time: Option<TimeSpan>,
+    /// The number of recent messages whose ids stay in memory, even after `id_time`. The default is 100000.
     pub id_window: Option<u32>,
     /// The maximum size of a segment file: a multiple of 4 KiB, up to 1 GiB. The default is 256 MiB.
     pub segment_size: Option<ByteSize>,

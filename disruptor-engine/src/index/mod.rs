@@ -84,7 +84,7 @@ pub(crate) struct Index {
 }
 
 /// Returns the paths in the index's directory, which may not exist.
-fn paths_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn paths_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(directory) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(Vec::new())

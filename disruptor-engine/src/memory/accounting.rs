@@ -31,6 +31,8 @@ pub enum Use {
     Windows,
     /// The ids and idempotency keys of recent events.
     Ids,
+    /// The filters that tell a new id from those that are only on disk.
+    OldIds,
     /// The buffers of clients that read events.
     Readers,
     /// The batches of stages.
@@ -50,7 +52,7 @@ struct Share {
 }
 
 /// Every purpose in the order of its declaration, with its share of the budget.
-const USES: [Share; 14] = [
+const USES: [Share; 15] = [
     Share { purpose: Use::Connections, name: "connections", sixteenths: 13 },
     Share { purpose: Use::Buffers, name: "buffers", sixteenths: 1 },
     Share { purpose: Use::SmallRequests, name: "small_requests", sixteenths: 2 },
@@ -60,6 +62,7 @@ const USES: [Share; 14] = [
     Share { purpose: Use::Rings, name: "rings", sixteenths: 4 },
     Share { purpose: Use::Windows, name: "windows", sixteenths: 2 },
     Share { purpose: Use::Ids, name: "ids", sixteenths: 8 },
+    Share { purpose: Use::OldIds, name: "old_ids", sixteenths: 4 },
     Share { purpose: Use::Readers, name: "readers", sixteenths: 2 },
     Share { purpose: Use::Stages, name: "stages", sixteenths: 4 },
     Share { purpose: Use::Filters, name: "filters", sixteenths: 4 },

@@ -1,18 +1,19 @@
 //! The ids and idempotency keys of recent events, used to deduplicate retries.
 //!
 //! They are rebuilt from the journal when a stream is opened, and from the replicated events on a standby.
-//! `kept_ids` adds some whose events retention has removed.
+//! `kept_ids` adds some whose events retention has removed, and `old_ids` those that are older.
 //!
 //! - A *plain id* is the id of a single event. An *idempotency key* covers all events of a request.
 //! - A request may take several publish calls, and several requests may share a key as numbered *parts*.
 //! - An event's *position* is its part and its index in that part. Its *digest* is a hash of its content.
 //! - `Next` says what follows an event under its key: another event, another part, nothing, or unknown.
-//! - The *window* is the number of recent sequences whose ids are remembered.
+//! - The *window* is the number of recent sequences whose ids stay in this table.
 //! - Releases up to 63fbeac gave a request's events plain ids: `KEY`, `KEY/1`, and so on.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque, hash_map};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use disruptor_runtime::Sequence;
 
@@ -33,13 +34,21 @@ const KEY_OVERHEAD_BYTES: usize = 192;
 /// The reservation changes in steps of this size, so that most events don't change it.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
 
-/// The keys whose last event is among the last `window` events. A plain id is a key with one event.
+/// This many keys from the index stay in the table, so that a retry of many calls reads its events only once.
+const MAX_ADOPTED_KEYS: usize = 16;
+
+/// The keys whose last event is among the last `window` events, or isn't in the index yet. A plain id is a
+/// key with one event.
 #[derive(Debug)]
 pub(crate) struct Ids {
     keys: HashMap<Arc<str>, Entry>,
     /// The keys in the order in which events were added to them. Each entry has the key's last sequence at
     /// that time.
     expiry_queue: VecDeque<(Sequence, Arc<str>)>,
+    /// Like `expiry_queue`, for the keys that have come back from the index.
+    adopted: VecDeque<(Sequence, Arc<str>)>,
+    /// The index has the keys of the events below this sequence.
+    indexed_end: Arc<AtomicI64>,
     /// The number of events in all entries.
     event_count: usize,
     window: Sequence,
@@ -186,6 +195,8 @@ impl Ids {
         Self {
             keys: HashMap::new(),
             expiry_queue: VecDeque::new(),
+            adopted: VecDeque::new(),
+            indexed_end: Arc::new(Sequence::MAX.into()),
             event_count: 0,
             window,
             last_plain: None,
@@ -199,15 +210,20 @@ impl Ids {
         Self { reservation: account.empty(Use::Ids), ..self }
     }
 
+    /// Keeps each key until `indexed_end` has passed its last event.
+    pub(crate) fn indexed_below(self, indexed_end: Arc<AtomicI64>) -> Self {
+        Self { indexed_end, ..self }
+    }
+
     fn held_bytes(&self) -> usize {
         self.key_bytes
             + self.expiry_queue.len() * KEY_OVERHEAD_BYTES
             + self.event_count * size_of::<KnownEvent>()
     }
 
-    /// Makes sure that there is memory for more ids, or returns `TooManyIds`. `window_end` returns the
-    /// sequence from which the age of an id is measured.
-    pub(crate) fn make_room(&mut self, window_end: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
+    /// Makes sure that there is memory for more ids, or returns `TooManyIds`. `evictable_end` returns the
+    /// sequence below which ids may be evicted for that.
+    pub(crate) fn make_room(&mut self, evictable_end: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
         let used_bytes = self.held_bytes();
         // Every stream may store a few ids, no matter how much memory other streams use.
         let allowed_bytes = self.reservation.bytes().max(RESERVATION_STEP_BYTES);
@@ -218,9 +234,9 @@ impl Ids {
         if has_grown {
             return Ok(());
         }
-        // The budget has no room, so new ids can only reuse the memory of expired ones. Evicting any others
+        // The budget has no room, so new ids can only reuse the memory of evictable ones. Evicting any others
         // would let duplicates through.
-        self.evict_expired(window_end());
+        self.evict_below(evictable_end());
         let has_freed_memory = self.held_bytes() < used_bytes;
         if has_freed_memory { Ok(()) } else { Err(PublishError::TooManyIds) }
     }
@@ -262,6 +278,19 @@ impl Ids {
         }
         // The oldest keys must be at the front.
         self.expiry_queue.make_contiguous().sort_by_key(|(sequence, _)| *sequence);
+    }
+
+    /// Takes over this key, which the table lacks, from a table of events that are in the index.
+    pub(super) fn adopt(&mut self, key: &str, mut old: Self) {
+        let Some((key, entry)) = old.keys.remove_entry(key) else { return };
+        self.event_count += entry.events.len();
+        self.adopted.push_back((entry.last().sequence, Arc::clone(&key)));
+        assert!(self.keys.insert(key, entry).is_none(), "the table's own events are newer");
+        if self.adopted.len() > MAX_ADOPTED_KEYS {
+            let (last, oldest) = self.adopted.pop_front().expect("there is one");
+            self.evict(oldest, last);
+        }
+        self.correct_reservation();
     }
 
     /// Compares a request's events, given by their digests, with the events stored under its key. Returns
@@ -507,20 +536,31 @@ impl Ids {
     }
 
     /// Evicts the keys that have expired when the stream reaches `sequence`. A key expires once its last
-    /// event is `self.window` sequences old.
+    /// event is `self.window` sequences old, and in the index.
     fn evict_expired(&mut self, sequence: Sequence) {
-        while self.expiry_queue.front().is_some_and(|(oldest, _)| sequence - oldest >= self.window) {
+        // Acquire: pairs with the Release in `IdIndex::set_end`.
+        let indexed_end = self.indexed_end.load(Ordering::Acquire);
+        self.evict_below(indexed_end.min(sequence - self.window + 1));
+    }
+
+    /// Evicts the keys whose last event is below `end`.
+    fn evict_below(&mut self, end: Sequence) {
+        while self.expiry_queue.front().is_some_and(|(oldest, _)| *oldest < end) {
             let (queued_sequence, key) = self.expiry_queue.pop_front().expect("there is one");
             self.key_bytes -= key.len();
-            // A key is queued again each time it gets events. If it has newer events than `queued_sequence`,
-            // it must stay.
-            let is_expired =
-                self.keys.get(&key).is_some_and(|entry| entry.last().sequence == queued_sequence);
-            if is_expired && let Some(expired) = self.keys.remove(&key) {
-                self.event_count -= expired.events.len();
-            }
+            self.evict(key, queued_sequence);
         }
         self.correct_reservation();
+    }
+
+    /// Evicts a key, unless it has got newer events than `queued_sequence`. It was queued again for those.
+    #[inline]
+    fn evict(&mut self, key: Arc<str>, queued_sequence: Sequence) {
+        if let hash_map::Entry::Occupied(found) = self.keys.entry(key)
+            && found.get().last().sequence == queued_sequence
+        {
+            self.event_count -= found.remove().events.len();
+        }
     }
 
     /// Resizes the reservation to the memory in use, if the two differ by much. They drift apart when ids are
@@ -599,13 +639,13 @@ mod tests {
         let budget = crate::memory::Budget::new(1 << 20);
         let mut ids = Ids::new(100_000).charged_to(&budget.account("a"));
         let mut next = 0;
-        while ids.make_room(|| next).is_ok() {
+        while ids.make_room(|| 0).is_ok() {
             ids.add(&format!("{next:1000}"), next, 0);
             next += 1;
         }
         assert!((300..500).contains(&next) && budget.usage().total_bytes() <= 512 << 10, "{next}");
         assert_eq!(ids.find(&format!("{:1000}", 0)), Some(0));
-        assert_eq!(ids.make_room(|| 200_000), Ok(()), "events without ids have moved the window");
+        assert_eq!(ids.make_room(|| next), Ok(()), "all ids may be evicted");
         assert_eq!(budget.usage().total_bytes(), 0);
     }
 

@@ -1,6 +1,6 @@
 //! Saves the ids of [`Options::keep_ids`](crate::Options::keep_ids), so that they outlive their events.
 //!
-//! A stream drops a message whose id it knows, as a duplicate. It remembers the ids of its most recent
+//! A stream drops a message whose id it knows, as a duplicate. It keeps a table of the ids of its last
 //! events, the *id window*, and rebuilds them from those events when it opens. But a publisher that has
 //! crashed may send its events again much later, after retention has removed them. So the ids are also saved
 //! in notes, in the format of `id_notes`. When that happens depends on who decides on retention:
@@ -64,7 +64,7 @@ impl StreamCore {
         let window_start = self.id_window_start();
         // If the journal can't be read, assume that it has removed nothing.
         let first_in_journal = self.tail().first_sequence().unwrap_or(0);
-        // The stream remembers no ids before `window_start`, and already knows those from `first_in_journal`
+        // Saved ids don't count before `window_start`, and the stream knows those from `first_in_journal`
         // on. So only the ids in between are missing.
         let removed = window_start..first_in_journal;
         ids.retain(|id| removed.contains(&id.sequence));
@@ -139,14 +139,14 @@ impl StreamCore {
         if events_can_expire { self.options.kept_id_prefix } else { None }
     }
 
-    /// Returns the oldest event whose id still counts.
+    /// Returns the oldest event whose id must outlive it.
     pub(super) fn id_window_start(&self) -> Sequence {
         self.signal.committed() - self.options.id_window
     }
 
     /// Returns the first event whose id may still have to be saved.
     fn first_unsaved_id(&self) -> Sequence {
-        // The stream forgets the ids before `id_window_start`, so those never need a save.
+        // The ids before `id_window_start` end with their events, so those never need a save.
         // Relaxed: the number guards no other data, and an outdated one only causes another save.
         self.first_unsaved_id.load(Ordering::Relaxed).max(self.id_window_start())
     }

@@ -203,8 +203,9 @@ impl StreamCore {
     /// Frees the index of a stream that has just gone idle. If another thread is using the index, that thread
     /// frees it.
     pub(super) fn release_index(&self) {
-        // Drop the background thread's handle too, unless that thread still runs.
+        // Drop the background threads' handles too, unless those threads still run.
         lock(&self.indexer.thread).take_if(|thread| thread.is_finished());
+        lock(&self.id_upkeep).take_if(|thread| thread.is_finished());
         if let Ok(mut index) = self.indexer.index.try_lock() {
             self.unload_index(&mut index);
         }
@@ -226,10 +227,11 @@ impl StreamCore {
     /// Removes the index files of the events that retention has removed.
     pub(super) fn remove_expired_index_files(&self) {
         let directory = self.directory.join(index::DIRECTORY);
-        if directory.exists()
+        if (directory.exists() || self.id_index.has_files())
             && let Ok(first) = self.tail().first_sequence()
         {
             index::remove_before(&directory, first);
+            self.id_index.remove_before(first);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! | job | modules |
 //! |---|---|
-//! | publishing | `publisher`, `ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits` |
+//! | publishing | `publisher`, `ids`, `old_ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits` |
 //! | the commit path | `commit`, `batch`, `queue`, `writer`, `write_ahead`, `window`, `signal` |
 //! | opening, failing and going idle | `state`, `journal`, `open`, `recovery`, `idle` |
 //! | what is stored beside the events | `notes`, `kept_ids`, `position`, `timer`, `lookup`, `retention` |
@@ -21,6 +21,7 @@ mod kept_ids;
 mod latency;
 mod lookup;
 pub(crate) mod notes;
+mod old_ids;
 mod open;
 mod position;
 mod publisher;
@@ -61,6 +62,7 @@ use timer::Timers;
 use window::Window;
 use write_ahead::Unwritten;
 
+use crate::id_index::IdIndex;
 use crate::lock::lock;
 use crate::registry::{ConsumerInfo, Consumers, Named};
 use crate::{Error, Options};
@@ -112,6 +114,8 @@ pub(crate) struct StreamCore {
     /// in the window.
     pub(crate) live_consumers: AtomicUsize,
     pub(crate) ids: Mutex<Ids>,
+    id_index: IdIndex,
+    id_upkeep: old_ids::UpkeepThread,
     /// `kept_ids` has saved its ids of the events before this one.
     first_unsaved_id: AtomicI64,
     pub(crate) consumers: Consumers,
@@ -223,6 +227,7 @@ impl Drop for Owner {
             }
         }
         self.core.join_indexer();
+        self.core.join_id_upkeep();
     }
 }
 

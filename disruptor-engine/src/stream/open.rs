@@ -5,8 +5,8 @@
 //!
 //! 1. The journal is opened first, because its lock makes this process the only owner of the directory. It
 //!    keeps all events for now, because the positions that limit retention aren't known yet.
-//! 2. The event ids, by which duplicates are detected, are rebuilt from the recent events. So are the timers
-//!    that the timer file lacks.
+//! 2. The event ids, by which duplicates are detected, are rebuilt from the recent events, and from those
+//!    that the index of ids lacks. So are the timers that the timer file lacks.
 //! 3. The consumers are loaded. A *confirmer* is a consumer that replicates the events, and commits wait for
 //!    it, so its position shows which events are committed. With a write-ahead log, such as Raft's, all
 //!    events in the journal are committed, because the journal gets no others.
@@ -29,6 +29,7 @@ use super::window::Window;
 use super::write_ahead::Unwritten;
 use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, timer};
 use crate::envelope::Event;
+use crate::id_index::IdIndex;
 use crate::lock::lock;
 use crate::registry::{Consumers, Named};
 use crate::{Error, Options};
@@ -149,21 +150,25 @@ struct Parts {
     consumers: Consumers,
     timers: Timers,
     ids: Ids,
+    id_index: IdIndex,
 }
 
 /// Reads a stream's event ids, timers and consumers, and finds out which of its events are committed.
 fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts, Error> {
     let next = tail.durable();
-    let mut ids = Ids::new(options.id_window).charged_to(&options.memory);
+    let id_index = IdIndex::open(directory, options, tail)?;
+    id_index.remove_expired(tail);
+    let mut ids =
+        Ids::new(options.id_window).charged_to(&options.memory).indexed_below(id_index.shared_end());
     // `findings` collects the damage and the repairs that turn up while the files are read.
     let findings = options.findings.clone().unwrap_or_default();
     let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;
-    restore(tail, &mut ids, &timers)?;
+    restore(tail, &mut ids, &id_index, &timers)?;
     let consumers = Consumers::open(directory, options.order.as_deref(), options.memory.clone(), findings)?;
     // `commit_after` names the confirmer: a consumer that must handle an event before the event counts as
     // committed. Without a confirmer, every stored event is committed.
     let Some(confirmer_name) = options.commit_after.as_deref() else {
-        return Ok(Parts { next, committed: next, confirmer: None, consumers, timers, ids });
+        return Ok(Parts { next, committed: next, confirmer: None, consumers, timers, ids, id_index });
     };
     let confirmer = consumers.get_or_add(confirmer_name)?;
     if options.has_write_ahead {
@@ -174,17 +179,19 @@ fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts,
     // The events below the confirmer's position are committed. That position may lie beyond the journal's
     // last event, hence the `min`.
     let committed = confirmer.position().unwrap_or(0).min(next);
-    Ok(Parts { next, committed, confirmer: Some(confirmer), consumers, timers, ids })
+    Ok(Parts { next, committed, confirmer: Some(confirmer), consumers, timers, ids, id_index })
 }
 
 /// Assembles a stream, which has no queue and no threads yet.
 fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> Arc<StreamCore> {
-    let Parts { next, committed, confirmer, consumers, timers, ids } = parts;
+    let Parts { next, committed, confirmer, consumers, timers, ids, id_index } = parts;
     Arc::new_cyclic(|this| StreamCore {
         signal: Signal::new(committed),
         window: Window::new(options.window, &options.memory),
         live_consumers: AtomicUsize::new(0),
         ids: Mutex::new(ids),
+        id_index,
+        id_upkeep: Mutex::default(),
         first_unsaved_id: 0.into(),
         consumers,
         timers,
@@ -215,16 +222,23 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
 
 /// Reads recent events, to restore the timers that haven't fired, and the ids by which the stream detects
 /// duplicates.
-fn restore(tail: &Tail, ids: &mut Ids, timers: &Timers) -> Result<(), Error> {
+fn restore(tail: &Tail, ids: &mut Ids, id_index: &IdIndex, timers: &Timers) -> Result<(), Error> {
     let next = tail.durable();
-    // The stream remembers the ids of its last `window` events. In a shorter stream, `ids_from` is negative.
-    let ids_from = next - ids.window();
+    // The table has the ids of the last `window` events, and all that the index lacks.
+    let unindexed_from = id_index.end();
+    let ids_from = unindexed_from.min(next - ids.window());
+    let (mut appender, mut can_save) = (id_index.appender(next), true);
     // The timers of the events before `covered_end` were saved in a file. Later events must be replayed.
     let first_wanted = ids_from.min(timers.covered_end());
     let first_retained = tail.first_sequence()?;
     let mut events = tail.follow(first_wanted.max(first_retained))?;
     while let Some(stored) = events.next_event()? {
         let sequence = stored.sequence;
+        if sequence >= unindexed_from {
+            // The stream must open on a full disk too. The writer tries again.
+            can_save = can_save && appender.save_if_due(sequence).is_ok();
+            appender.add(sequence, stored.bytes);
+        }
         let Some(event) = Event::decode(sequence, stored.bytes) else { continue };
         if sequence >= timers.covered_end() {
             timers.replay(&event, stored.bytes);

@@ -6,7 +6,7 @@
 //!
 //! A *hold* is a publisher's request to keep its next events for some time. A stream that opens rebuilds its
 //! message ids from its events, so it forgets the ids of removed events, unless `Options::keep_ids` has saved
-//! them. Ids count only within the *id window*, which is a fixed number of the latest events.
+//! them. Holds and saved ids reach back only over the *id window*, a fixed number of the latest events.
 //!
 //! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and
 //! sizes, so that a failover never changes which events exist. The first event to keep passes three steps:
@@ -177,8 +177,7 @@ impl StreamCore {
             holds.pop_front();
         }
         let oldest = holds.front()?;
-        // A hold keeps events only for their message ids. The stream forgets the ids below `id_window_start`
-        // anyway, so those events needn't be kept.
+        // A hold keeps events only within the id window, so that a fast publisher can't defeat retention.
         Some(oldest.first.max(self.id_window_start()))
     }
 

@@ -327,6 +327,7 @@ impl Writer {
     fn append_waiting(&mut self, end: Sequence) -> Result<(), String> {
         let Self { core, journal, waiting, index_trigger, .. } = self;
         let is_standby = core.is_standby();
+        let mut ids = core.begin_indexing_ids(journal.next_sequence())?;
         for batch in &waiting.batches {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
             for (sequence, event) in (batch.first()..).zip(batch.iter()) {
@@ -336,6 +337,7 @@ impl Writer {
                     core.timers.add_uncommitted(sequence, event);
                 }
                 let is_last = sequence + 1 == end;
+                ids.add(sequence, event);
                 // `is_joined` means that this event and the next must both be stored, or neither.
                 append_event(journal, event, batch.is_joined(sequence), is_last)
                     .map_err(|error| error.to_string())?;
@@ -374,7 +376,8 @@ impl Writer {
     /// Appends the events of these batches that the journal doesn't have yet. The batches end at `end`, and
     /// appending their last event also syncs the journal.
     fn append_committed(&mut self, batches: &[Arc<Batch>], end: Sequence) -> Result<(), String> {
-        let Self { journal, index_trigger, .. } = self;
+        let Self { core, journal, index_trigger, .. } = self;
+        let mut ids = core.begin_indexing_ids(journal.next_sequence())?;
         for batch in batches {
             // If an earlier write of these batches has failed, the journal may already have some of their
             // events. Skip those.
@@ -382,6 +385,7 @@ impl Writer {
                 usize::try_from(journal.next_sequence() - batch.first()).expect("there is no gap");
             for (sequence, event) in (batch.first()..).zip(batch.iter()).skip(stored_count) {
                 let is_last = sequence + 1 == end;
+                ids.add(sequence, event);
                 append_event(journal, event, batch.is_joined(sequence), is_last)
                     .map_err(|error| error.to_string())?;
                 index_trigger.add(event);

@@ -215,6 +215,7 @@ impl From<PublishError> for ApiError {
             PublishError::Unavailable { reason } => {
                 Self::later(format!("the pipeline's journal can't be written now: {reason}"))
             }
+            error @ PublishError::IdUnknown { .. } => Self::later(error.to_string()),
             PublishError::Standby => {
                 Self::later("this server doesn't lead the pipeline now").code(Code::NotLeader)
             }

@@ -1,8 +1,8 @@
 //! Publishes a stage's events to other pipelines, so that each event arrives exactly once.
 //!
-//! Every event gets an id that identifies its origin. A pipeline deduplicates against the ids of its last
-//! 100,000 events, so events that are resent after a crash aren't published twice. To stay within that
-//! window, the stage's position is stored well before the target has accepted that many events.
+//! Every event gets an id that identifies its origin. A pipeline deduplicates by these ids, so events that
+//! are resent after a crash aren't published twice. It remembers the ids of its last 100,000 events however
+//! late they are resent, so the stage's position is stored well before the target has accepted that many.
 //!
 //! The *source* is the stage's own pipeline, and a *target* is a pipeline that gets its events.
 

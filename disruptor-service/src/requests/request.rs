@@ -71,8 +71,10 @@ impl<'a, D: Declaration> Request<'a, D> {
 
     /// Makes a single call safe to retry. A later call with the same id and input gets the same answer and
     /// changes nothing, even after a crash or a failover. Inputs are the same if they decode to the same
-    /// value, in any order of their maps and hash sets. The log remembers the ids of its last
-    /// [`id_window`](crate::Options::id_window) entries.
+    /// value, in any order of their maps and hash sets. The log remembers an id for its
+    /// [`id_time`](crate::Options::id_time), an hour by default. If more than
+    /// [`id_window`](crate::Options::id_window) entries have followed the call, a retry may get
+    /// [`ReplyUnavailable`](CallError::ReplyUnavailable) instead of the answer.
     pub fn id(self, id: &'a str) -> Self {
         Self { id: Some(id), ..self }
     }

@@ -367,8 +367,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     fn collector(&self, replies: Replies, clients: Clients<D::Reply>, tail: Tail) -> Setup<D::Reply> {
         // Outputs needn't be synced at once, because a recovery rewrites any that a crash loses.
         let publisher = self.outputs.publisher().linger(outputs::LINGER);
-        // A retry gets the original call's reply. The log recognizes retries for this many entries after the
-        // call, so the reply must be kept at least that long.
+        // A retry gets the original call's reply. Replies are in memory and in each snapshot, so they are
+        // kept only for this many entries. A later retry is still recognized, and gets `ReplyUnavailable`.
         let retry_window = self.log.id_window();
         // Add a margin, because the collector may process more calls before it looks up a retry's reply.
         let lookup_margin = 2 * self.log.ring_size() as i64;

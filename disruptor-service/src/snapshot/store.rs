@@ -172,8 +172,8 @@ impl Store {
     /// Returns the first entry that retention must keep so that retried calls are recognized by their ids.
     /// `next` is the end of the new snapshot.
     fn first_kept_for_ids(&self, next: Sequence) -> Sequence {
-        // After a restart, the log rereads the ids of its last `id_window` entries, so keep that many. But if
-        // retention goes by age, the age limit wins, and no entry is kept just for its id.
+        // The log forgets an id with its entry. A limit by size yields to the last `id_window` entries, but
+        // not to `id_time`, which could fill the disk. A limit by age always wins, because it erases data.
         if self.log.retention_age().is_some() { next } else { next - self.log.id_window() }
     }
 

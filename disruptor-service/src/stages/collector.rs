@@ -660,7 +660,7 @@ fn stored_reply<D: Declaration>(setup: &Setup<D::Reply>, sequence: Sequence) -> 
             return Err(CallError::Skipped { sequence });
         }
         let reason =
-            "it couldn't be stored, as the service's warnings say, or the call is older than the `id_window`";
+            "too many calls have followed it, or it couldn't be stored, as the service's warnings say";
         return Err(unavailable(reason.to_owned()));
     };
     match catch_panic(|| D::decode_reply(&bytes)) {

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_service::{BoxError, Error, FailureKind, Retention, State, disruptor};
+use disruptor_service::{BoxError, CallError, Error, FailureKind, Retention, State, disruptor};
 use testkit::until;
 
 use crate::bank::Command::Add;
@@ -122,6 +122,28 @@ fn retention_follows_the_snapshots_and_keeps_recent_ids() {
 }
 
 #[test]
+fn a_retry_is_not_applied_again_however_many_ids_have_followed() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let start = || bank().log(options().id_window(4)).start(&scratch).expect("started");
+    let mut running = start();
+    let sequence = running.request().id("rent").call(&Add(1, 900)).expect("a reply").sequence;
+    for hundred in 0..15 {
+        let send = |number| running.request().id(&format!("{hundred}-{number}")).send(&Add(2, 1));
+        let sent: Vec<_> = (0..100).map(|number| send(number).expect("sent")).collect();
+        sent.into_iter().for_each(|pending| _ = pending.wait().expect("a reply"));
+    }
+    for _ in 0..2 {
+        let retried = running.request().id("rent").call(&Add(1, 900)).expect_err("the reply is too old");
+        assert!(matches!(retried, CallError::ReplyUnavailable { sequence: at, .. } if at == sequence));
+        assert_eq!(running.request().id("rent").call(&Add(1, 5)), Err(CallError::IdReused { sequence }));
+        assert_eq!(ledger(&running).balances[&1], 900);
+        running.snapshot().expect("written");
+        crash(running);
+        running = start();
+    }
+}
+
+#[test]
 fn a_log_that_is_behind_its_outputs_or_its_snapshot_is_refused() {
     for removed in [&["log"][..], &["log/journal", "outputs"]] {
         let scratch = tempfile::tempdir().expect("a directory");
@@ -207,7 +229,7 @@ fn a_reply_an_output_or_a_state_that_would_not_read_back_is_never_stored() {
     let quotes = Quotes { quote: Shared::default() }.service().start(&scratch).expect("started");
     let call = || quotes.request().id("nan").call(&1);
     assert!(call().expect("the first caller gets the reply itself").value.0.is_some_and(f64::is_nan));
-    assert!(matches!(call(), Err(disruptor_service::CallError::ReplyUnavailable { .. })));
+    assert!(matches!(call(), Err(CallError::ReplyUnavailable { .. })));
     assert_eq!(quotes.status().warnings.len(), 1);
     let error = quotes.snapshot().expect_err("its clone is the live state").to_string();
     assert!(error.contains("shares its state with the state's clones"), "{error}");

@@ -11,6 +11,7 @@ use disruptor_runtime::Sequence;
 use crate::lock::lock;
 use crate::stream::StreamCore;
 use crate::stream::ids::Ids;
+use crate::stream::old_ids::Bookmark;
 use crate::{Message, PublishError};
 
 /// This many of a call's new ids are searched one by one, which needs no memory. Later ones go into a set.
@@ -34,6 +35,7 @@ pub(super) struct CallIds<'a> {
     /// The stream's ids, which are locked from the first message that has an id. That prevents another
     /// publisher from adding the same id before this event is published.
     stream_ids: Option<MutexGuard<'a, Ids>>,
+    bookmark: Bookmark,
     /// The highest sequence among the stored events that this call's messages duplicate. The stream may have
     /// those events in another order than the call, and the receipt must cover all of them.
     pub(super) last_duplicate: Option<Sequence>,
@@ -42,45 +44,58 @@ pub(super) struct CallIds<'a> {
 impl<'a> CallIds<'a> {
     #[inline]
     pub(super) fn new(core: &'a StreamCore) -> Self {
-        Self { core, new_ids: Vec::new(), later_ids: BTreeSet::new(), stream_ids: None, last_duplicate: None }
+        Self {
+            core,
+            new_ids: Vec::new(),
+            later_ids: BTreeSet::new(),
+            stream_ids: None,
+            bookmark: None,
+            last_duplicate: None,
+        }
     }
 
     /// Records the id of a message as new, or returns false if the message is a duplicate. `index` is the
     /// place that its event gets among those that the call publishes.
     #[inline]
-    pub(super) fn insert(&mut self, id: &'a str, index: usize, message: &Message<'_>) -> bool {
+    pub(super) fn insert(
+        &mut self,
+        id: &'a str,
+        index: usize,
+        message: &Message<'_>,
+    ) -> Result<bool, PublishError> {
         let core = self.core;
         let stream_ids = self.stream_ids.get_or_insert_with(|| lock(&core.ids));
+        core.recall(stream_ids, id, &mut self.bookmark)?;
         if let Some(sequence) = stream_ids.find(id) {
             let highest_so_far = self.last_duplicate.unwrap_or(sequence);
             self.last_duplicate = Some(highest_so_far.max(sequence));
-            return false;
+            return Ok(false);
         }
         // The id may also repeat within this call. The first few ids are searched one by one, so that a
         // small call allocates no set.
         let repeats_early_id = self.new_ids.iter().take(MAX_SEARCHED_IDS).any(|new| new.id == id);
         if repeats_early_id {
-            return false;
+            return Ok(false);
         }
         if self.new_ids.len() >= MAX_SEARCHED_IDS {
             let repeats_later_id = !self.later_ids.insert(id);
             if repeats_later_id {
-                return false;
+                return Ok(false);
             }
         }
         self.new_ids.push(NewId { id, index, digest: message.digest() });
-        true
+        Ok(true)
     }
 
-    /// Reserves memory for the new ids, if there are any. If the budget has no room, this evicts the stream's
-    /// expired ids, and fails if that frees nothing.
+    /// Reserves memory for the new ids, if there are any. If the budget has no room, this evicts the ids
+    /// that the table doesn't need, and fails if that frees nothing.
     #[inline]
     pub(super) fn make_room(&mut self) -> Result<(), PublishError> {
         let core = self.core;
         if let Some(ids) = &mut self.stream_ids
             && !self.new_ids.is_empty()
         {
-            ids.make_room(|| core.end_of_id_window())?;
+            ids.make_room(|| core.evictable_ids_end())?;
         }
         Ok(())
     }
@@ -107,18 +122,5 @@ impl<'a> CallIds<'a> {
             let index_in_part = new.index - indexes.start;
             ids.add(new.id, first + index_in_part as Sequence, new.digest);
         }
-    }
-}
-
-impl StreamCore {
-    /// Returns the sequence from which the age of ids is measured, usually the stream's next sequence. An id
-    /// may be evicted once its age is `id_window` or more.
-    pub(super) fn end_of_id_window(&self) -> Sequence {
-        let first_retained = self.tail().first_sequence().unwrap_or(0);
-        let last_removed = first_retained - 1;
-        // The id of a removed event may be evicted too, however recent it is: a restart would forget that id
-        // anyway, unless `keep_ids` saves it. So go far enough that `last_removed` has the age `id_window`.
-        let removed_ids_expire_at = last_removed + self.options.id_window;
-        self.next_sequence().max(removed_ids_expire_at)
     }
 }

@@ -47,7 +47,7 @@ impl<'a> Encoder<'a> {
         for mut message in messages {
             if let Some(id) = message.id {
                 let event_index = ends.len();
-                let is_new = ids.insert(id, event_index, &message);
+                let is_new = ids.insert(id, event_index, &message)?;
                 if !is_new {
                     continue;
                 }

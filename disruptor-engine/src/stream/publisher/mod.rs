@@ -220,8 +220,8 @@ impl Publisher {
 
     /// Like [`try_publish_batch`](Self::try_publish_batch), but skips the events that an earlier attempt with
     /// the same key has stored. The key replaces each message's id and version. The stream remembers the key
-    /// while its last event is among the last [`Options::id_window`](crate::Options::id_window) events, even
-    /// after a restart and on a standby.
+    /// for [`Options::id_time`](crate::Options::id_time) after its last event, even after a restart and on a
+    /// standby.
     ///
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing: [`PublishError::KeyReused`] if the key was used for
@@ -389,17 +389,19 @@ impl Publisher {
     ///
     /// The check has one side effect, if an earlier attempt has stored all of `messages`. That attempt may
     /// have left open whether more events follow. If `key` settles this, the stream remembers the answer
-    /// until it is closed.
+    /// while the key is in memory.
     ///
     /// # Errors
-    /// Returns [`PublishError::KeyReused`] or [`PublishError::KeyExpired`].
+    /// Returns [`PublishError::KeyReused`], [`PublishError::KeyExpired`] or [`PublishError::IdUnknown`].
     pub fn check_key<'a>(
         &self,
         key: IdempotencyKey<'_>,
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<(), PublishError> {
         let digests: Vec<_> = messages.into_iter().map(|message| message.digest()).collect();
-        lock(&self.core.ids).compare(key, &digests).map(drop)
+        let mut ids = lock(&self.core.ids);
+        self.core.recall(&mut ids, key.key, &mut None)?;
+        ids.compare(key, &digests).map(drop)
     }
 
     /// Publishes an event at a later time. It is stored now, survives a restart, and reaches consumers when

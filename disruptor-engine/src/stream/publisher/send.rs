@@ -42,6 +42,7 @@ impl Publisher {
         let encoder = Encoder::begin(core, stored, ends)?;
         // Held until the events are in the queue, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
+        core.recall(&mut ids, key.key, &mut None)?;
         let StoredPrefix { events: duplicates, last: last_duplicate } = ids.compare(key, digests)?;
 
         // Only the events after the duplicates are new. `key` also says at which index of the request
@@ -50,7 +51,7 @@ impl Publisher {
         let new_digests = &digests[duplicates..];
         if !new_digests.is_empty() {
             // Reserve memory for the new events' ids.
-            ids.make_room(|| core.end_of_id_window())?;
+            ids.make_room(|| core.evictable_ids_end())?;
         }
         encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
 
