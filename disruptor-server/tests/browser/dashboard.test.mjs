@@ -182,7 +182,7 @@ describe("dashboard", { concurrency: 4 }, () => {
     withTarget(async (tab, server, target) => {
       [target.status, target.text] = [422, "<b>no</b> quantity"];
       await server.publish("orders", ...[1, 2, 3, 4].map((quantity) => ({ quantity })));
-      await tab.see("#alerts li", "4 events failed, most recently in notify: ");
+      await tab.see("#alerts li", "4 dead letters are open, the newest from notify: ");
       await tab.click("#alerts a", "Show them");
       const summary = await tab.see("#dead summary", "Event 3");
       assert.match(summary, /notify.*422.*<b>no<\/b> quantity/);
