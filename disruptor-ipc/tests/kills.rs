@@ -63,7 +63,7 @@ fn child() {
 }
 
 fn options(directory: &std::path::Path) -> Options {
-    Options::new("trades").folder(directory)
+    Options::new("trades").folder(directory).resume()
 }
 
 fn check(sequence: Sequence, trade: &Trade) -> Result<(), String> {

@@ -58,7 +58,7 @@ fn wide() -> Wide<Keep, Change, Change, Sum, impl FnMut(&Item, i64, bool) + Send
 #[test]
 fn part() {
     let (Ok(stages), Some(folder)) = (env::var(STAGES), env::var_os(FOLDER)) else { return };
-    let options = Options::new("wide").folder(folder).wait(LIMIT).stages(stages.split(' '));
+    let options = Options::new("wide").folder(folder).resume().wait(LIMIT).stages(stages.split(' '));
     // The test inspects the failure, if there is one.
     let _ = wide().pipeline().attach(options).expect("it attaches").join();
 }

@@ -48,7 +48,7 @@ fn child() {
         tell(format!("read {} {}", item.source, item.number));
         point("read.done");
     };
-    let options = Options::new("items").folder(directory);
+    let options = Options::new("items").folder(directory).resume();
     let (producer, running) = Items { read }.pipeline().create(options).expect("it is free");
     let publish = |source: u64| {
         let mut producer = producer.clone();
@@ -94,7 +94,7 @@ fn resume(run: &Run) -> Result<(), String> {
         };
         Items { read }.pipeline()
     };
-    let options = Options::new("items").folder(&run.directory);
+    let options = Options::new("items").folder(&run.directory).resume();
     let running = match items().create(&options) {
         Ok((mut producer, running)) => {
             producer.publish(|item| write(item, 2, 0)).map_err(|error| error.to_string())?;

@@ -72,7 +72,7 @@ fn part() {
     };
     let (victim, then) = policy.split_once(' ').expect("two words");
     let then = [OnDeath::Skip, OnDeath::End].into_iter().find(|known| format!("{known:?}") == then);
-    let (options, then) = (Options::new("trades").folder(folder), then.unwrap_or_default());
+    let (options, then) = (Options::new("trades").folder(folder).resume(), then.unwrap_or_default());
     let options =
         if victim == PRODUCER { options.on_producer_death(then) } else { options.on_death(victim, then) };
     let joined = if part == PRODUCER { publish(options) } else { handle(options.stages([part])) };

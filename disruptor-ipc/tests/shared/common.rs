@@ -23,7 +23,7 @@ pub(crate) fn played() -> Option<String> {
 
 /// Returns the options for the named ring in the parent test's directory.
 pub(crate) fn options(name: &str) -> Options {
-    Options::new(name).folder(env::var_os(FOLDER).expect("the test has set it"))
+    Options::new(name).folder(env::var_os(FOLDER).expect("the test has set it")).resume()
 }
 
 /// Another process, which is killed when the test ends.

@@ -143,6 +143,26 @@ fn filter_that_died_in_its_first_batch_decides_again() {
 }
 
 #[test]
+fn a_handler_that_holds_data_takes_over_a_stage_only_if_told_to() {
+    within("a handler that holds data takes over a stage only if told to", || {
+        let mut test = Test::new(OnDeath::Hold);
+        let mut first = test.start_check();
+        test.pass(0..4);
+        first.kill();
+        let mut sum = 0;
+        let check = move |number: &u64, _: Sequence, _: bool| {
+            sum += number;
+            assert!(sum <= 4, "it starts without the earlier events");
+        };
+        let attach = |options| Checked { check, book: Elsewhere }.pipeline().attach(options).map(drop);
+        let refused = attach(test.options.clone());
+        assert!(matches!(refused, Err(disruptor_ipc::Error::StateLost { .. })), "{refused:?}");
+        attach(test.options.clone().resume()).expect("it attaches");
+        test.pass(4..5);
+    });
+}
+
+#[test]
 fn quick_restart_does_not_hide_a_death_that_ends_the_pipeline() {
     within("quick restart does not hide a death that ends the pipeline", || {
         let test = Test::new(OnDeath::End);

@@ -58,7 +58,7 @@ fn producers(part: &str, steps: &[&str]) -> (Other, Options, TempDir) {
         producers.say(step);
         assert_eq!(producers.line(), "done");
     }
-    (producers, Options::new("numbers").folder(folder.path()), folder)
+    (producers, Options::new("numbers").folder(folder.path()).resume(), folder)
 }
 
 type Read = Box<dyn FnMut(&u64, Sequence, bool) + Send>;

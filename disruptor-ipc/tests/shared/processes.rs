@@ -257,7 +257,7 @@ fn with_book(
     folder: &std::path::Path,
     then: OnDeath,
 ) -> (TradesProducer, TradesRunning<Double, Elsewhere>, Other) {
-    let options = Options::new("trades").folder(folder).on_death("book", then);
+    let options = Options::new("trades").folder(folder).resume().on_death("book", then);
     let trades = Trades { double: double as Double, book: Elsewhere };
     let (producer, running) = trades.pipeline().create(&options).expect("it starts");
     let mut book = Other::start("book", folder);

@@ -102,7 +102,7 @@ fn part() {
 /// Kills ten processes, and finally kills the producers without restarting them.
 fn round() {
     let folder = folder();
-    let options = Options::new("wide").folder(folder.path()).wait(LIMIT).stages(["last"]);
+    let options = Options::new("wide").folder(folder.path()).resume().wait(LIMIT).stages(["last"]);
     let mut parts = PARTS.map(|part| Other::start(part, folder.path()));
     let (seen, mut expected) = (Arc::new(AtomicU64::new(0)), HashMap::new());
     let sees = Arc::clone(&seen);

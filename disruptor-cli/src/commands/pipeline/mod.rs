@@ -194,8 +194,12 @@ impl Pipeline {
 /// Deletes a pipeline, after asking for confirmation.
 fn delete(client: &Client, name: &str, yes: bool) -> Result<(), CommandError> {
     let pipeline = client.pipeline(name);
-    let found = pipeline.get()?;
-    let events = count(found.next.abs_diff(found.first), "event");
+    let events = match pipeline.get() {
+        Ok(found) => count(found.next.abs_diff(found.first), "event"),
+        // Deleting is the way out for a pipeline that can't be opened.
+        Err(error) if error.status() == Some(503) => "events".to_owned(),
+        Err(error) => return Err(error.into()),
+    };
     confirm(&format!("delete pipeline `{name}` with its {events}?"), yes)?;
     pipeline.delete()?;
     anstream::eprintln!("deleted `{name}`");
