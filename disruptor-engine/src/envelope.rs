@@ -524,12 +524,6 @@ impl<'a> Event<'a> {
         message.without_mark()
     }
 
-    /// Whether the event's id comes from an [`IdempotencyKey`].
-    #[must_use]
-    pub fn has_idempotency_key(&self) -> bool {
-        self.idempotency_key().is_some()
-    }
-
     /// Returns the idempotency key with which the event was published, or `None` if the event has only a
     /// plain message id.
     pub(crate) fn idempotency_key(&self) -> Option<IdempotencyKey<'a>> {

@@ -29,6 +29,7 @@ use super::ownership::refuse_resend_in_replicated_service;
 use super::problem::{ApiError, OtherResponses, json};
 use crate::letters::{EventId, Settlement, Settlements, dead_letters, scope, stage_of};
 use crate::lines::{Frame, Writer};
+use crate::pipeline::Obstacle;
 use crate::pipelines::Hosted;
 
 /// The maximum number of dead letters in a response.
@@ -344,7 +345,16 @@ impl RequestedLetter {
             return Ok(duplicate_of(sequence));
         }
         let open: Vec<_> = self.open_scopes.iter().map(|scope| stage_of(scope)).collect();
-        let (id, recipients) = hosted.pipeline.plan_resend(&self.stage, &open, self.event)?;
+        let planned = hosted.pipeline.plan_resend(&self.stage, &open, self.event);
+        let (id, recipients) = planned.map_err(|obstacle| match obstacle {
+            Obstacle::Gone => {
+                ApiError::new(StatusCode::CONFLICT, format!("`{}` no longer exists", self.stage))
+                    .help("publish the data as a new event, and dismiss the dead letter")
+            }
+            Obstacle::Undecided(stage) => ApiError::later(format!(
+                "`{stage}` hasn't handled the event yet, and a later stage needs both"
+            )),
+        })?;
         let published = self.letters.get(self.number, |letter| {
             let message = match &correction {
                 Some(line) => letter.event.with_payload(line).message().json(),

@@ -70,7 +70,9 @@ impl Pipeline {
         }
         for group in self.stream.groups() {
             let (name, backlog) = (group.name, end - group.position);
-            if backlog > 0 && group.options.after.as_deref().is_some_and(is_filtered_anew) {
+            // A group whose stage is gone keeps its backlog, and raises an alert.
+            let after = group.options.after.as_deref().filter(|it| plan.flow.graph.stage_named(it).is_some());
+            if backlog > 0 && after.is_some_and(is_filtered_anew) {
                 losses.push(format!(
                     "other filters or maps would apply to the {backlog} events of the group `{name}`"
                 ));

@@ -63,6 +63,7 @@ pub use kinds::StageKinds;
 use plan::Plan;
 pub(crate) use problems::file_failed;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
+pub(crate) use resend::Obstacle;
 use running::Stages;
 pub(crate) use stored::{
     check_definition_not_lost, defined_micros, read_configured, read_definition, write_configured,

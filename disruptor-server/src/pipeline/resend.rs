@@ -2,14 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use disruptor_api::Problem;
 use disruptor_engine::{GROUP_STAGE_PREFIX, Outcome};
 
 use super::Pipeline;
 use super::flow::{JOURNAL, REPLICATE};
 use crate::letters::EventId;
-use crate::pipelines::Refusal;
 use crate::stages::recipients::{Lineage, resend_id};
+
+/// Why a dead letter can't be resent.
+pub(crate) enum Obstacle<'a> {
+    /// Its stage or group no longer exists.
+    Gone,
+    /// This stage hasn't handled the event yet, and a later stage waits for it too.
+    Undecided(&'a str),
+}
 
 impl Pipeline {
     /// Returns a group's place in the flow. `after` is the stage that it follows.
@@ -31,17 +37,14 @@ impl Pipeline {
         failed: &'a str,
         open: &[&str],
         event: EventId,
-    ) -> Result<(String, Vec<&'a str>), Refusal> {
+    ) -> Result<(String, Vec<&'a str>), Obstacle<'a>> {
         let flow = &self.plan.flow;
         let exists = match failed.strip_prefix(GROUP_STAGE_PREFIX) {
             Some(group) => self.stream.groups().iter().any(|it| it.name == group),
             None => flow.names_without_journal().any(|stage| stage == failed),
         };
         if !exists {
-            let problem = Problem::new(format!("`{failed}` no longer exists, so nobody would get the event"));
-            return Err(Refusal::Conflict(
-                problem.help("publish its data anew, and dismiss the dead letter"),
-            ));
+            return Err(Obstacle::Gone);
         }
         let mut recipients = BTreeSet::from([failed]);
         loop {
@@ -63,11 +66,7 @@ impl Pipeline {
                     // The pipeline has lost the event, so no stage will decide on it.
                     None if event.sequence >= self.stream.committed() => {}
                     Some(_) => refusing.push(sibling),
-                    None => {
-                        let text =
-                            format!("`{sibling}` hasn't handled the event yet, and a later stage needs both");
-                        return Err(Refusal::Later(Problem::new(text)));
-                    }
+                    None => return Err(Obstacle::Undecided(sibling)),
                 }
             }
             let recipients = Vec::from_iter(recipients);

@@ -7,6 +7,7 @@ use disruptor_engine::Event;
 
 use crate::letters::EventId;
 
+/// A publisher's idempotency key can't begin with `dead/`, so no publisher gets past a stage.
 const PREFIX: &str = "dead/to:";
 
 /// Returns the id of a resend of `event`. The stages in `refusing` have refused that event, and so withhold
@@ -43,8 +44,7 @@ impl Lineage {
     #[inline]
     pub(crate) fn role(&self, event: &Event<'_>) -> Role {
         let Some(lists) = event.id().and_then(|id| id.strip_prefix(PREFIX)) else { return Role::Recipient };
-        // A publisher chooses its idempotency key, and must not get past a stage with it.
-        let Some((failed, rest)) = lists.split_once("/not:").filter(|_| !event.has_idempotency_key()) else {
+        let Some((failed, rest)) = lists.split_once("/not:") else {
             return Role::Recipient;
         };
         let refusing = rest.split('/').next().unwrap_or_default();

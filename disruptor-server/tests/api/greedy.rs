@@ -10,7 +10,7 @@ const SLOW: &str = "def big: reduce range(60) as $_ (1; [., .]); (.slow | not) o
 
 fn change(address: std::net::SocketAddr, flow: &str, stages: &Value) {
     let definition = json!({"name": "orders", "flow": flow, "stages": stages}).to_string();
-    call(address, "PUT /api/v1/disruptor/orders", &[], definition.as_bytes()).expect(200);
+    call(address, "PUT /api/v1/disruptor/orders?force=true", &[], definition.as_bytes()).expect(200);
 }
 
 #[test]

@@ -116,7 +116,8 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
 
         let mut broken = definition;
         broken["stages"]["wrap"]["map"] = json!("if . == 999 then error(\"no\") else . end");
-        request(at, "PUT", "", &broken.to_string()).expect(200);
+        request(at, "PUT", "", &broken.to_string()).expect(409);
+        request(at, "PUT", "?force=true", &broken.to_string()).expect(200);
         work(at, "nack", &json!({"sequences": [999, 1999], "delay": "0 s"}));
         assert_eq!(field(&pull(at, ""), "data"), json!([1999]));
         let dead = request(at, "GET", "/dead", "").lines();

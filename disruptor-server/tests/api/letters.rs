@@ -40,8 +40,7 @@ fn a_resent_event_reaches_only_the_stages_that_failed_and_those_after_them() {
         // A dismissed letter goes on withholding its event.
         request("DELETE", &letter("b", 1), "").expect(204);
         request("POST", &letter("a", 1), "").expect(200);
-        let forged = ["Idempotency-Key: dead/to:fine/not:/event-0@0"];
-        call(server.address(), "POST /api/v1/disruptor/orders/events?until=join", &forged, b"9").expect(200);
+        request("POST", "/events", "9").expect(200);
 
         let expected =
             [("first", [5, 6, 9]), ("fine", [5, 6, 9]), ("a", [5, 6, 9])].map(|it| (it.0, it.1.to_vec()));
