@@ -861,6 +861,7 @@ fn scopes_and_tickets_apply_on_every_server_and_after_a_failover() {
         // The standby asks the leader about an event that it doesn't have, and sends the ticket along.
         call(standby, &read, &["Last-Event-ID: 99"], "").expect(410);
         pair.stop(A);
+        let read = read + "&stale=true";
         testkit::until("the standby accepts the ticket", || call(standby, &read, &[], "").text() == "7\n");
     });
 }

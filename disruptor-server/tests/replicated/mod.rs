@@ -427,11 +427,15 @@ fn a_query_or_read_sees_each_answered_call_on_any_server() {
             if amount % 5 == 0 {
                 trio.promote(leader);
             }
-            let total = trio.add(leader, amount)["reply"].take();
-            assert_eq!(trio.retry(reader, &path, &[], "")["reply"], total);
-            let sequence = trio.add(leader, 0)["sequence"].take();
-            let last = trio.request(reader, &format!("GET {SERVICE}/events?from=-1"), &[], "").expect(200);
-            assert_eq!(last.json()["sequence"], sequence);
+            let answered = trio.add(leader, amount);
+            // Each kind of read must be the first after a call, or the other would have waited for it.
+            if amount % 2 == 0 {
+                assert_eq!(trio.retry(reader, &path, &[], "")["reply"], answered["reply"]);
+            } else {
+                let last =
+                    trio.request(reader, &format!("GET {SERVICE}/events?from=-1"), &[], "").expect(200);
+                assert!(last.json()["sequence"].as_i64() >= answered["sequence"].as_i64(), "{}", last.text());
+            }
         }
         // A server without a majority can't know whether its state is current.
         [0, 1].into_iter().for_each(|node| trio.stop(node));
