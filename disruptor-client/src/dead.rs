@@ -22,7 +22,7 @@ impl Pipeline {
         self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}/retry", number))
     }
 
-    /// Republishes a dead letter's event, for all stages and groups. This is idempotent: the event is
+    /// Republishes a dead letter's event, for the stage or group that failed and those after it. The event is
     /// republished only once. For a group's dead letter, prefer [`retry`](Self::retry).
     pub fn resend(&self, number: u64) -> Result<Published, Error> {
         self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number))

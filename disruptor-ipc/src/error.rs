@@ -104,7 +104,7 @@ pub enum Error {
     },
     /// A stage would continue in the middle of the stream with a new handler.
     #[error(
-        "ring `{ring}`: stage `{stage}` would continue without what its handler has learnt from earlier events; \
+        "ring `{ring}`: stage `{stage}` would continue without what its handler kept of earlier events; \
          if it needs none of that, add `Options::resume`, and otherwise recover it in a new ring with \
          `OnDeath::End` and `Options::discard`"
     )]

@@ -148,14 +148,23 @@ impl Bundle {
         let report = doctor::inspect(&self.data).and_then(|findings| pretty(&doctor::report(&findings)));
         add("doctor.json", "sources of latency on this machine", report);
         if let Some(file) = &self.config {
-            let settings = config::settings(file).and_then(|all| pretty(&all));
-            add("settings.json", "the settings of the server, without secrets", settings);
+            add("settings.json", "the settings of the server, without secrets", masked_settings(file));
         }
         if let Some(file) = &self.log {
             add("log.txt", "the end of the log", end_of(file));
         }
         parts
     }
+}
+
+/// A configuration's errors quote its values, and a program's arguments may be secret.
+fn masked_settings(file: &Path) -> Result<Vec<u8>, CommandError> {
+    let invalid = |_| CommandError::new(Code::Failed, "it is invalid: run `disruptor config validate`");
+    let mut all = config::settings(file).map_err(invalid)?;
+    for (_, value, _) in all.iter_mut().filter(|(name, ..)| name.starts_with("allow.programs")) {
+        *value = Secret::HIDDEN.into();
+    }
+    pretty(&all)
 }
 
 /// Returns the last lines of a file.

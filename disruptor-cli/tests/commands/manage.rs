@@ -347,6 +347,16 @@ fn neither_a_bundle_nor_a_reader_sees_the_key_in_a_url() {
     let archive = flate2::read::GzDecoder::new(fs::File::open(&bundle).expect("written"));
     let text = std::io::read_to_string(archive).expect("a text");
     assert!(text.contains("tonumber") && !text.contains("PRIVATE"), "{text}");
+
+    for config in [
+        json!({"server": {"cluster": {"secrets": "PRIVATE"}}}),
+        json!({"allow": {"programs": {"a": ["/bin/cat", "PRIVATE"]}}}),
+    ] {
+        fs::remove_file(&bundle).and_then(|()| fs::write(file, config.to_string())).expect("written");
+        run(&admin, &["support-bundle", path, "--config", file]);
+        let archive = flate2::read::GzDecoder::new(fs::File::open(&bundle).expect("written"));
+        assert!(!std::io::read_to_string(archive).expect("a text").contains("PRIVATE"), "{config}");
+    }
 }
 
 #[test]
@@ -355,6 +365,7 @@ fn a_pipeline_without_its_directory_starts_over_only_after_a_deletion() {
     server.run(&["event", "publish", "orders", "1"]);
     server.process.kill();
     std::fs::remove_dir_all(server.directory.path().join("data/orders")).expect("removed");
+    std::fs::create_dir(server.directory.path().join("data/orders")).expect("created");
     (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
     let error = server.fail(&["event", "publish", "orders", "2"], 3);
     assert!(error.contains("orders is missing"), "{error}");

@@ -136,8 +136,8 @@ pub struct NatsStage {
     #[cfg_attr(feature = "utoipa", schema(example = "orders.new"))]
     pub subject: String,
     /// Whether to publish to a JetStream stream. The stream acknowledges each message, and drops the
-    /// duplicates that are sent after a crash. Core NATS drops a message that has no subscriber. The default is
-    /// true.
+    /// duplicates that are sent after a crash. Core NATS drops a message that has no subscriber. The default
+    /// is true.
     #[serde(default = "uses_jetstream")]
     #[cfg_attr(feature = "utoipa", schema(default = true))]
     pub jetstream: bool,

@@ -475,8 +475,8 @@ fn unreadable(error: std::io::Error) -> ApiError {
 
 /// Publish a dead letter's event again
 ///
-/// The event gets a new sequence, and goes to the stage or group that failed, and to those after it. A request
-/// body replaces its data. The request is idempotent: the event is published only once.
+/// The event gets a new sequence, and goes to the stage or group that failed, and to those after it. A
+/// request body replaces its data. The request is idempotent: the event is published only once.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor/{pipeline}/dead/{number}",

@@ -105,8 +105,8 @@ pub(super) fn is_structured(headers: &HeaderMap) -> bool {
     start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
 }
 
-/// Returns the `ETag` of a pipeline whose last event has this sequence. A restored or recreated pipeline reuses
-/// sequences, but has another instance.
+/// Returns the `ETag` of a pipeline whose last event has this sequence. A restored or recreated pipeline
+/// reuses sequences, but has another instance.
 pub(super) fn entity_tag(last: i64, instance: Option<Instance>) -> (HeaderName, HeaderValue) {
     let tag = instance.map_or_else(|| format!("\"{last}\""), |instance| format!("\"{last}~{instance}\""));
     (ETAG, HeaderValue::try_from(tag).expect("it is ASCII"))

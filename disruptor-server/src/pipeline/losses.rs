@@ -3,12 +3,13 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Definition, Retention};
+use disruptor_api::{Definition, Retention, StageDefinition};
 use disruptor_engine::Sequence;
 
 use super::Pipeline;
 use super::kinds::StageKinds;
 use super::plan::Plan;
+use crate::stages::kind_name;
 
 /// How long a change waits for stages to finish their backlogs. Under load, each has one at any moment.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,6 +26,12 @@ fn acting(plan: &Plan) -> impl Iterator<Item = &str> {
 fn selection<'a>(definition: &'a Definition, plan: &Plan, stage: &str) -> Vec<impl PartialEq + use<'a>> {
     let names = plan.flow.before(stage).chain([stage]).filter(|it| plan.filters_and_maps.contains_key(*it));
     names.map(|name| definition.stages.get(name)).collect()
+}
+
+/// Returns the filters with which a `route` stage selects events.
+fn routing<'a>(definition: &'a Definition, stage: &str) -> Option<impl PartialEq + use<'a>> {
+    let StageDefinition::Route(route) = definition.stages.get(stage)? else { return None };
+    Some((&route.when, &route.by))
 }
 
 impl Pipeline {
@@ -60,9 +67,12 @@ impl Pipeline {
         let mut losses = Vec::new();
         for stage in acting(&self.plan) {
             let backlog = end - consumers.iter().find(|it| it.name == stage).map_or(0, |it| it.position);
-            if backlog > 0 && plan.flow.graph.stage_named(stage).is_none() {
+            let is_removed = plan.flow.graph.stage_named(stage).is_none();
+            if backlog > 0 && (is_removed || kind_name(&self.definition, stage) != kind_name(new, stage)) {
                 losses.push(format!("removing `{stage}` would drop its backlog of {backlog} events"));
-            } else if backlog > 0 && is_filtered_anew(stage) {
+            } else if backlog > 0
+                && (is_filtered_anew(stage) || routing(&self.definition, stage) != routing(new, stage))
+            {
                 losses.push(format!(
                     "other filters or maps would apply to the {backlog} events that wait for `{stage}`"
                 ));

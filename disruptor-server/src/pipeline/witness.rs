@@ -1,5 +1,5 @@
-//! Notices that a local pipeline's directory is missing, by an empty file outside of it. Creating the pipeline
-//! again would give the old sequences to other events.
+//! Notices that a local pipeline's directory is missing, by an empty file outside of it. Creating the
+//! pipeline again would give the old sequences to other events.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -7,6 +7,7 @@ use std::{fs, io};
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::files;
 
+use super::{DEFINITION, STREAM};
 use crate::services::is_log;
 
 /// The subdirectory of the data directory that has the files. No pipeline can have this name.
@@ -40,7 +41,9 @@ pub(crate) fn remove(directory: &Path) -> io::Result<()> {
 
 /// Returns the problem of a pipeline whose directory is missing.
 pub(crate) fn find_loss(directory: &Path) -> Option<Problem> {
-    let is_lost = matches!(directory.try_exists(), Ok(false)) && witness_of(directory).exists();
+    // An empty directory is what a volume that isn't mounted looks like.
+    let is_missing = |name| matches!(directory.join(name).try_exists(), Ok(false));
+    let is_lost = is_missing(DEFINITION) && is_missing(STREAM) && witness_of(directory).exists();
     let help = "put it back and restart the server, or delete the pipeline and then restore or create it";
     is_lost.then(|| {
         Problem::new(format!("{} is missing, with the pipeline's events", directory.display())).help(help)

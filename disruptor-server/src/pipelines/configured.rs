@@ -19,6 +19,10 @@ fn settings_of(definition: &Definition) -> Definition {
     build!(Definition { service: None, consistency: None, ..definition.clone() })
 }
 
+fn has_parts(definition: &Definition) -> bool {
+    definition.flow.is_some() || !definition.stages.is_empty() || !definition.inputs.is_empty()
+}
+
 fn refuse(name: &str, reason: &str) -> Refusal {
     let text = format!("the edited configuration of `{name}` can't take effect: {reason}");
     let help =
@@ -32,8 +36,11 @@ impl Pipelines {
     pub(crate) fn apply_configured(&self, configured: &Definition) -> Result<(), Refusal> {
         let name = &configured.name;
         let (wanted, bare) = (settings_of(configured), Definition::new(name));
-        // A configuration that gives only the name leaves the rest to clients.
-        let Some(stored) = self.current_definition(name).filter(|_| wanted != bare) else { return Ok(()) };
+        let Some(stored) = self.current_definition(name) else { return Ok(()) };
+        // An entry with only a name leaves the rest to clients. It may have settings from `defaults`.
+        if wanted == bare || !has_parts(&wanted) && has_parts(&stored) {
+            return Ok(());
+        }
         let (current, directory) = (settings_of(&stored), self.directory.join(name));
         let last = read_configured(&directory).or((current == bare).then_some(bare));
         match &last {

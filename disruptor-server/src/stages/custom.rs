@@ -76,8 +76,8 @@ pub trait Stage: Send {
     }
 }
 
-/// Rebuilds a closure's state by replaying all events whenever the stage is created. The replay takes longer as
-/// the pipeline grows, and the stage halts once retention has removed an event.
+/// Rebuilds a closure's state by replaying all events whenever the stage is created. The replay takes longer
+/// as the pipeline grows, and the stage halts once retention has removed an event.
 pub fn replayed(closure: impl FnMut(&Event<'_>) -> Result<Verdict, BoxError> + Send) -> impl Stage {
     struct Replayed<F>(F);
 

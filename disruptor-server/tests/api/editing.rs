@@ -103,6 +103,7 @@ fn a_change_that_drops_a_backlog_or_repeats_events_needs_force() {
     request(format!("POST {ORDERS}/events"), &json!([1, 2])).expect(200);
     for (stages, loss) in [
         (json!({"check": filter(". > 1"), "keep": file}), "the 2 events that wait for `keep`"),
+        (json!({"check": filter(". > 0"), "keep": filter("true")}), "drop its backlog of 2 events"),
         (json!({"check": filter(". > 0")}), "drop its backlog of 2 events"),
     ] {
         let refused = put("", stages).expect(409);
@@ -152,4 +153,10 @@ fn an_edited_configuration_takes_effect_unless_it_would_undo_a_change_or_drop_ev
     run(". > 3", ". > 3", &[("POST", "/stop", json!({})), ("POST", "/events", json!(4))]);
     assert!(refusal(". > 4").contains("wait for `keep`"));
     run(". > 3", ". > 3", &[]);
+
+    let file = scratch.path().join("config.json");
+    let only_name = json!({"defaults": {"retention": "7 days"}, "pipelines": [{"name": "orders"}]});
+    std::fs::write(&file, only_name.to_string()).expect("written");
+    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file).start();
+    assert!(get(server.as_ref().expect("started").address(), ORDERS).text().contains(". > 3"));
 }

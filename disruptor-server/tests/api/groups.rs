@@ -114,6 +114,7 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
         assert!(pull(at, "").is_empty());
         assert_eq!((&status(at)["filtered"], &status(at)["lag"]), (&json!(2498), &json!(2)));
 
+        assert_eq!(request(at, "PUT", "/groups/work", r#"{"ack_wait": "1 h"}"#).json()["after"], "wrap");
         let mut broken = definition;
         broken["stages"]["wrap"]["map"] = json!("if . == 999 then error(\"no\") else . end");
         request(at, "PUT", "", &broken.to_string()).expect(409);

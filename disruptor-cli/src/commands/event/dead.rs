@@ -107,8 +107,8 @@ fn send_each(
 
 /// Republish dead letters
 ///
-/// Each event gets a new sequence, and reaches all stages and groups again. Repeating the command publishes
-/// no duplicates. For the dead letters of a group, prefer `disruptor event retry`.
+/// Each event gets a new sequence, and reaches the stage or group that failed, and those after it. Repeating
+/// the command publishes no duplicates. For the dead letters of a group, prefer `disruptor event retry`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor event resend orders 0 1

@@ -181,7 +181,10 @@ pub(super) async fn put_group(
         check_stage(&hosted, stage)?;
     }
     let start = settings.start.unwrap_or_default();
-    let options = options_of(settings);
+    // A forgotten `after` must not give the workers what a map or a filter has kept from them.
+    let followed = hosted.pipeline.stream().group(&names.group).ok().and_then(|it| it.info().options.after);
+    let after = settings.after.clone().or(followed.filter(|stage| check_stage(&hosted, stage).is_ok()));
+    let options = options_of(disruptor_api::build!(GroupSettings { after, ..settings }));
     // The admin role is needed only to change an existing group's settings. `create_or_update` finds out
     // whether the request does that, so don't fail here.
     let admin_check = access.require(crate::Role::Admin);

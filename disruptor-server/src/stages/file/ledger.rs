@@ -433,8 +433,8 @@ impl Ledger {
         if excess == 0 {
             return Ok(());
         }
-        // A stage that is added again writes old events to new files. Those must not displace newer events, so
-        // the file being written takes no other file's place if it has the oldest.
+        // A stage that is added again writes old events to new files. Those must not displace newer events,
+        // so the file being written takes no other file's place if it has the oldest.
         let current = self.entries.last().cloned();
         let mut old = self.entries.clone();
         old.sort_by_key(|entry| entry.first.sequence);
