@@ -234,7 +234,7 @@ fn run(seed: u64) -> Vec<String> {
             _ => model.settle(&history),
         }
         if matches!(chosen, "map" | "filter" | "rename") {
-            model.define("PUT", "/orders");
+            model.define("PUT", "/orders?force=true");
         }
         model.check_sums();
     }

@@ -188,7 +188,7 @@ describe("managing", { concurrency: 3 }, () => {
       await server.send("POST", `${ORDERS}/stop`, {});
       await server.publish("orders", 1, 2);
       await tab.page.goto(`${server.url}/#/edit/orders`);
-      await tab.paste(TEXT, '{"name": "orders", "retention": "1 day",}');
+      await tab.paste(TEXT, '{"name": "orders", "retention": "3 days",}');
       await server.send("PUT", ORDERS, { ...orders, size: 64 });
       await tab.click("#editor-save");
       await tab.see("#editor-changes", '"size": 64');
@@ -196,8 +196,8 @@ describe("managing", { concurrency: 3 }, () => {
       await tab.click("#editor-save");
       await tab.see("dialog", "drop its backlog of 2 events");
       await tab.click("#dialog-submit");
-      await tab.see("#retention", "1 day");
-      assert.deepEqual(await definitionOf(server), { name: "orders", retention: "1 day", size: 64 });
+      await tab.see("#retention", "3 days");
+      assert.deepEqual(await definitionOf(server), { name: "orders", retention: "3 days", size: 64 });
     });
   });
 
