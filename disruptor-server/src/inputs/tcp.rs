@@ -321,7 +321,7 @@ fn receive(stream: &mut TcpStream, chunk: &mut [u8], decoder: &mut Decoder) -> i
     }
 }
 
-/// Publishes the decoder's complete events. It goes on after an invalid or rejected event, unless the rest of
+/// Publishes the decoder's complete events. It skips an invalid or rejected event, unless the rest of
 /// the data can't be decoded.
 ///
 /// Each event or error adds a line to `responses`. A `silent_client` gets none, so its errors are counted

@@ -37,7 +37,7 @@ fn a_resent_event_reaches_only_the_stages_that_failed_and_those_after_them() {
         assert_eq!(request("POST", &of_b, "").expect(200).json()["duplicate"], true);
         request("POST", &of_b, "7").expect(409);
         request("POST", &letter("apart", 0), "8").expect(200);
-        // A dismissed letter goes on withholding its event.
+        // A dismissed letter still withholds its event.
         request("DELETE", &letter("b", 1), "").expect(204);
         request("POST", &letter("a", 1), "").expect(200);
         request("POST", "/events", "9").expect(200);

@@ -78,8 +78,8 @@ fn tcp_client_gets_an_answer_for_each_line() {
 }
 
 #[test]
-fn tcp_client_without_answers_loses_only_its_mistakes() {
-    within("a TCP client without answers loses only its mistakes", || {
+fn tcp_client_without_answers_loses_only_its_bad_lines() {
+    within("a TCP client without answers loses only its bad lines", || {
         let scratch = tempfile::tempdir().expect("a directory");
         let text = "name: a\ninputs: {lines: {tcp: {bind: '127.0.0.1:0'}}}";
         let pipeline = create(scratch.path(), text, &StageKinds::default());
@@ -90,7 +90,7 @@ fn tcp_client_without_answers_loses_only_its_mistakes() {
         wait(&pipeline, "the browser is refused", |input| input.last_error.is_some());
         send("1\n2\nx\n3\n").expect("sent");
         assert_eq!(events(&pipeline, 3), ["1", "2", "3"]);
-        let input = wait(&pipeline, "the mistake is shown", |input| input.skipped == 1);
+        let input = wait(&pipeline, "the error is shown", |input| input.skipped == 1);
         assert!(input.last_error.expect("one").contains("line 3, column 1"));
     });
 }

@@ -72,7 +72,7 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(
     Ok(())
 }
 
-/// A proxy opens a loopback address to whoever reaches the proxy. `server.origins` says that this is meant.
+/// A proxy exposes a loopback address to all its clients. Setting `server.origins` allows that.
 fn check_not_proxied(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
     let is_proxied = ["forwarded", "x-forwarded-for", "via"].iter().any(|name| headers.contains_key(*name));
     if !is_proxied || !settings.origins.is_empty() {

@@ -85,7 +85,7 @@ pub(super) struct ReadQuery {
 }
 
 impl ReadQuery {
-    /// Whether reading goes on with new events.
+    /// Whether reading continues with new events.
     fn follows(&self, frame: Frame) -> bool {
         let is_websocket = frame == Frame::Nothing;
         // Server-sent events follow new events by default, because a browser reconnects if their stream ends.
