@@ -2,6 +2,7 @@
 
 use std::slice;
 
+use super::Acknowledged;
 use crate::cluster::Cluster;
 use crate::cluster::finding::{Checked, ensure};
 use crate::cluster::http::{API, Request};
@@ -22,21 +23,27 @@ impl Cluster {
         let request =
             Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body: &body };
         self.note_sent(&key);
-        let times = if server.is_none() && fastrand::u8(..5) == 0 { 2 } else { 1 };
-        for time in 0..times {
-            let sent = self.send_until_answered(&service.name, server, &request, slice::from_ref(&key)).await;
-            let Some(mut acknowledged) = sent.map_err(|response| response.to_string())? else { break };
-            if time > 0 {
-                acknowledged.earlier_end = 0;
+        let names = slice::from_ref(&key);
+        let sent = self.send_until_answered(&service.name, server, &request, names).await;
+        if let Some(acknowledged) = sent.map_err(|response| response.to_string())? {
+            self.note_answered(&service.name, &acknowledged, &key);
+            let answered = self.keep_for_retry(&service.name, &request, names);
+            if server.is_none() && fastrand::u8(..5) == 0 {
+                self.retry(&answered).await;
             }
-            self.note(self.note_acknowledged(&service.name, &acknowledged, &key));
-            let response = acknowledged.response.json();
-            let sequence = response["sequence"].as_u64().unwrap_or(0);
-            let reply = response["reply"].to_string();
-            let checked = self.model.borrow_mut().log(&service.name).note_reply(sequence, reply);
-            self.note(checked);
         }
         Ok(())
+    }
+
+    /// Notes the sequence of a request's last event, `name`, and the reply if the request is a call.
+    pub(super) fn note_answered(&self, pipeline: &str, acknowledged: &Acknowledged, name: &str) {
+        self.note(self.note_acknowledged(pipeline, acknowledged, name));
+        let response = acknowledged.response.json();
+        let (Some(sequence), Some(reply)) = (response["sequence"].as_u64(), response.get("reply")) else {
+            return;
+        };
+        let checked = self.model.borrow_mut().log(pipeline).note_reply(sequence, reply.to_string());
+        self.note(checked);
     }
 
     pub(super) async fn query(&self, service: &Service) {

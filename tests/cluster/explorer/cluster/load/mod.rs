@@ -5,9 +5,11 @@ mod group;
 mod input;
 mod publish;
 mod read;
+mod retry;
 mod session;
 
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 use serde_json::Value;
@@ -42,6 +44,7 @@ pub(super) struct State {
     numbers: Cell<u64>,
     /// The events in the input's present file.
     input_lines: RefCell<Vec<String>>,
+    answered: RefCell<Vec<Rc<retry::Answered>>>,
 }
 
 impl Default for State {
@@ -53,6 +56,7 @@ impl Default for State {
             stirred_at: Cell::default(),
             numbers: Cell::new(0),
             input_lines: RefCell::default(),
+            answered: RefCell::default(),
         }
     }
 }
@@ -81,7 +85,10 @@ impl Cluster {
         tasks::spawn(self.work_for_group(slow_pace));
         let Some(pace) = self.setup.pace else { return };
         for _ in 0..2 {
-            self.repeat(pace * 2, async || _ = self.write(None, self.setup.padding).await);
+            self.repeat(pace * 2, async || match self.draw_old_request() {
+                Some(request) => self.retry_old(&request).await,
+                None => _ = self.write(None, self.setup.padding).await,
+            });
             if self.setup.conditions {
                 let mut last = None;
                 self.repeat(pace * 2, async move || last = self.append_conditionally(last).await);

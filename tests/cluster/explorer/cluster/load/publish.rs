@@ -72,6 +72,7 @@ impl Cluster {
             return Ok(None);
         };
         self.note(self.note_acknowledged(ORDERS, &acknowledged, &names[names.len() - 1]));
+        self.keep_for_retry(ORDERS, &request, &names);
         let mut model = self.model.borrow_mut();
         for (event, name) in events.iter().zip(&names) {
             // After a failover, the events of one request needn't be adjacent.
