@@ -79,6 +79,10 @@ impl Handler<Trade> for Sum {
 }
 
 impl Agent<Trade> for Sum {
+    fn save(&self) -> Option<Vec<u8>> {
+        None
+    }
+
     fn handle(&mut self, trade: &Trade, _: &mut Context<'_, Trade>) -> Result<(), BoxError> {
         self.0 += trade.price;
         Ok(())

@@ -53,9 +53,8 @@ pub trait Agent<M: MessageType> {
     fn handle(&mut self, message: &M, context: &mut Context<'_, M>) -> Result<(), BoxError>;
 
     /// Returns the state that results from all messages handled so far, or `None` if the agent has no state.
-    fn save(&self) -> Option<Vec<u8>> {
-        None
-    }
+    /// There is no default, because each failure would silently reset an agent that forgot this method.
+    fn save(&self) -> Option<Vec<u8>>;
 
     /// Restores a state that [`save`](Self::save) returned.
     ///
@@ -75,6 +74,10 @@ pub trait Agent<M: MessageType> {
 impl<M: MessageType, F: Fn(&M, &mut Context<'_, M>) -> Result<(), BoxError>> Agent<M> for F {
     fn handle(&mut self, message: &M, context: &mut Context<'_, M>) -> Result<(), BoxError> {
         self(message, context)
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        None
     }
 }
 

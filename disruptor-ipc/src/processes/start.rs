@@ -237,6 +237,9 @@ where
     W: Wait,
 {
     let (topology, has_producer, ring) = (pipeline.topology(), wanted.producer, || segment.name.clone());
+    // Pollers take their seats in `place`.
+    let were_taken: [bool; COUNT] =
+        std::array::from_fn(|word| segment.seat(word + 1).state() != SeatState::Absent);
     // SAFETY: the ring was created with the same declaration and the same event layout, and the events are
     // `Shareable`.
     let placed = unsafe { pipeline.place(Arc::clone(segment) as _, wanted) };
@@ -256,17 +259,23 @@ where
     if let Some(word) = placed.polled().iter().find(|word| !segment.has(*word + 1)) {
         return Err(Error::Owned { ring: ring(), owner: segment.owner(word + 1) });
     }
+    let check_state = |placed: &Placed<S, I, E, P, W, N, COUNT>, word: usize, was_taken: bool| {
+        // A journal's handlers keep their state in its files.
+        let has_state =
+            placed.holder(word).is_some_and(|handler| !handler.starts_with("disruptor_journal::"));
+        if was_taken && has_state && segment.on_death(word + 1) == OnDeath::Hold && !options.resumes {
+            let stage = topology.stages[topology.stage_of(word)].name.to_owned();
+            return Err(Error::StateLost { ring: ring(), stage });
+        }
+        Ok(())
+    };
+    placed.polled().iter().try_for_each(|word| check_state(&placed, *word, were_taken[*word]))?;
     for word in placed.words() {
         let seat = word + 1;
         let was_taken = segment.seat(seat).state() != SeatState::Absent;
         segment.take(seat)?;
+        check_state(&placed, word, was_taken)?;
         let stage = &topology.stages[topology.stage_of(word)];
-        // A journal's handlers keep their state in its files.
-        let has_state =
-            placed.holder(word).is_some_and(|handler| !handler.starts_with("disruptor_journal::"));
-        if was_taken && has_state && segment.on_death(seat) == OnDeath::Hold && !options.resumes {
-            return Err(Error::StateLost { ring: ring(), stage: stage.name.to_owned() });
-        }
         for field in stage.access.iter().filter_map(|access| access.strip_prefix("&mut ")) {
             let field = Some(field.trim_start_matches("r#")).filter(|field| !matches!(*field, "*" | "[*]"));
             if !was_taken || E::takes_any_bits(field) {

@@ -35,6 +35,12 @@ fn part() {
         "poller" => {
             Polled { check: Elsewhere, book }.pipeline().attach_with_pollers(options).map(std::mem::forget)
         }
+        "polling" => {
+            Polled { check: Elsewhere, book }.pipeline().attach_with_pollers(options).map(|mut all| {
+                all.1.look.poll_within(LIMIT, |_, _, _| ()).expect("it is open");
+                std::mem::forget(all);
+            })
+        }
         _ => Checked { check, book }.pipeline().attach(options).map(std::mem::forget),
     };
     attached.expect("it attaches");
@@ -159,6 +165,24 @@ fn a_handler_that_holds_data_takes_over_a_stage_only_if_told_to() {
         assert!(matches!(refused, Err(disruptor_ipc::Error::StateLost { .. })), "{refused:?}");
         attach(test.options.clone().resume()).expect("it attaches");
         test.pass(4..5);
+    });
+}
+
+#[test]
+fn a_poller_takes_over_in_the_middle_only_if_told_to() {
+    within("a poller takes over in the middle only if told to", || {
+        let (folder, pass) = (folder(), |_: &u64, _: Sequence, _: bool| {});
+        let options = Options::new("numbers").folder(folder.path());
+        let (mut producer, _running) =
+            Polled { check: pass, book: pass }.pipeline().create(&options).expect("it is free");
+        let mut first = Other::start("polling", folder.path());
+        producer.publish(|_| {}).expect("it is open");
+        assert_eq!(first.line(), "ready");
+        first.kill();
+        let polled = || Polled { check: Elsewhere, book: Elsewhere }.pipeline();
+        let refused = polled().attach_with_pollers(&options).map(drop);
+        assert!(matches!(refused, Err(Error::StateLost { .. })), "{refused:?}");
+        polled().attach_with_pollers(options.resume()).expect("it attaches");
     });
 }
 

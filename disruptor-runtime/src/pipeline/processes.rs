@@ -135,10 +135,12 @@ where
     }
 
     /// Returns the name of a stage's handler type, if the handler holds data and the stage has had events.
+    /// Whoever polls a stage may hold anything.
     pub fn holder(&self, word: usize) -> Option<&'static str> {
-        let (_, handler) = self.holders.iter().find(|(holder, _)| *holder == word)?;
+        let handler = self.holders.iter().find(|(holder, _)| *holder == word).map(|(_, handler)| *handler);
+        let handler = handler.or(self.polled.contains(&word).then_some("poller"))?;
         // Relaxed: the caller has the stage's seat, whose file lock orders the last write before this load.
-        (progress::count(self.memory.stage(word).word.load(Ordering::Relaxed)) > 0).then_some(*handler)
+        (progress::count(self.memory.stage(word).word.load(Ordering::Relaxed)) > 0).then_some(handler)
     }
 
     /// Returns the progress words of the pollers that this process has requested.

@@ -52,9 +52,8 @@ pub trait Stage: Send {
     fn handle(&mut self, event: &Event<'_>) -> Result<Verdict, BoxError>;
 
     /// Returns a snapshot of the state after all events so far, or `None` if the stage takes no snapshots.
-    fn save(&self) -> Option<Vec<u8>> {
-        None
-    }
+    /// There is no default, because each restart would silently reset a stage that forgot this method.
+    fn save(&self) -> Option<Vec<u8>>;
 
     /// Restores a snapshot that [`save`](Self::save) returned. The snapshot may come from an earlier build.
     ///
@@ -86,7 +85,11 @@ pub fn replayed(closure: impl FnMut(&Event<'_>) -> Result<Verdict, BoxError> + S
             self.0(event)
         }
 
-        // This is what causes the replay: `has_state` is true, but the default `save` returns no snapshot.
+        fn save(&self) -> Option<Vec<u8>> {
+            None
+        }
+
+        // This is what causes the replay: `has_state` is true, but `save` returns no snapshot.
         fn has_state(&self) -> bool {
             true
         }
@@ -98,6 +101,10 @@ pub fn replayed(closure: impl FnMut(&Event<'_>) -> Result<Verdict, BoxError> + S
 impl<F: Fn(&Event<'_>) -> Result<Verdict, BoxError> + Send> Stage for F {
     fn handle(&mut self, event: &Event<'_>) -> Result<Verdict, BoxError> {
         self(event)
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        None
     }
 }
 
