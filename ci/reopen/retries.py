@@ -15,9 +15,17 @@ PULL_EVENTS = 1000
 CHANGES = "data/jobs/stream/consumers/_note-_g-workers/snapshot.*"
 
 
-def report(server: Server, action: str, sequences: list[int], **more: str) -> None:
+def pull(server: Server) -> dict[int, int]:
+    """Return the lease of each pulled event, by its sequence."""
+    pulled = json.loads(server.call("POST", f"{WORKERS}/pull?max={PULL_EVENTS}&wait=60"))
+    return {event["sequence"]: pulled["lease"] for event in pulled["events"]}
+
+
+def report(server: Server, leases: dict[int, int], action: str, sequences: list[int], **more: str) -> None:
     """Tell the group what has become of some events."""
-    server.call("POST", f"{WORKERS}/{action}", json.dumps({"sequences": sequences} | more))
+    for lease in sorted({leases[sequence] for sequence in sequences}):
+        leased = [sequence for sequence in sequences if leases[sequence] == lease]
+        server.call("POST", f"{WORKERS}/{action}", json.dumps({"sequences": leased, "lease": lease} | more))
 
 
 def write(programs: Programs, directory: Path) -> None:
@@ -27,16 +35,15 @@ def write(programs: Programs, directory: Path) -> None:
         server.call("POST", f"{JOBS}/events", json.dumps(list(range(EVENTS))))
         server.request("POST", f"{JOBS}/events", b"<job/>", {"Content-Type": "application/xml"}).check()
         server.call("PUT", WORKERS, '{"ack_wait": "7 days"}')
-        pulled = 0
-        while pulled <= EVENTS:
-            response = server.call("POST", f"{WORKERS}/pull?max={PULL_EVENTS}&wait=60")
-            pulled += len(json.loads(response)["events"])
-        report(server, "extend", list(range(EVENTS + 1)), ack_wait=SOON)
-        report(server, "ack", list(range(0, EVENTS, 2)))
-        report(server, "reject", [1, 3])
+        leases: dict[int, int] = {}
+        while len(leases) <= EVENTS:
+            leases |= pull(server)
+        report(server, leases, "extend", list(range(EVENTS + 1)), ack_wait=SOON)
+        report(server, leases, "ack", list(range(0, EVENTS, 2)))
+        report(server, leases, "reject", [1, 3])
         server.call("POST", f"{JOBS}/dead/0/retry")
         server.call("POST", f"{JOBS}/dead/1")
-        report(server, "ack", [5])
+        report(server, leases, "ack", [5])
         # A shutdown would save the whole state.
         server.kill()
     has_changes = any(path.stat().st_size for path in directory.glob(CHANGES))

@@ -15,8 +15,7 @@ use crate::pipeline::Pipeline;
 
 /// A handle to a consumer group on a server. Every method is safe to repeat, so the client retries it.
 ///
-/// Pass the `lease` of the pull to the methods that report about events. A worker whose time has run out then
-/// can't release an event that another worker has.
+/// The methods that report about events take the `lease` of the pull that delivered them.
 #[derive(Clone, Debug)]
 pub struct Group {
     pipeline: Pipeline,
@@ -71,7 +70,7 @@ impl Group {
     }
 
     /// Finishes events. When this returns, the group never delivers them again.
-    pub fn ack(&self, sequences: &[i64], lease: Option<u64>) -> Result<Accepted, Error> {
+    pub fn ack(&self, sequences: &[i64], lease: u64) -> Result<Accepted, Error> {
         let body = build!(Ack { sequences: sequences.to_vec(), lease });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/ack", &body)
     }
@@ -80,7 +79,7 @@ impl Group {
     pub fn extend(
         &self,
         sequences: &[i64],
-        lease: Option<u64>,
+        lease: u64,
         ack_wait: Option<Duration>,
     ) -> Result<Accepted, Error> {
         let body =
@@ -93,7 +92,7 @@ impl Group {
     pub fn nack(
         &self,
         sequences: &[i64],
-        lease: Option<u64>,
+        lease: u64,
         delay: Duration,
         reason: &str,
     ) -> Result<Accepted, Error> {
@@ -104,18 +103,13 @@ impl Group {
 
     /// Like [`nack`](Self::nack), but each event waits for 1 s after its first failure, and four times as
     /// long after each further failure, up to 5 minutes. A short outage then doesn't use up its attempts.
-    pub fn nack_with_backoff(
-        &self,
-        sequences: &[i64],
-        lease: Option<u64>,
-        reason: &str,
-    ) -> Result<Accepted, Error> {
+    pub fn nack_with_backoff(&self, sequences: &[i64], lease: u64, reason: &str) -> Result<Accepted, Error> {
         let body = build!(Nack { sequences: sequences.to_vec(), lease, reason: Some(reason.to_owned()) });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/nack", &body)
     }
 
     /// Turns events into dead letters at once.
-    pub fn reject(&self, sequences: &[i64], lease: Option<u64>, reason: &str) -> Result<Accepted, Error> {
+    pub fn reject(&self, sequences: &[i64], lease: u64, reason: &str) -> Result<Accepted, Error> {
         let body =
             build!(Rejection { sequences: sequences.to_vec(), lease, reason: Some(reason.to_owned()) });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/reject", &body)

@@ -18,6 +18,7 @@ use ureq::{Agent, Body, BodyReader, Proxy, SendBody, Timeout};
 
 use crate::error::{Error, without_credentials};
 use crate::fork::Maker;
+use crate::instance::LastInstance;
 use crate::state::ConnectionState;
 
 /// The characters that are percent-encoded in URLs.
@@ -104,6 +105,8 @@ pub(crate) struct Call<'a> {
     pub(crate) is_idempotent: bool,
     /// Extra time that the server may take in addition to the timeout.
     pub(crate) extra_time: Duration,
+    /// Where to record the instance of the pipeline that responds.
+    pub(crate) instance: Option<LastInstance>,
 }
 
 impl<'a> Call<'a> {
@@ -125,7 +128,8 @@ impl<'a> Call<'a> {
 
     pub(crate) fn raw(method: &'static str, path: String) -> Self {
         let is_idempotent = method != "POST";
-        Self { method, path, headers: vec![], body: b"", is_idempotent, extra_time: Duration::ZERO }
+        let extra_time = Duration::ZERO;
+        Self { method, path, headers: vec![], body: b"", is_idempotent, extra_time, instance: None }
     }
 
     /// Appends the parameters that have a value.
@@ -155,10 +159,8 @@ impl Http {
     pub(crate) fn new(mut settings: Settings) -> Result<Self, Error> {
         let uri = complete_url(&mut settings.url)?;
         settings.other_urls.iter_mut().try_for_each(|url| complete_url(url).map(drop))?;
-        let host = host_of(&uri);
-        let is_here = host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback());
         // Requests to this machine bypass any proxy.
-        let proxy = if is_here { None } else { Proxy::try_from_env() };
+        let proxy = if is_here(&uri) { None } else { Proxy::try_from_env() };
         let uses_proxy = proxy.as_ref().is_some_and(|proxy| !proxy.is_no_proxy(&uri));
         let roots = settings.ca.as_deref().map(certificates).transpose()?;
         let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(crypto());
@@ -205,7 +207,9 @@ impl Http {
 
     /// Sends a request once.
     pub(crate) fn attempt(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
-        self.check(self.attempt_unchecked(call)?)
+        let response = self.attempt_unchecked(call)?;
+        call.instance.iter().for_each(|instance| instance.update(&response));
+        self.check(response)
     }
 
     /// Sends a request to the server, following redirects to the cluster's leader. Any HTTP status counts as
@@ -366,15 +370,25 @@ pub(crate) fn no_response(timeout: Duration) -> String {
     format!("no response within {} seconds", timeout.as_secs_f64())
 }
 
-/// Adds the default scheme to a server's URL, and checks the result.
+/// Adds the default scheme to a server's URL, and checks the result. The default is HTTPS beyond loopback,
+/// because the first request already has the token.
 fn complete_url(url: &mut String) -> Result<Uri, Error> {
     let base = url.trim_end_matches('/');
-    *url = if base.contains("://") { base.to_owned() } else { format!("http://{base}") };
+    *url = match format!("http://{base}") {
+        _ if base.contains("://") => base.to_owned(),
+        plain if plain.parse().is_ok_and(|uri| is_here(&uri)) => plain,
+        _ => format!("https://{base}"),
+    };
     let is_usable = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
     url.parse().ok().filter(is_usable).ok_or_else(|| Error::Settings {
         text: format!("`{}` isn't the address of a server", without_credentials(url)),
         help: "write it like `http://127.0.0.1:8080`",
     })
+}
+
+fn is_here(uri: &Uri) -> bool {
+    let host = host_of(uri);
+    host == "localhost" || host.parse().is_ok_and(|host: IpAddr| host.is_loopback())
 }
 
 /// Returns the host without the brackets of an IPv6 address.
@@ -419,6 +433,20 @@ fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_address_without_a_scheme_is_encrypted_beyond_loopback() {
+        for (address, scheme) in [
+            ("localhost:8080", "http"),
+            ("[::1]:8080/", "http"),
+            ("10.0.0.1:8080", "https"),
+            ("events.example", "https"),
+            ("http://events.example", "http"),
+        ] {
+            let uri = complete_url(&mut address.to_owned()).expect("an address");
+            assert_eq!(uri.scheme_str(), Some(scheme), "{address}");
+        }
+    }
 
     #[test]
     fn names_and_values_cannot_leave_their_place_in_the_url() {

@@ -55,6 +55,7 @@ mod error;
 mod fork;
 mod group;
 mod http;
+mod instance;
 mod key;
 mod monitor;
 mod pipeline;

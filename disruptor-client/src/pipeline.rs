@@ -8,6 +8,7 @@ use crate::client::Client;
 use crate::definition::Definition;
 use crate::error::Error;
 use crate::http::Call;
+use crate::instance::LastInstance;
 
 /// A handle to a pipeline on a server. Each method sends a request, unless it returns a builder.
 #[derive(Clone, Debug)]
@@ -15,13 +16,14 @@ pub struct Pipeline {
     pub(crate) client: Client,
     pub(crate) name: String,
     forces: bool,
+    pub(crate) instance: LastInstance,
 }
 
 impl Client {
     /// Returns a handle to the pipeline with this name, without checking that it exists.
     #[must_use]
     pub fn pipeline(&self, name: impl Into<String>) -> Pipeline {
-        Pipeline { client: self.clone(), name: name.into(), forces: false }
+        Pipeline { client: self.clone(), name: name.into(), forces: false, instance: LastInstance::default() }
     }
 }
 

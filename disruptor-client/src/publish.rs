@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use disruptor_api::{Published, build};
 use flate2::Compression;
@@ -51,11 +51,16 @@ pub struct Message<'a> {
 }
 
 /// The condition of a [conditional append](Message::expect).
+///
+/// A sequence refers to the pipeline as the [`Pipeline`] handle last saw it, in a read or a conditional
+/// append. If a restore has lost that event since, the condition fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Expect {
     /// The last event with the message's key has this sequence. -1 is the same as [`NoEvent`](Self::NoEvent).
     Last(i64),
+    /// The last event with the message's key has this sequence and time, however you have learned them.
+    LastAt(i64, SystemTime),
     /// The message's key has never had an event. Once retention has removed any event of the pipeline, the
     /// server can't check this, and rejects the request.
     NoEvent,
@@ -286,12 +291,18 @@ impl Message<'_> {
 
     fn send(&self, media: &str, bytes: &[u8], id: Option<&str>, repeats: bool) -> Result<Published, Error> {
         let (until, limit) = self.until.clone().unzip();
+        let instance = &self.pipeline.instance;
         let (expect, tag) = match self.expect {
             None => (None, None),
-            Some(Expect::Last(sequence)) => (Some(sequence.to_string()), None),
+            Some(Expect::Last(sequence)) => (Some(instance.qualify(sequence)), None),
+            Some(Expect::LastAt(sequence, time)) => {
+                (Some(format!("{sequence}@{}", humantime::format_rfc3339_nanos(time))), None)
+            }
             Some(Expect::NoEvent) => (Some("none".to_owned()), None),
             Some(Expect::NoRetainedEvent) => (Some("none-retained".to_owned()), None),
-            Some(Expect::LastOfPipeline(sequence)) => (None, Some(format!("\"{sequence}\""))),
+            Some(Expect::LastOfPipeline(sequence)) => {
+                (None, Some(format!("\"{}\"", instance.qualify(sequence))))
+            }
         };
         let compressed = self.compresses.then(|| gzip(bytes)).transpose().map_err(Error::data)?;
         let parameters = [
@@ -321,6 +332,7 @@ impl Message<'_> {
             None => call.headers.extend(id.map(|id| ("idempotency-key", id))),
         }
         call.is_idempotent = id.is_some() || !self.attributes.is_empty();
+        call.instance = self.expect.map(|_| instance.clone());
         call.extra_time = limit.unwrap_or_default();
         let http = &self.pipeline.client.http;
         if repeats { http.json(&call) } else { http.parse(http.text(&mut http.attempt(&call)?)?.as_bytes()) }

@@ -124,6 +124,7 @@ impl Read {
         ];
         let mut call = self.pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
         call.headers.push(("accept", accept));
+        call.instance = Some(self.pipeline.instance.clone());
         call
     }
 

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use disruptor_api::{Code, Problem};
 use disruptor_cluster::{outside_runtime, unblock};
 use disruptor_runtime::Monitor;
 use sd_notify::NotifyState;
@@ -18,6 +19,7 @@ use crate::app::{App, Policy};
 use crate::builder::Builder;
 use crate::config::Config;
 use crate::observe::MonitoringThreads;
+use crate::pipeline::Pipeline;
 use crate::pipelines::Opener;
 use crate::signals::{HangUps, Request, Signals};
 use crate::traces::Traces;
@@ -172,7 +174,7 @@ impl Server {
         let app = &self.running().app;
         let created = with_default_consistency(app, config).and_then(|config| create_pipelines(app, config));
         log_failures(app);
-        created
+        created.and_then(|()| check_running_pipelines(app))
     }
 
     /// Waits for SIGINT or SIGTERM, and then stops. SIGHUP reloads the configuration. A second signal ends
@@ -274,6 +276,21 @@ impl Running {
         }
         Ok(())
     }
+}
+
+/// Fails if an open pipeline uses something that the configuration no longer allows. It keeps the permissions
+/// with which it was opened.
+fn check_running_pipelines(app: &App) -> Result<(), Error> {
+    let (kinds, mut forbidden) = (app.pipelines.kinds(), Vec::new());
+    for hosted in app.pipelines.list() {
+        let definition = hosted.pipeline.spec();
+        let problems = Pipeline::validate(definition, &kinds).err().unwrap_or_default();
+        forbidden.extend(problems.iter().filter(|it| it.code == Code::NotAllowed).map(|problem| {
+            Problem::new(format!("`{}` still runs, although {}", definition.name, problem.text))
+                .help("change or delete the pipeline, or restart the server")
+        }));
+    }
+    if forbidden.is_empty() { Ok(()) } else { Err(forbidden.into()) }
 }
 
 /// Reports the server's state to systemd, if systemd started it. Errors are ignored.

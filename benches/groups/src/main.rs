@@ -167,8 +167,10 @@ impl Connection {
         if ids.pop().is_none() {
             return Ok(0);
         }
-        let response =
-            self.http("POST", "/groups/g/ack", &[b"{\"sequences\":[", &ids[..], b"]}"].concat())?;
+        // The page ends with its lease.
+        let lease = memmem::rfind(page, b",\"lease\":").ok_or("no lease")?;
+        let ack = [b"{\"sequences\":[", &ids[..], b"]", &page[lease..]].concat();
+        let response = self.http("POST", "/groups/g/ack", &ack)?;
         Ok(str::from_utf8(response)?.split([':', ',']).nth(1).ok_or("no count")?.parse()?)
     }
 }

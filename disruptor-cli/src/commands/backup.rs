@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use disruptor_client::api::PipelineState;
 use disruptor_client::backup::{BackedUpPipeline, Backup};
 use disruptor_client::{Client, Error};
 use disruptor_server::DataDirectory;
@@ -63,7 +64,8 @@ struct Selection {
 
 /// Restore pipelines from a backup, into a running server or a data directory
 ///
-/// A restore never replaces a pipeline that exists. The stages resume at their positions in the backup.
+/// A restore never replaces a pipeline that exists. The stages resume at their positions in the backup. If one
+/// of them is a webhook, a program or NATS, they wait for `disruptor pipeline start`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   disruptor restore /backups/events
@@ -78,7 +80,7 @@ pub(crate) struct Restore {
     /// Restore replicated pipelines as local pipelines
     #[arg(long)]
     local: bool,
-    /// Keep the stages stopped until `disruptor pipeline start`
+    /// Keep the stages of all pipelines stopped until `disruptor pipeline start`
     #[arg(long)]
     stopped: bool,
     /// Skip the pipelines that exist, instead of failing
@@ -230,7 +232,15 @@ impl Restore {
         let request = connect(shared)?.restore(backup).local(self.local).stopped(self.stopped);
         let request = self.selection.pipelines.iter().fold(request, |request, name| request.pipeline(name));
         match request.skip_existing(self.skip_existing).run() {
-            Ok(restored) => Ok(restored.into_iter().map(|details| details.status.name).collect()),
+            Ok(restored) => {
+                let stopped = restored.iter().filter(|it| it.status.state == PipelineState::Stopped);
+                for name in stopped.map(|it| plain(&it.status.name)) {
+                    anstream::eprintln!(
+                        "note: the stages of `{name}` wait for `disruptor pipeline start {name}`"
+                    );
+                }
+                Ok(restored.into_iter().map(|details| details.status.name).collect())
+            }
             Err(error @ Error::Unreachable { .. }) => Err(CommandError::from(error).help(
                 "look for the cause in the server's log, and resume the restore with `--skip-existing`",
             )),

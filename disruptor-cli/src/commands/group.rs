@@ -62,10 +62,10 @@ pub(crate) enum Group {
         wait: Option<TimeSpan>,
     },
     /// Acknowledge events, so that they are never delivered again
-    #[command(after_help = "Example:\n  disruptor group ack orders billing 41 42")]
+    #[command(after_help = "Example:\n  disruptor group ack orders billing 41 42 --lease 17")]
     Ack(Events),
     /// Ask for more time to handle events
-    #[command(after_help = "Example:\n  disruptor group extend orders billing 41 --ack-wait 5min")]
+    #[command(after_help = "Example:\n  disruptor group extend orders billing 41 --lease 17 --ack-wait 5min")]
     Extend {
         #[command(flatten)]
         events: Events,
@@ -74,7 +74,7 @@ pub(crate) enum Group {
         ack_wait: Option<TimeSpan>,
     },
     /// Return events, so that they are delivered again
-    #[command(after_help = "Example:\n  disruptor group nack orders billing 41 --delay 10s")]
+    #[command(after_help = "Example:\n  disruptor group nack orders billing 41 --lease 17 --delay 10s")]
     Nack {
         #[command(flatten)]
         events: Events,
@@ -86,7 +86,9 @@ pub(crate) enum Group {
         reason: String,
     },
     /// Turn events into dead letters, without another attempt
-    #[command(after_help = "Example:\n  disruptor group reject orders billing 41 --reason 'no such account'")]
+    #[command(
+        after_help = "Example:\n  disruptor group reject orders billing 41 --lease 17 --reason 'no such account'"
+    )]
     Reject {
         #[command(flatten)]
         events: Events,
@@ -133,7 +135,7 @@ pub(crate) struct Events {
     sequences: Vec<i64>,
     /// The lease that `disruptor group pull` printed
     #[arg(long)]
-    lease: Option<u64>,
+    lease: u64,
 }
 
 impl Names {

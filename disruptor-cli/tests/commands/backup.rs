@@ -107,3 +107,25 @@ fn a_busy_service_is_restored_with_its_snapshot_its_replies_and_each_output_once
         assert!(outputs.eq((1..=total).map(|total| format!("total {total}"))));
     }
 }
+
+#[test]
+fn a_restored_webhook_waits_for_the_operator() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let (config, backups) = (scratch.path().join("config.json"), scratch.path().join("backups"));
+    std::fs::write(&config, r#"{"allow": {"targets": ["127.0.0.1"]}}"#).expect("written");
+    let (server, backups) = (Server::configured(scratch, &config), backups.to_string_lossy());
+    let client = Client::new(&server.url).expect("an address");
+    let stages = [("mail", r#"{"http": {"url": "http://127.0.0.1:9"}}"#), ("checked", r#"{"filter": "."}"#)];
+    for (name, stage) in stages {
+        client
+            .create_from(&format!(r#"{{"name": "{name}", "stages": {{"it": {stage}}}}}"#))
+            .expect("created");
+    }
+    server.run(&["backup", &backups]);
+    for (name, _) in stages {
+        server.run(&["pipeline", "delete", name, "--yes"]);
+        let notes = errors(&server.feed(&["restore", &backups, name], b""));
+        assert!(notes.contains("restored 1"), "{notes}");
+        assert_eq!(notes.contains(&format!("`disruptor pipeline start {name}`")), name == "mail", "{notes}");
+    }
+}

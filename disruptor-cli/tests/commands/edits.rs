@@ -40,6 +40,24 @@ fn an_edit_succeeds_only_once_the_leader_uses_it() {
 }
 
 #[test]
+fn a_standby_reads_what_a_stage_has_just_passed() {
+    within("reads after a stage", || {
+        let [a, b, c] = start_cluster();
+        create_replicated(&a, "trades");
+        edit(&a, &json!({"audit": {"filter": "true"}}));
+        for (number, server) in [&a, &b, &c].into_iter().cycle().take(9).enumerate() {
+            let event = format!("[{}]", 100 + number);
+            until("the stage to pass the event", || {
+                let response = request(&a, "POST", "/trades/events?until=audit", &event);
+                response.text().contains("handled")
+            });
+            let read = request(server, "GET", "/trades/events?after=audit&bare=true", "").expect(200);
+            assert_eq!(read.text().lines().last(), Some(&*(100 + number).to_string()));
+        }
+    });
+}
+
+#[test]
 fn an_edit_that_a_majority_cannot_run_is_refused() {
     within("an edit that others refuse", || {
         let [a, b, c] = start_cluster();

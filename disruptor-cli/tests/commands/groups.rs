@@ -20,7 +20,7 @@ fn a_shell_script_can_work_in_a_group() {
     assert_eq!((&pulled["events"][2]["data"], &pulled["events"][2]["attempt"]), (&json!(3), &json!(1)));
     assert_eq!(group("ack", &["0", "9", "--lease", &lease]), json!({"accepted": 1, "ignored": [9]}));
     for (command, more) in [("extend", &["1"][..]), ("nack", &["1", "--delay", "1h"]), ("reject", &["2"])] {
-        assert_eq!(group(command, more)["accepted"], 1, "{command}");
+        assert_eq!(group(command, &[more, &["--lease", &lease]].concat())["accepted"], 1, "{command}");
     }
     let list = server.run(&["group", "list", "orders"]);
     assert!(
@@ -28,8 +28,9 @@ fn a_shell_script_can_work_in_a_group() {
     );
     assert!(server.run(&["event", "dead", "orders"]).contains("group:work"));
     server.run(&["event", "retry", "orders", "--all", "--group", "work"]);
-    assert_eq!(group("pull", &[])["events"][0]["sequence"], 2);
-    assert_eq!(group("nack", &["2"])["accepted"], 1);
+    let pulled = group("pull", &[]);
+    assert_eq!(pulled["events"][0]["sequence"], 2);
+    assert_eq!(group("nack", &["2", "--lease", &pulled["lease"].to_string()])["accepted"], 1);
     assert_eq!(group("pull", &["--wait", "5min"])["events"][0]["attempt"], 2);
     assert_eq!(group("rewind", &["first", "--yes"])["lag"], 3);
     assert_eq!(group("get", &[])["position"], 0);

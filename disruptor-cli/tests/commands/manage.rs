@@ -310,7 +310,12 @@ fn a_pipeline_without_its_stream_is_unavailable_until_that_is_back() {
     (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
     let error = server.fail(&["event", "publish", "orders", "2"], 3);
     assert!(error.contains("journal is missing"), "{error}");
+    server.process.kill();
+    fs::create_dir_all(stream.join("journal")).expect("created");
+    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
+    assert!(server.fail(&["event", "publish", "orders", "2"], 3).contains("missing or empty"));
 
+    fs::remove_dir_all(&stream).expect("removed");
     fs::rename(&aside, &stream).expect("moved");
     server.process.signal("HUP");
     crate::peers::retry(&server, &["event", "publish", "orders", "2"]);

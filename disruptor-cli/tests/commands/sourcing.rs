@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use disruptor_client::{Client, Code, Expect};
+use disruptor_client::{Client, Code, Expect, Pipeline};
 use serde_json::Value;
 
 use crate::common::{Server, errors};
@@ -43,4 +43,28 @@ fn the_client_reports_conflicts_and_reads_pages() {
     assert_eq!((page.events[1].data, page.next, page.more), (2, 2, true));
     let page = orders.read().from(page.next).page::<Value>().expect("a page");
     assert_eq!((page.events[1].attributes["source"].as_str(), page.more), ("/ä", false));
+}
+
+#[test]
+fn a_condition_fails_if_a_restore_has_given_its_sequence_to_another_event() {
+    let (server, backups) = (Server::start(), tempfile::tempdir().expect("a directory"));
+    let (client, backups) = (Client::new(&server.url).expect("an address"), backups.path().to_string_lossy());
+    let (reader, writer) = (client.pipeline("orders"), client.pipeline("orders"));
+    let append = |to: &Pipeline, expect| to.message().key("a").expect(expect).publish(&1);
+    append(&writer, Expect::NoEvent).expect("published");
+    server.run(&["backup", &backups]);
+    append(&writer, Expect::Last(0)).expect("published");
+    let lost = reader.read().from(1).page::<u32>().expect("a page").events.remove(0);
+    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    server.run(&["restore", &backups]);
+    append(&client.pipeline("orders"), Expect::Last(0)).expect("published");
+
+    for (handle, expect) in [(&reader, Expect::Last(1)), (&writer, Expect::LastOfPipeline(1))] {
+        assert_eq!(append(handle, expect).expect_err("lost").code(), Some(Code::PreconditionFailed));
+    }
+    let id = format!("1@{}", humantime::format_rfc3339_nanos(lost.time));
+    let refusal = server.fail(&["event", "publish", "orders", "9", "--key", "a", "--expect", &id], 2);
+    assert!(refusal.contains("doesn't have the event"), "{refusal}");
+    reader.read().page::<u32>().expect("a page");
+    append(&reader, Expect::Last(1)).expect("it has read the new event");
 }

@@ -52,7 +52,8 @@ impl RestoreRequest<'_> {
         Self { is_local, ..self }
     }
 
-    /// Sets whether the stages stay stopped until you [start](crate::Pipeline::start) them.
+    /// Sets whether the stages of all pipelines stay stopped until you [start](crate::Pipeline::start) them.
+    /// Those of a pipeline with an `http`, `nats` or `exec` stage always do.
     pub fn stopped(self, is_stopped: bool) -> Self {
         Self { is_stopped, ..self }
     }

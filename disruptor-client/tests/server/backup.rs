@@ -264,8 +264,8 @@ fn keep_spares_the_last_copy_of_a_definition_and_of_lost_dead_letters() {
     let reject = |site: &Site, reason| {
         let group = site.client.pipeline("orders").group("work");
         group.create(&Default::default()).expect("created");
-        let sequences = group.pull::<i64>(1, Duration::ZERO).expect("pulled").sequences();
-        assert_eq!(group.reject(&sequences, None, reason).expect("rejected").accepted, 1);
+        let pulled = group.pull::<i64>(1, Duration::ZERO).expect("pulled");
+        assert_eq!(group.reject(&pulled.sequences(), pulled.lease, reason).expect("rejected").accepted, 1);
     };
     let prune = |site: &Site, is_full| {
         let report = site.client.backup(site.path("backups")).keep(1).full(is_full).run().expect("a backup");
@@ -493,17 +493,17 @@ fn a_consumer_group_resumes_with_exactly_its_unacknowledged_events() {
     let group = site.client.pipeline("orders").group("billing");
     group.create(&serde_json::from_value(json!({"ack_wait": "1 h"})).expect("settings")).expect("created");
     let old = group.pull::<i64>(4, Duration::ZERO).expect("pulled");
-    group.ack(&[0, 2], None).expect("acknowledged");
+    group.ack(&[0, 2], old.lease).expect("acknowledged");
     site.back_up();
-    group.ack(&[1, 3], None).expect("acknowledged");
+    group.ack(&[1, 3], old.lease).expect("acknowledged");
 
     let (other, mut received) = (site.restored(1), Vec::new());
     let group = other.client.pipeline("orders").group("billing");
     while group.status().expect("a status").lag > 0 {
         let pulled = group.pull::<i64>(10, Duration::from_millis(100)).expect("pulled");
         let sequences: Vec<_> = pulled.events.iter().map(|event| event.sequence).collect();
-        assert_eq!(group.ack(&sequences, Some(old.lease)).expect("a response").accepted, 0);
-        group.ack(&sequences, None).expect("acknowledged");
+        assert_eq!(group.ack(&sequences, old.lease).expect("a response").accepted, 0);
+        group.ack(&sequences, pulled.lease).expect("acknowledged");
         received.extend(sequences);
     }
     received.sort_unstable();

@@ -86,6 +86,8 @@ struct World {
     last_number: u64,
     /// The leases and events of workers. They outlive everything that happens to the server.
     pulls: Vec<(u64, Vec<(i64, u64)>)>,
+    /// The leases of all pulls so far.
+    leases: Vec<u64>,
     reader: Option<Reader>,
     snapshot: Option<Model>,
     backups: Vec<(u64, Model)>,
@@ -113,6 +115,7 @@ impl World {
             model: Model::default(),
             last_number: 0,
             pulls: Vec::new(),
+            leases: Vec::new(),
             reader: None,
             snapshot: None,
             backups: Vec::new(),
@@ -209,6 +212,7 @@ impl World {
             assert!(self.model.has(*event), "{event:?} isn't in the pipeline");
             assert!(!self.model.finished.contains(&event.1), "{event:?} came again");
         }
+        self.leases.extend((!events.is_empty()).then_some(pulled.lease));
         self.pulls.extend((!events.is_empty()).then_some((pulled.lease, events)));
         !pulled.events.is_empty()
     }
@@ -225,8 +229,8 @@ impl World {
     fn finish(&mut self, (lease, events): (u64, Vec<(i64, u64)>), rejects: bool) -> Result<(), Error> {
         let (group, sequences) = (self.group(), events.iter().map(|it| it.0).collect::<Vec<_>>());
         let response = match rejects {
-            true => group.reject(&sequences, Some(lease), "no"),
-            false => group.ack(&sequences, Some(lease)),
+            true => group.reject(&sequences, lease, "no"),
+            false => group.ack(&sequences, lease),
         };
         let response = response.inspect_err(|_| self.model.unsure.extend(events.iter().map(|it| it.1)))?;
         for event in events.into_iter().filter(|(sequence, _)| !response.ignored.contains(sequence)) {
@@ -333,7 +337,7 @@ impl World {
         fs::remove_file(ballast).expect("removed");
         // An empty acknowledgement makes the group save what a failed one has changed.
         until("the pipeline recovers", || {
-            self.orders().health().is_ok_and(|it| it.healthy) && self.group().ack(&[], None).is_ok()
+            self.orders().health().is_ok_and(|it| it.healthy) && self.group().ack(&[], 0).is_ok()
         });
         let stored = numbers(self.orders().read());
         self.model.events.extend(first_unsure.filter(|number| stored.last() == Some(number)));
@@ -341,9 +345,10 @@ impl World {
     }
 
     fn drain(&mut self) {
-        // Without a lease, this ends the leases of all workers.
         let all: Vec<_> = (0..self.model.events.len() as i64).collect();
-        self.group().nack(&all, None, Duration::ZERO, "drained").expect("returned");
+        for lease in &self.leases {
+            self.group().nack(&all, *lease, Duration::ZERO, "drained").expect("returned");
+        }
         while self.pull(100) {
             let pull = self.pulls.pop().expect("it was just added");
             self.finish(pull, false).expect("acknowledged");

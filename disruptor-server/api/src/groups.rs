@@ -223,11 +223,10 @@ macro_rules! report {
         pub struct $name {
             /// The sequences of the events.
             pub sequences: Vec<i64>,
-            /// The `lease` of the pull. With it, a worker whose time has run out can't release an event that
-            /// another worker has.
-            #[serde(default, skip_serializing_if = "Option::is_none")]
+            /// The `lease` of the pull. It keeps a late worker from releasing an event that another worker
+            /// has, and from finishing another event with the same sequence after a restore.
             #[cfg_attr(feature = "utoipa", schema(format = "uint64"))]
-            pub lease: Option<u64>,
+            pub lease: u64,
             $(
                 $(#[$field_meta])*
                 #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -23,7 +23,7 @@ use crate::util::run_blocking;
 /// How a pipeline is restored.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Options {
-    /// Whether the stages stay stopped until an operator starts them.
+    /// Whether the stages stay stopped until an operator starts them, even if none acts outside the server.
     pub(crate) is_stopped: bool,
 }
 
@@ -231,7 +231,7 @@ impl Unpacker {
         stream.save_note(RESTORED_NOTE, restored.as_bytes()).map_err(failed)?;
         // This note keeps the stages stopped until an operator starts them. Leave it out for a service's log,
         // which has no stages that an operator could start.
-        if options.is_stopped && !crate::services::is_log(&definition) {
+        if (options.is_stopped || acts_outside(&definition)) && !crate::services::is_log(&definition) {
             stream.save_note(STAGES_NOTE, STOPPED).map_err(failed)?;
         }
         stream.finish().map_err(failed)?;
@@ -239,6 +239,12 @@ impl Unpacker {
         pipeline::write_definition(&self.directory, &pipeline::as_local(&definition)).map_err(failed)?;
         Ok(definition)
     }
+}
+
+/// Whether a stage would repeat its effects on another system, even if the restore is only a test.
+fn acts_outside(definition: &Definition) -> bool {
+    use disruptor_api::StageDefinition::{Exec, Http, Nats};
+    definition.stages.values().any(|stage| matches!(stage, Http(_) | Nats(_) | Exec(_)))
 }
 
 impl Drop for Unpacker {

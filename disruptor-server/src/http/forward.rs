@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::header::{
     ACCEPT, ALLOW, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, LOCATION,
-    ORIGIN, RETRY_AFTER, WWW_AUTHENTICATE,
+    ORIGIN, RETRY_AFTER, VARY, WWW_AUTHENTICATE,
 };
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -26,7 +26,8 @@ use super::access::{Caller, ServedBy};
 use super::body::refuse_for_memory;
 use super::connection::Connection;
 use super::headers::{
-    ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID,
+    ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, INSTANCE, LAST_EVENT_ID,
+    RESUME_ID,
 };
 use super::problem::ApiError;
 use super::{RULES, Shared, upgrade};
@@ -54,8 +55,18 @@ const REQUEST_HEADERS: [HeaderName; 11] = [
 
 /// The response headers that are passed back to the client. All other headers concern only the connection to
 /// the leader.
-const RESPONSE_HEADERS: [HeaderName; 7] =
-    [ACCEL_BUFFERING, ALLOW, CACHE_CONTROL, CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE];
+const RESPONSE_HEADERS: [HeaderName; 10] = [
+    ACCEL_BUFFERING,
+    ALLOW,
+    CACHE_CONTROL,
+    CONTENT_TYPE,
+    ETAG,
+    INSTANCE,
+    RESUME_ID,
+    RETRY_AFTER,
+    VARY,
+    WWW_AUTHENTICATE,
+];
 
 /// How often a waiting request checks that its target is still the leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -66,8 +66,8 @@ pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 pub(crate) use resend::Obstacle;
 use running::Stages;
 pub(crate) use stored::{
-    check_definition_not_lost, defined_micros, read_configured, read_definition, write_configured,
-    write_definition,
+    check_definition_not_lost, defined_micros, mark_unconfigured, read_configured, read_definition,
+    write_configured, write_definition,
 };
 use stored::{check_stream_not_lost, read_usable_definition};
 

@@ -70,10 +70,15 @@ pub(super) fn read_usable_definition(directory: &Path) -> Result<Option<api::Def
 pub(super) fn check_stream_not_lost(directory: &Path) -> Result<(), Vec<api::Problem>> {
     let journal = directory.join(STREAM).join("journal");
     // Opening the stream reports any other error.
-    if journal.try_exists().unwrap_or(true) {
+    let is_lost = match fs::read_dir(&journal) {
+        Ok(entries) => !entries.flatten().any(|it| it.path().extension() == Some("segment".as_ref())),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    };
+    if !is_lost {
         return Ok(());
     }
-    let problem = api::Problem::new(format!("{} is missing, with the pipeline's events", journal.display()));
+    let problem =
+        api::Problem::new(format!("{} is missing or empty, so the events are gone", journal.display()));
     Err(vec![
         problem
             .help("put it back and restart the server, or delete the pipeline and then restore or create it"),
@@ -163,7 +168,16 @@ pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
 
 /// Returns what the server's configuration has last said about the pipeline, unless that is unknown.
 pub(crate) fn read_configured(directory: &Path) -> Option<api::Definition> {
-    stages::from_stored("", &files::read_sealed(&directory.join(CONFIGURED)).ok()?).ok()
+    let path = directory.join(CONFIGURED);
+    if fs::metadata(&path).ok()?.len() == 0 {
+        return Some(api::Definition::new(directory.file_name()?.to_str()?));
+    }
+    stages::from_stored("", &files::read_sealed(&path).ok()?).ok()
+}
+
+/// Records that the configuration has said nothing about a new pipeline. Without the file, that is unknown.
+pub(crate) fn mark_unconfigured(directory: &Path) {
+    let _ = fs::File::create_new(directory.join(CONFIGURED));
 }
 
 pub(crate) fn write_configured(directory: &Path, definition: &api::Definition) -> io::Result<()> {

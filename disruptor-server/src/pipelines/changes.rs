@@ -17,8 +17,8 @@ use super::refusal::{Refusal, has_damage, lacks_room, may_be_temporary, needs_cl
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Original, Pipelines};
 use crate::pipeline::{
-    DEFINITION, Pipeline, STREAM, file_failed, read_definition, remove_directory, restore_mark, targets,
-    witness,
+    DEFINITION, Pipeline, STREAM, file_failed, mark_unconfigured, read_definition, remove_directory,
+    restore_mark, targets, witness,
 };
 use crate::util::ignore_not_found;
 
@@ -101,7 +101,9 @@ impl Pipelines {
         // `create_new` checks that pipelines don't publish to each other in a cycle. That check sees only
         // open pipelines, so open the others if necessary.
         self.open_pipelines_for_cycle_check(&definition);
-        self.create_new(definition).map(Created::New)
+        let created = self.create_new(definition)?;
+        mark_unconfigured(&directory);
+        Ok(Created::New(created))
     }
 
     /// Fails if a replicated pipeline has this name or this directory. If a replica were opened as a local

@@ -46,8 +46,9 @@ fn fill(server: SocketAddr, input: &Path) {
         curl(server, &format!("{EVENTS}?key=a&until=check"), event.to_string());
     }
     call(server, &format!("PUT {ORDERS}/groups/work"), &[], b"{}").expect(201);
-    curl(server, &format!("{ORDERS}/groups/work/pull?max=2"), "").expect(200);
-    curl(server, &format!("{ORDERS}/groups/work/ack"), r#"{"sequences": [0, 1]}"#).expect(200);
+    let pulled = curl(server, &format!("{ORDERS}/groups/work/pull?max=2"), "").expect(200).json();
+    let ack = json!({"sequences": [0, 1], "lease": pulled["lease"]});
+    curl(server, &format!("{ORDERS}/groups/work/ack"), ack.to_string()).expect(200);
 }
 
 /// Returns all that clients can find out about the stored data.

@@ -160,3 +160,25 @@ fn an_edited_configuration_takes_effect_unless_it_would_undo_a_change_or_drop_ev
     let server = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file).start();
     assert!(get(server.as_ref().expect("started").address(), ORDERS).text().contains(". > 3"));
 }
+
+#[test]
+fn a_reload_reports_an_entry_that_would_undo_the_api_and_a_target_that_is_still_used() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let file = scratch.path().join("config.json");
+    let configure = |config: Value| std::fs::write(&file, config.to_string()).expect("written");
+    let allow = json!({"targets": ["127.0.0.1"]});
+    configure(json!({"allow": allow}));
+    let server =
+        Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file).start();
+    let server = server.expect("started");
+    let orders = json!({"name": "orders", "stages": {"mail": {"http": {"url": "http://127.0.0.1:9"}}}});
+    call(server.address(), "POST /api/v1/disruptor", &[], orders.to_string().as_bytes()).expect(201);
+
+    let other = json!({"name": "orders", "stages": {"check": {"filter": "true"}}});
+    configure(json!({"allow": allow, "pipelines": [other]}));
+    assert!(server.reload().expect_err("refused").to_string().contains("has changed both"));
+    configure(json!({}));
+    assert!(server.reload().expect_err("reported").to_string().contains("`orders` still runs"));
+    configure(json!({"allow": allow, "pipelines": [orders]}));
+    server.reload().expect("the configuration agrees");
+}

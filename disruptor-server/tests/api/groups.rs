@@ -18,9 +18,12 @@ fn work(server: SocketAddr, action: &str, body: &Value) -> Value {
     request(server, "POST", &format!("/groups/work/{action}"), &body.to_string()).expect(200).json()
 }
 
+/// Returns the events, each with the lease of the pull.
 fn pull(server: SocketAddr, query: &str) -> Vec<Value> {
     let pulled = request(server, "POST", &format!("/groups/work/pull?{query}"), "").expect(200).json();
-    pulled["events"].as_array().expect("a list").clone()
+    let mut events = pulled["events"].as_array().expect("a list").clone();
+    events.iter_mut().for_each(|event| event["lease"] = pulled["lease"].clone());
+    events
 }
 
 fn field(events: &[Value], name: &str) -> Value {
@@ -43,11 +46,15 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
         let events = pull(at, "max=3");
         assert_eq!((field(&events, "data"), &events[0]["kind"]), (json!([0, 1, 2]), &json!("sell")));
         assert!(pull(at, "").is_empty(), "another worker has the key");
-        assert_eq!(work(at, "ack", &json!({"sequences": [0, 3]})), json!({"accepted": 1, "ignored": [3]}));
-        work(at, "reject", &json!({"sequences": [1], "reason": "no <account>"}));
-        work(at, "extend", &json!({"sequences": [2], "ack_wait": "1 ms"}));
-        assert_eq!(field(&pull(at, "wait=300"), "attempt"), json!([2]), "the last attempt is alone");
-        work(at, "nack", &json!({"sequences": [2], "delay": "0 s", "reason": "timeout"}));
+        let lease = &events[0]["lease"];
+        let acknowledged = work(at, "ack", &json!({"sequences": [0, 3], "lease": lease}));
+        assert_eq!(acknowledged, json!({"accepted": 1, "ignored": [3]}));
+        work(at, "reject", &json!({"sequences": [1], "lease": lease, "reason": "no <account>"}));
+        work(at, "extend", &json!({"sequences": [2], "lease": lease, "ack_wait": "1 ms"}));
+        let events = pull(at, "wait=300");
+        assert_eq!(field(&events, "attempt"), json!([2]), "the last attempt is alone");
+        let lease = &events[0]["lease"];
+        work(at, "nack", &json!({"sequences": [2], "lease": lease, "delay": "0 s", "reason": "timeout"}));
         server.stop(LONG).expect("nobody is busy");
 
         let server = start(scratch.path());
@@ -82,12 +89,13 @@ fn a_dead_letter_is_retried_once_and_in_its_group_alone() {
     request(at, "PUT", "/groups/other", r#"{"start": "new"}"#).expect(201);
     let retry = |number: u8| request(at, "POST", &format!("/dead/{number}/retry"), "").expect(200).json();
     for number in 0..2 {
-        assert_eq!(field(&pull(at, ""), "data"), json!([5]));
-        work(at, "reject", &json!({"sequences": [0]}));
+        let events = pull(at, "");
+        assert_eq!(field(&events, "data"), json!([5]));
+        work(at, "reject", &json!({"sequences": [0], "lease": events[0]["lease"]}));
         assert_eq!(field(&request(at, "GET", "/dead", "").lines(), "number"), json!([number]));
         assert_eq!(retry(number), json!({"sequence": 0, "events": 1}));
     }
-    work(at, "ack", &json!({"sequences": field(&pull(at, ""), "sequence")}));
+    work(at, "ack", &json!({"sequences": [0], "lease": pull(at, "")[0]["lease"]}));
     assert!(retry(1)["duplicate"] == true && pull(at, "").is_empty());
     assert_eq!(request(at, "GET", "/events", "").lines().len(), 1);
     assert_eq!(request(at, "GET", "/groups/other", "").json()["lag"], 0);
@@ -109,8 +117,8 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
         request(at, "PUT", "/groups/work", r#"{"after": "wrap", "ack_wait": "1 h"}"#).expect(201);
         request(at, "POST", "/events", &json!((0..2500).collect::<Vec<_>>()).to_string()).expect(200);
         until("the stages are done", || request(at, "GET", "", "").json()["status"]["stages"][1]["lag"] == 0);
-        assert_eq!(field(&pull(at, "max=1"), "data"), json!([{"n": 999}]));
-        assert_eq!(field(&pull(at, "max=1"), "data"), json!([{"n": 1999}]));
+        let held = [pull(at, "max=1"), pull(at, "max=1")].concat();
+        assert_eq!(field(&held, "data"), json!([{"n": 999}, {"n": 1999}]));
         assert!(pull(at, "").is_empty());
         assert_eq!((&status(at)["filtered"], &status(at)["lag"]), (&json!(2498), &json!(2)));
 
@@ -119,7 +127,9 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
         broken["stages"]["wrap"]["map"] = json!("if . == 999 then error(\"no\") else . end");
         request(at, "PUT", "", &broken.to_string()).expect(409);
         request(at, "PUT", "?force=true", &broken.to_string()).expect(200);
-        work(at, "nack", &json!({"sequences": [999, 1999], "delay": "0 s"}));
+        for it in &held {
+            work(at, "nack", &json!({"sequences": [it["sequence"]], "lease": it["lease"], "delay": "0 s"}));
+        }
         assert_eq!(field(&pull(at, ""), "data"), json!([1999]));
         let dead = request(at, "GET", "/dead", "").lines();
         assert!(dead.len() == 1 && dead[0]["reason"].to_string().contains("`wrap` failed"), "{dead:?}");
@@ -190,7 +200,8 @@ fn large_events_come_in_several_responses_and_wrong_requests_name_their_cause() 
         ("POST", "/dead/0/retry", "", 404, "no dead letter 0"),
         ("POST", "/groups/work/ack", "[1, 2]", 400, "is an array"),
         ("POST", "/groups/work/ack", "", 400, "`sequences`"),
-        ("POST", "/groups/work/nack", r#"{"sequences": [], "delay": "8 days"}"#, 400, "7 days"),
+        ("POST", "/groups/work/nack", r#"{"sequences": [], "lease": 1, "delay": "8 days"}"#, 400, "7 days"),
+        ("POST", "/groups/work/ack", r#"{"sequences": [0]}"#, 400, "`lease`"),
     ] {
         let response = request(at, method, path, body).expect(status);
         assert!(response.text().contains(cause), "{path} {body}: {}", response.text());

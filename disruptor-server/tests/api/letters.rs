@@ -127,8 +127,9 @@ fn a_letter_whose_resent_event_was_lost_can_be_resent_again() {
         let server = start(scratch.path());
         request(&server, "POST", "/events", "5").expect(200);
         request(&server, "PUT", "/groups/work", "").expect(201);
-        request(&server, "POST", "/groups/work/pull", "").expect(200);
-        request(&server, "POST", "/groups/work/reject", r#"{"sequences": [0]}"#).expect(200);
+        let pulled = request(&server, "POST", "/groups/work/pull", "").expect(200).json();
+        let rejection = json!({"sequences": [0], "lease": pulled["lease"]});
+        request(&server, "POST", "/groups/work/reject", &rejection.to_string()).expect(200);
         assert_eq!(request(&server, "POST", "/dead/0", "").json()["sequence"], 1);
         server.stop(LONG).expect("nobody is busy");
         let journal = scratch.path().join("orders/stream/journal");

@@ -64,10 +64,10 @@ describe("managing", { concurrency: 3 }, () => {
       await tab.see("#retention", "7 days; group billing still needs the events from 1 on");
       await tab.see("#charts-stage", "group:billing");
 
-      await server.send("POST", `${BILLING}/pull?max=4`);
-      await server.send("POST", `${BILLING}/ack`, { sequences: [1] });
-      await server.send("POST", `${BILLING}/nack`, { sequences: [2], delay: "0 s" });
-      await server.send("POST", `${BILLING}/reject`, { sequences: [3], reason: "<b>no</b> card" });
+      const { lease } = await server.send("POST", `${BILLING}/pull?max=4`);
+      await server.send("POST", `${BILLING}/ack`, { sequences: [1], lease });
+      await server.send("POST", `${BILLING}/nack`, { sequences: [2], lease, delay: "0 s" });
+      await server.send("POST", `${BILLING}/reject`, { sequences: [3], lease, reason: "<b>no</b> card" });
       await server.send("POST", `${BILLING}/pull?max=1&wait=60`);
       await tab.until("#group-rows td", (cells) => cells.slice(2, 5).join() === "2,1,1");
       await tab.see("#dead summary", "group:billing<b>no</b> card");

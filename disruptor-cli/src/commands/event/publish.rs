@@ -90,9 +90,9 @@ struct Envelope {
     /// An idempotency key: if you repeat the command, the events are published only once
     #[arg(long)]
     id: Option<String>,
-    /// Publish only if the key's last event has this sequence, or if the key has no event (`none` or
-    /// `none-retained`)
-    #[arg(long, value_name = "SEQUENCE", requires = "key", allow_negative_numbers = true, value_parser = parse_expect)]
+    /// Publish only if the key's last event is this one (SEQUENCE@TIME, or only its sequence), or if the key
+    /// has no event (`none` or `none-retained`)
+    #[arg(long, value_name = "EVENT", requires = "key", allow_negative_numbers = true, value_parser = parse_expect)]
     expect: Option<Expect>,
     /// Publish only if the pipeline's last event has this sequence; -1 expects an empty pipeline
     #[arg(long, value_name = "SEQUENCE", conflicts_with = "expect", allow_negative_numbers = true)]
@@ -109,8 +109,13 @@ fn parse_expect(text: &str) -> Result<Expect, &'static str> {
     match text {
         "none" => Ok(Expect::NoEvent),
         "none-retained" => Ok(Expect::NoRetainedEvent),
-        _ => text.parse().map(Expect::Last).map_err(|_| "pass a sequence, `none` or `none-retained`"),
+        _ => parse_event(text).ok_or("pass SEQUENCE@TIME, a sequence, `none` or `none-retained`"),
     }
+}
+
+fn parse_event(text: &str) -> Option<Expect> {
+    let Some((sequence, time)) = text.split_once('@') else { return text.parse().ok().map(Expect::Last) };
+    Some(Expect::LastAt(sequence.parse().ok()?, humantime::parse_rfc3339(time).ok()?))
 }
 
 fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {

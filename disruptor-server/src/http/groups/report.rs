@@ -12,7 +12,7 @@ use crate::http::extract::{Path, Payload};
 use crate::http::object::parse;
 use crate::http::problem::{ApiError, OtherResponses, json};
 
-const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42]}"#;
+const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42], "lease": 17}"#;
 
 /// Applies a report (an ack, an extension, a nack or a rejection) to these sequences. Returns the sequences
 /// that the group has ignored, for example because their events are finished or were never delivered.
@@ -50,7 +50,7 @@ pub(in crate::http) async fn ack_events(
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
     let Ack { sequences, lease, .. } = parse(&body, EXAMPLE)?;
-    report(&app, names, sequences, Box::new(move |group, sequences| group.ack(sequences, lease))).await
+    report(&app, names, sequences, Box::new(move |group, sequences| group.ack(sequences, Some(lease)))).await
 }
 
 /// Ask for more time to handle events
@@ -69,7 +69,7 @@ pub(in crate::http) async fn extend_events(
 ) -> Result<Response, ApiError> {
     let Extension { sequences, lease, ack_wait, .. } = parse(&body, EXAMPLE)?;
     let ack_wait = ack_wait.map(|span| span.0);
-    let extend = move |group: &Group, sequences: &[Sequence]| group.extend(sequences, lease, ack_wait);
+    let extend = move |group: &Group, sequences: &[Sequence]| group.extend(sequences, Some(lease), ack_wait);
     report(&app, names, sequences, Box::new(extend)).await
 }
 
@@ -92,8 +92,8 @@ pub(in crate::http) async fn nack_events(
     let Nack { sequences, lease, delay, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker returned it".to_owned());
     let nack = move |group: &Group, sequences: &[Sequence]| match delay {
-        Some(delay) => group.nack(sequences, lease, delay.0, &reason),
-        None => group.nack_with_backoff(sequences, lease, &reason),
+        Some(delay) => group.nack(sequences, Some(lease), delay.0, &reason),
+        None => group.nack_with_backoff(sequences, Some(lease), &reason),
     };
     report(&app, names, sequences, Box::new(nack)).await
 }
@@ -114,6 +114,6 @@ pub(in crate::http) async fn reject_events(
 ) -> Result<Response, ApiError> {
     let Rejection { sequences, lease, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker rejected it".to_owned());
-    let reject = move |group: &Group, sequences: &[Sequence]| group.reject(sequences, lease, &reason);
+    let reject = move |group: &Group, sequences: &[Sequence]| group.reject(sequences, Some(lease), &reason);
     report(&app, names, sequences, Box::new(reject)).await
 }

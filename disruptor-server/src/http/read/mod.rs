@@ -14,8 +14,8 @@ use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{State, WebSocketUpgrade};
-use axum::http::HeaderMap;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_KEY, VARY};
+use axum::http::{HeaderMap, Request, Uri};
 use axum::response::{IntoResponse, Response};
 use disruptor_engine::{Sequence, Start};
 use futures_util::{StreamExt, stream};
@@ -29,6 +29,7 @@ use super::commits::make_linearizable;
 use super::conditions::Volatile;
 use super::connection::Connection;
 use super::extract::{Count, Path, Query};
+use super::forward::Leader;
 use super::headers::{INSTANCE, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json};
 use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
@@ -162,6 +163,7 @@ pub(super) async fn read(
     Query(query): Query<ReadQuery>,
     Extension(caller): Extension<Caller>,
     Extension(connection): Extension<Connection>,
+    uri: Uri,
     headers: HeaderMap,
     on_upgrade: Option<Extension<OnUpgrade>>,
     handshake: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
@@ -178,6 +180,17 @@ pub(super) async fn read(
         check_stage(&hosted, stage)?;
     }
     if !query.follows(frame) && query.stale != Some(true) {
+        // Only the leader knows how far its stages have got.
+        let led = hosted.pipeline.spec().service.as_deref().unwrap_or(&pipeline);
+        if query.after.is_some()
+            && !is_websocket
+            && let Some(leader) = Leader::find(&app, led, &headers).await?
+        {
+            let mut request = Request::new(Body::empty());
+            (*request.uri_mut(), *request.headers_mut()) = (uri, headers);
+            let response = Box::pin(leader.forward(&app, caller, request)).await?;
+            return Ok((Extension(Volatile), response).into_response());
+        }
         make_linearizable(&app, &hosted).await?;
     }
     // A service's output events become readable only after a sync, which is normally delayed. Sync now, so
