@@ -71,7 +71,7 @@ mod wire;
 pub use blocking::{outside_runtime, unblock};
 pub use error::Error;
 pub use listing::{Content, List, Listing, Slot};
-pub use raft::{Cluster, RaftSettings, Recovered, RecoveryPlan, Resolution, Survivor};
+pub use raft::{Cluster, RaftSettings, Recovered, RecoveryPlan, Resolution, Survivor, Turn};
 
 /// Compiles the examples in this documentation page.
 #[cfg(doctest)]

@@ -26,5 +26,6 @@ mod world;
 
 pub use decisions::resolution::Resolution;
 pub use running::cluster::Cluster;
+pub use running::reads::Turn;
 pub use running::recovery::{Recovered, RecoveryPlan, Survivor};
 pub use settings::RaftSettings;

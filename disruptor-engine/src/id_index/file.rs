@@ -153,9 +153,9 @@ impl IdFile {
         size_of_val(&self.page_starts[..])
     }
 
-    /// Returns an upper bound for the size of the file. A filter has at most 4 bytes for each record.
+    /// Returns an upper bound for the size of the file. A filter has at most 8 bytes for each record.
     pub(super) fn disk_bytes(&self) -> usize {
-        offset_after(self.record_count) as usize + self.held_bytes() + 4 * self.record_count
+        offset_after(self.record_count) as usize + self.held_bytes() + 8 * self.record_count
     }
 
     /// Whether a read has found the file missing or damaged.

@@ -1,7 +1,8 @@
 //! A Bloom filter that keeps all bits of a hash in one block, so that a lookup costs one cache miss.
 
-/// With at most this many hashes in a block, about one lookup in 1,000 is a false positive.
-const HASHES_PER_BLOCK: usize = 16;
+/// With at most this many hashes in a block, about one lookup in 25,000 is a false positive. Each of those
+/// reads a file, which may have left the page cache, while all publishers with ids wait.
+const HASHES_PER_BLOCK: usize = 8;
 
 const BLOCK_BYTES: usize = size_of::<Block>();
 

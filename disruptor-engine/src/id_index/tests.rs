@@ -277,7 +277,7 @@ fn a_filter_keeps_its_hashes_when_it_is_halved_and_rejects_most_others() {
     let mut filter = Filter::new(hashes.len(), usize::MAX);
     hashes.iter().for_each(|hash| filter.insert(*hash));
     let false_positives = (0..100_000).filter(|_| filter.may_have(random.u64(..))).count();
-    assert!(false_positives < 200, "{false_positives}");
+    assert!(false_positives < 20, "{false_positives}");
     while filter.can_halve() {
         filter.halve();
         assert!(hashes.iter().all(|hash| filter.may_have(*hash)));

@@ -37,7 +37,7 @@ fn part() {
         }
         "polling" => {
             Polled { check: Elsewhere, book }.pipeline().attach_with_pollers(options).map(|mut all| {
-                all.1.look.poll_within(LIMIT, |_, _, _| ()).expect("it is open");
+                let _ = all.1.look.poll_within(LIMIT, |_, _, _| ()).expect("it is open");
                 std::mem::forget(all);
             })
         }

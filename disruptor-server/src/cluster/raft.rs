@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use disruptor_api::Problem;
+use disruptor_cluster::Turn;
 use disruptor_cluster::membership::{self, Member, State};
 use disruptor_cluster::{Cluster as Node, Error, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
@@ -208,11 +209,13 @@ impl Cluster {
 
     /// Returns the last sequence that a linearizable read of a service must wait for. Returns -1 if there is
     /// nothing to wait for, because the service is local and isn't meant to be replicated.
-    pub(crate) async fn read_index(&self, name: &str) -> Result<Sequence, Error> {
+    pub(crate) async fn read_index(&self, name: &str) -> Result<(Sequence, Option<Turn>), Error> {
         if let Some(id) = self.id_of(name) {
-            let committed = self.raft.read_index(name, id).await?;
+            // Let this thread first take the other requests that are ready, so that they share the round.
+            tokio::task::yield_now().await;
+            let (committed, turn) = self.raft.read_index(name, id).await?;
             // `committed` is the sequence after the last committed entry.
-            return Ok(committed - 1);
+            return Ok((committed - 1, Some(turn)));
         }
         // This server has no replica, so the service's log is local. The cluster might have a newer log, as
         // after a restore. Refuse the read as long as a replica may yet appear: the service is still to be
@@ -223,6 +226,6 @@ impl Cluster {
                 self.problem().unwrap_or_else(|| "this server has no replica of the service yet".to_owned());
             return Err(Error::Unavailable { action: "read linearizably", reason });
         }
-        Ok(-1)
+        Ok((-1, None))
     }
 }

@@ -25,7 +25,7 @@ pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result<(), Ap
     let Some(cluster) = app.cluster.as_ref().filter(|it| it.has_replica(name)) else { return Ok(()) };
     // Ask the cluster for the last committed sequence, instead of trusting this server's replica. This server
     // may have been cut off or paused, and may not know yet that another leader has replaced it.
-    let last_committed =
+    let (last_committed, _) =
         cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
     let hosted = find(app, name)?;
     let committed_end = || last_committed + 1;
@@ -40,7 +40,7 @@ pub(super) async fn make_linearizable(app: &App, hosted: &Hosted) -> Result<(), 
     if definition.service.is_none() && !definition.is_replicated() {
         return Ok(());
     }
-    let end = cluster.read_index(log).await.map_err(unconfirmed)? + 1;
+    let end = cluster.read_index(log).await.map_err(unconfirmed)?.0 + 1;
     // Each server derives a service's outputs from the service's log.
     let service =
         if log == definition.name { None } else { app.pipelines.kinds().services.get(log).cloned() };

@@ -5,9 +5,11 @@
 //! | `gate` | admits calls to the log. Begin here |
 //! | `callers` | who waits for which reply |
 //! | `pending` | the handle with which a caller waits |
+//! | `alarm` | wakes a waiting task at its deadline |
 //! | `clients` | numbered calls, and the replies that their clients haven't acknowledged |
 //! | `retry` | recognises a retry whose bytes differ from those of the first call |
 
+mod alarm;
 pub(crate) mod callers;
 pub(crate) mod clients;
 pub(crate) mod gate;

@@ -11,8 +11,8 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use disruptor_journal::Sequence;
-use futures_timer::Delay;
 
+use super::alarm::Alarm;
 use crate::base::error::CallError;
 use crate::base::sync::lock;
 
@@ -116,7 +116,7 @@ pub struct Pending<T> {
     index: usize,
     deadline: Deadline,
     is_waiting: bool,
-    delay: Option<Delay>,
+    alarm: Alarm,
 }
 
 /// The sending side of a block. If it is dropped, the calls without an answer fail.
@@ -157,7 +157,7 @@ impl<T> Promise<T> {
             index: self.added_calls - 1,
             deadline,
             is_waiting: false,
-            delay: None,
+            alarm: Alarm::default(),
         }
     }
 
@@ -239,7 +239,7 @@ impl<T> Pending<T> {
 
     /// Removes the call's deadline, so that you can apply your executor's own timeout, which may be cheaper.
     pub fn without_deadline(self) -> Self {
-        Self { deadline: Deadline::At(None), delay: None, ..self }
+        Self { deadline: Deadline::At(None), alarm: Alarm::default(), ..self }
     }
 
     /// Blocks until the answer arrives or the call's deadline passes.
@@ -292,9 +292,7 @@ impl<T> Future for Pending<T> {
         };
         // The task is now registered to be woken by the answer. Also poll a timer, so that the task is woken
         // at the deadline.
-        let start_delay = || Delay::new(deadline.saturating_duration_since(Instant::now()));
-        let delay = self.delay.get_or_insert_with(start_delay);
-        Pin::new(delay).poll(context).map(|()| Err(CallError::Timeout))
+        self.alarm.poll(deadline, context).map(|()| Err(CallError::Timeout))
     }
 }
 

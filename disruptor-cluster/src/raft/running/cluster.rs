@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::node::Node;
-use super::reads::Reads;
+use super::reads::{Reads, Turn};
 use super::recovery::{Recovered, RecoveryPlan};
 use crate::Error;
 use crate::blocking::outside_runtime;
@@ -340,7 +340,7 @@ impl Cluster {
         &self,
         name: &str,
         id: u64,
-    ) -> impl Future<Output = Result<Sequence, Error>> + Send + use<> {
+    ) -> impl Future<Output = Result<(Sequence, Turn), Error>> + Send + use<> {
         let confirmed = self.reads.join(&self.runtime, self.node(), Key::new(name, id));
         async move {
             let stopped = |_| Err(io::Error::other("the node has stopped"));

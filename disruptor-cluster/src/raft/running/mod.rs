@@ -31,7 +31,7 @@ mod leaving;
 mod list;
 pub(super) mod node;
 mod proposals;
-mod reads;
+pub(super) mod reads;
 pub(super) mod recovery;
 mod registry;
 mod replica;

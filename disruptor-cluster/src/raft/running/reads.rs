@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use disruptor_engine::{Sequence, lock};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::node::Node;
@@ -18,7 +18,17 @@ use crate::raft::formats::types::Key;
 /// How long reads wait for the round before theirs, which may be stuck on a leader that is gone.
 const MAX_WAIT_FOR_ROUND: Duration = Duration::from_millis(50);
 
-type Read = oneshot::Sender<io::Result<Sequence>>;
+/// How long a round waits for the reads of the one before, which may be slow queries.
+const MAX_WAIT_FOR_TURNS: Duration = Duration::from_millis(1);
+
+type Read = oneshot::Sender<io::Result<(Sequence, Turn)>>;
+
+/// Delays the next round until a confirmed read is answered. While the server is busy with these reads, more
+/// of them can then join that round.
+#[derive(Debug)]
+pub struct Turn {
+    _held: mpsc::Sender<()>,
+}
 
 /// The reads that wait for their round. A group has an entry while a task runs its rounds.
 #[derive(Default)]
@@ -32,7 +42,7 @@ impl Reads {
         runtime: &Handle,
         node: &Arc<Node>,
         key: Key,
-    ) -> oneshot::Receiver<io::Result<Sequence>> {
+    ) -> oneshot::Receiver<io::Result<(Sequence, Turn)>> {
         let (read, confirmed) = oneshot::channel();
         match lock(&self.0).entry(key) {
             Entry::Occupied(mut waiting) => waiting.get_mut().push(read),
@@ -49,10 +59,15 @@ impl Reads {
             let (node, key) = (Arc::clone(&node), key.clone());
             let round = tokio::spawn(async move {
                 let committed = node.call_leader(&key, || Call::ReadIndex).await;
+                let (held, mut turns) = mpsc::channel(1);
                 for read in reads {
-                    let _ =
-                        read.send(committed.as_ref().copied().map_err(|it| io::Error::other(it.to_string())));
+                    let _ = read.send(match &committed {
+                        Ok(sequence) => Ok((*sequence, Turn { _held: held.clone() })),
+                        Err(error) => Err(io::Error::other(error.to_string())),
+                    });
                 }
+                drop(held);
+                let _ = timeout(MAX_WAIT_FOR_TURNS, turns.recv()).await;
             });
             let _ = timeout(MAX_WAIT_FOR_ROUND, round).await;
         }

@@ -17,6 +17,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use disruptor_api::Code;
+use disruptor_cluster::Turn;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -237,7 +238,7 @@ pub(super) async fn respond(
             call_and_wait(app, &service, arrived, timeout, call, on_logged).await
         }
         Route::Query(query) => {
-            let limits = limits_of_query(app, &service, options, arrived, timeout).await?;
+            let (limits, _turn) = limits_of_query(app, &service, options, arrived, timeout).await?;
             run_query(app, &service, query, identity.as_ref(), &body, limits).await
         }
     };
@@ -274,14 +275,14 @@ async fn limits_of_query(
     options: QueryOptions,
     arrived: Instant,
     timeout: Duration,
-) -> Result<QueryLimits, ApiError> {
-    let mut limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
-    if options.linearizable.unwrap_or(!options.stale && options.after.is_none()) {
-        // The query must also see every call that is already committed. The cluster knows the last one.
-        let confirmed = read_index(app, service, limits).await?;
-        limits.after = limits.after.max(confirmed);
+) -> Result<(QueryLimits, Option<Turn>), ApiError> {
+    let limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
+    if !options.linearizable.unwrap_or(!options.stale && options.after.is_none()) {
+        return Ok((limits, None));
     }
-    Ok(limits)
+    // The query must also see every call that is already committed. The cluster knows the last one.
+    let (confirmed, turn) = read_index(app, service, limits).await?;
+    Ok((QueryLimits { after: limits.after.max(confirmed), ..limits }, turn))
 }
 
 /// Tries once to append a call to the service's log, and returns a future for the body of the response. This

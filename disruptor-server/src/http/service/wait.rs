@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use disruptor_cluster::Turn;
 use disruptor_service::CallError;
 
 use crate::app::App;
@@ -27,12 +28,12 @@ pub(super) async fn read_index(
     app: &App,
     service: &ServiceHost,
     limits: QueryLimits,
-) -> Result<i64, ApiError> {
-    let Some(cluster) = &app.cluster else { return Ok(-1) };
+) -> Result<(i64, Option<Turn>), ApiError> {
+    let Some(cluster) = &app.cluster else { return Ok((-1, None)) };
     let reading =
         tokio::time::timeout_at((limits.arrived + limits.timeout).into(), cluster.read_index(&service.name));
     match reading.await {
-        Ok(Ok(sequence)) => Ok(sequence),
+        Ok(Ok(confirmed)) => Ok(confirmed),
         Ok(Err(error)) => Err(unconfirmed(error)),
         Err(_) => Err(unconfirmed("no majority has confirmed the leader within the timeout")),
     }

@@ -661,7 +661,7 @@ fn start_query<'a>(
         // The query runs once the service has processed the sequence `limits.after`. `LINEARIZABLE` is only a
         // placeholder, so ask the cluster for the real sequence.
         if after == LINEARIZABLE {
-            limits.after = read_index(&peer.app, &peer.service, limits).await?;
+            limits.after = read_index(&peer.app, &peer.service, limits).await?.0;
         }
         let replied = run_query(&peer.app, &peer.service, name, peer.identity.as_ref(), &body, limits).await;
         replied.map_err(|error| to_http_error(&peer.service, Route::Query(name), error))
