@@ -48,9 +48,9 @@ pub use disruptor_runtime::*;
 /// stages on one thread, and `[a; 4]` runs four workers. A declaration may have several chains.
 ///
 /// # Stages
-/// `name(arguments) { options } = handler;`. Arguments are `&field`, `&mut field`, `&*`, `&mut *`, `&[*]`,
-/// `&mut [*]`, `sequence` and `end_of_batch`. A stage without a clause uses the function or variable with the
-/// same name, which is called with `(&event, sequence, end_of_batch)`.
+/// `name(arguments) -> field { options } = handler;`. Arguments are `&field`, `&mut field`, `&*`, `&mut *`,
+/// `&[*]`, `&mut [*]`, `sequence`, `end_of_batch` and `replayed`. A stage without a clause uses the function or
+/// variable with the same name, which takes `&event`, or `&mut event` if no stage runs beside it.
 #[doc = include_str!("settings.md")]
 ///
 /// The macro evaluates to a [`Pipeline`], which you start with [`run`](Pipeline::run) or

@@ -103,7 +103,7 @@ fn declared(
     }
     let types = match read_any(input) {
         (declaration, None) => named_types(crate_path, declaration),
-        (declaration, Some(words)) => service::types(crate_path, declaration, &words),
+        (declaration, Some(_)) => service::types(crate_path, declaration),
     };
     quote!(const _: () = { #expansion }; #types)
 }
@@ -137,7 +137,10 @@ fn with_crate_path(
 ) -> proc_macro::TokenStream {
     let mut input = TokenStream::from(input).into_iter();
     let code = match crate_path(&mut input) {
-        Ok(crate_path) => expand(&crate_path, input.collect()),
+        Ok(crate_path) => expand(
+            &crate_path,
+            disruptor_frontend::with_whole_fragments(input.collect()).into_iter().collect(),
+        ),
         Err((place, expected)) => quote_spanned!(place=> ::core::compile_error! { #expected }),
     };
     code.into()

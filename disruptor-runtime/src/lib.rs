@@ -100,7 +100,7 @@ pub use running::{JoinError, Overdue, Running};
 pub use snapshot::{FailureSnapshot, Snapshot, StageSnapshot, StateSnapshot};
 pub use stage::{
     All, Decision, Elsewhere, Fault, Filter, Handler, HandlerMut, HandlerResult, Indirect, OnError, Outcome,
-    Release, Retry, Skip, Stop, Withhold,
+    Release, Retry, Skip, Stop, Withhold, Worker,
 };
 
 /// Publishes events to a pipeline: see [`producers::Producer`], which has all methods.
@@ -158,12 +158,13 @@ pub mod __private {
     pub use crate::stage::guests::{Guests, Host, HostWork};
     pub use crate::stage::launch::{Collect, Launch, collected, collected_beside};
     pub use crate::stage::{
-        Apply, Bound, ByEvent, Copied, Elsewhere, EventKey, Events, GivenHandler, GivenHandlerMut, HandleMut,
-        Handler, HandlerSlot, InTurn, KeyFunction, Kind, Known, Lazy, Listed, Movable, MovableFactory,
-        Outcome, ReadTogether, Ready, Retry, Returned, Ring, SeenByAll, Share, Skip, Stage, StageConfig,
-        Stop, Withhold, answer, by_event, by_hash, by_mut, by_mut_made, by_ref, by_ref_fn, by_ref_fn_made,
-        by_ref_made, by_value, each, each_committing, event, given, handler, initial, kind, made, on_error,
-        policy, project, retry, ring, shard, shared, slices, slots, unknown, wait,
+        Accesses, Apply, Bound, ByEvent, Copied, Elsewhere, EventKey, Events, GivenHandlerMut, GivenState,
+        HandleMut, Handler, HandlerSlot, InTurn, KeyFunction, Kind, Known, Lazy, Listed, Movable,
+        MovableFactory, Outcome, ReadTogether, Reads, Ready, Retry, Returned, Ring, SeenByAll, Share, Skip,
+        Stage, StageConfig, Stop, Unlisted, Withhold, answer, by_event, by_fields, by_mut, by_mut_made,
+        by_ref, by_ref_fn, by_ref_fn_made, by_ref_made, each, each_committing, event, for_writers, given,
+        handler, initial, kind, made, on_error, policy, project, retry, ring, shard, shared, slices, slots,
+        state, unknown, unlisted, wait,
     };
     pub use crate::wait::{
         Blocking, BusySpin, LiteBlocking, PhasedBackoff, Sleeping, SpinHint, TimeoutBlocking, Wait, Waiters,

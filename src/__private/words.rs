@@ -98,6 +98,10 @@ pub mod settings {
     ///
     /// Default: 2 MiB, or `RUST_MIN_STACK`. Example: `stack_size: 8 << 20;`
     pub const stack_size: Word = Word;
+    /// Whether each stage keeps histograms of waiting and handling.
+    ///
+    /// Default: false. Example: `latency: true;`
+    pub const latency: Word = Word;
     /// The fields that the producer fills: a stage can read other fields only after a stage that writes them.
     ///
     /// Default: not checked. Example: `input: raw, account;`
@@ -157,13 +161,13 @@ pub mod options {
     ///
     /// Default: the stage has its own thread and handler. Example: `poll: release`
     pub const poll: Word = Word;
-    /// In a service: the type of the stage's state, which snapshots store and recovery restores.
+    /// The type of the stage's state, which is the handler's first argument.
     ///
     /// Default: the stage has no state. Example: `state: Ledger`
     pub const state: Word = Word;
-    /// In a service: the stage acts on the outside world, so recovery skips the calls that it has handled.
+    /// The stage acts on the outside world, so a replay skips it.
     ///
-    /// Default: recovery runs the stage again. Example: `effect`
+    /// Default: a replay runs the stage again. Example: `effect`
     pub const effect: Word = Word;
 }
 
@@ -175,6 +179,8 @@ pub mod arguments {
     pub const sequence: Sequence = 0;
     /// True for the last event that is currently available. This is a good time to flush buffered output.
     pub const end_of_batch: bool = true;
+    /// True if the event comes from a journal's replay.
+    pub const replayed: bool = false;
     /// In a stateful stage of a service: a `&mut Context`, which has the time, ids, random numbers, timers
     /// and outputs. A replay gets the same values.
     pub const context: super::Word = super::Word;

@@ -62,6 +62,22 @@ fn inferred() {
     pipeline.run(|producer| producer.publish(|trade| trade.raw.clear())).unwrap();
 }
 
+/// The hooks and `join` get a state, and a returned field has its type.
+fn stateful() {
+    let (sum, audit) = (0, |trade: &mut Trade| ());
+    let pipeline = declare_for_editor! {
+        unsafe [disruptor_pipeline]
+        event: Trade;
+        latency: true;
+        sum(&order, replayed) -> score {
+            state: u64, shard: (&order.account, &raw), stop: |sum| *sum += 1
+        } = |sum, order, replayed| *sum + order.amount + u64::from(replayed);
+        send(&score) { effect } = |score| assert!(score.is_power_of_two());
+        < audit -> [sum; 2] -> send >
+    };
+    let _: Vec<u64> = pipeline.run(|_| ()).unwrap().1.sum;
+}
+
 fn polled() {
     let pipeline = declare_for_editor! {
         unsafe [disruptor_pipeline]

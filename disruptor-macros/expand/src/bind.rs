@@ -2,12 +2,13 @@
 
 use disruptor_syntax::{Arg, Body, EventSetting, Expr, PlannedStage, StageClause};
 use disruptor_topology::{Mode, Target};
-use proc_macro2::{Ident, TokenStream};
+use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
 
 use super::error_type::with_error_type;
 use super::listed::{listed, ring};
-use super::{call_site_at, local};
+use super::pick::picked_name;
+use super::{call_site_at, local, unlisted};
 
 /// Generates the expression that binds the handler.
 pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage) -> TokenStream {
@@ -19,12 +20,18 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
     let (ring, value) = (ring(planned), with_error_type(&handler));
     match clause.args.as_deref() {
         _ if is_broken(body, clause) => broken(clause.handler.as_ref()),
+        Some(args) if clause.options.state.is_some() => {
+            let handler = clause.handler.clone().unwrap_or_else(|| method(clause));
+            listed(body, args, clause, planned, &handler)
+        }
+        // The bounds of the named pipeline's method check a field.
+        None if is_field(body, clause) => quote!(__disruptor::unlisted(#ring, #value)),
         None if !clause.is_factory() && !handler.is_closure() => {
-            bind_by_method(ring, &handler, "disruptor_by_ref")
+            unlisted::checked(planned, bind_by_method(ring, &handler, "disruptor_by_ref"), handler.span)
         }
         None => {
             let bind = match clause.is_factory() {
-                true if handler.ends_with_closure() => "by_ref_fn_made",
+                true if handler.last_closure().is_some() => "by_ref_fn_made",
                 true => "by_ref_made",
                 false => "by_ref_fn",
             };
@@ -34,7 +41,11 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
         Some([Arg::Access { access, .. }])
             if access.target == Target::Event
                 && access.mode == Mode::Write
-                && if clause.is_factory() { !handler.ends_with_closure() } else { !handler.is_closure() } =>
+                && if clause.is_factory() {
+                    handler.last_closure().is_none()
+                } else {
+                    !handler.is_closure()
+                } =>
         {
             if !clause.is_factory() {
                 return bind_by_method(ring, &handler, "disruptor_by_mut");
@@ -43,6 +54,19 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
         }
         Some(args) => listed(body, args, clause, planned, &handler),
     }
+}
+
+/// Returns the closure that calls the state's method with the stage's name.
+fn method(clause: &StageClause) -> Expr {
+    let (name, place) = (&clause.name, Span::mixed_site().located_at(clause.name.span()));
+    let arguments: Vec<_> = (1..clause.arity()).map(|at| picked_name(at, place)).collect();
+    let tokens = quote_spanned!(place=> |__state, #(#arguments),*| __state.#name(#(#arguments),*));
+    Expr { tokens, span: name.span() }
+}
+
+/// Returns true if the stage has a field in a named pipeline, for its handler or for its state.
+pub(super) fn is_field(body: &Body, clause: &StageClause) -> bool {
+    body.named.as_ref().is_some_and(|named| named.handler_fields.contains(&clause.name))
 }
 
 /// Returns the name of the trait that binds a stage's handler, if the stage has one.
@@ -54,7 +78,7 @@ pub(super) fn binding_trait(body: &Body, clause: &StageClause) -> Option<Ident> 
     // case, so none is generated.
     let changes_events = matches!(args, [Arg::Access { access, .. }]
         if access.target == Target::Event && access.mode == Mode::Write);
-    let has_trait = !changes_events && !is_broken(body, clause);
+    let has_trait = !changes_events && clause.options.state.is_none() && !is_broken(body, clause);
     has_trait.then(|| format_ident!("DisruptorFunction{at}"))
 }
 
@@ -70,17 +94,21 @@ fn bind_by_method(ring: TokenStream, handler: &Expr, method: &str) -> TokenStrea
 /// and a field that is listed twice.
 pub(super) fn is_broken(body: &Body, clause: &StageClause) -> bool {
     let without_type = |args: &Vec<Arg>| {
-        names_fields(args) && !body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields)
+        let takes_batch =
+            |arg: &Arg| matches!(arg, Arg::Access { access, .. } if access.target == Target::Batch);
+        let may_have_fields = body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields);
+        names_fields(args) && (!may_have_fields || args.iter().any(takes_batch))
     };
     // If a handler is a field of a named pipeline, its argument list must give the argument types.
     let untyped = |args: &Vec<Arg>| {
-        let open = body.named.as_ref().is_some_and(|named| named.handler_fields.contains(&clause.name));
+        let open = is_field(body, clause) && clause.options.state.is_none();
         open && args.iter().any(|arg| matches!(arg, Arg::Access { field: Some(_), kind: None, .. }))
     };
     let misread = |args: &Vec<Arg>| takes_twice(args) || without_type(args) || untyped(args);
     clause.has_error
         || !clause.arity_fits()
         || clause.has_mut_mismatch()
+        || clause.options.state.is_some() && clause.is_factory()
         || clause.args.as_ref().is_some_and(misread)
 }
 

@@ -109,7 +109,9 @@ impl Context<'_> {
         }
         // Every clause needs the event type, even clauses that come before the `event` setting. The variable
         // of that type is therefore generated right after the first word of the declaration.
-        let generated = self.service.map(|_| Ident::new(GENERATED_EVENT, Span::call_site()).into());
+        // While `reply` is being typed, the input's type shows that this is a service.
+        let is_generated = self.service.is_some() || self.body.settings.input_type.is_some();
+        let generated = is_generated.then(|| Ident::new(GENERATED_EVENT, Span::call_site()).into());
         let event = written.iter().find(|clause| is_event(clause));
         let mut slot = Some(slot(event.map_or(generated.as_slice(), |event| &event[2..])));
         let mut tokens = TokenStream::new();

@@ -1,6 +1,6 @@
 //! Gives an error type to closures that end with `Ok(())` and never name one.
 
-use disruptor_syntax::{Expr, is_punct};
+use disruptor_syntax::{Expr, is_punct, with_whole_fragments};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::quote_spanned;
 
@@ -18,7 +18,7 @@ pub(super) fn with_error_type(handler: &Expr) -> TokenStream {
     let unchanged = || handler.tokens.clone();
     let Some(closure) = handler.closure() else { return unchanged() };
     let [TokenTree::Group(body)] = &closure.body[..] else { return unchanged() };
-    let inside: Vec<_> = body.stream().into_iter().collect();
+    let inside = with_whole_fragments(body.stream());
     let [before @ .., TokenTree::Ident(ok), TokenTree::Group(value)] = &inside[..] else {
         return unchanged();
     };

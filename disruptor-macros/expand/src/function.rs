@@ -7,7 +7,7 @@
 
 use disruptor_syntax::{Body, Expr, PlannedStage, StageClause};
 use proc_macro2::TokenStream;
-use quote::quote;
+use quote::{format_ident, quote};
 
 use super::bind::binding_trait;
 use super::listed::listed;
@@ -25,7 +25,12 @@ pub(super) fn binding(
     let args = clause.args.as_deref()?;
     let (event, size, ring) = (types::event(body), types::size(body), local("ring"));
     let clone = planned.workers.as_ref().map(|_| quote!(+ __disruptor::Clone));
-    let types = args.iter().map(|arg| types::argument(arg, &event));
+    let outcome = format_ident!("DisruptorR");
+    let signature = types::function(clause, &event, &outcome);
+    let (parameter, outcome) = match clause.returned() {
+        Some(_) => (None, quote!(())),
+        None => (Some(quote!(#outcome: __disruptor::Outcome)), quote!(#outcome)),
+    };
     let bind = quote! {
         fn bind(
             self,
@@ -38,13 +43,12 @@ pub(super) fn binding(
     let function = listed(body, args, clause, planned, &handler);
     Some(quote! {
         #[doc(hidden)]
-        pub trait #name<R, X>: __disruptor::Sized + __disruptor::Send #clone {
+        pub trait #name<DisruptorR, DisruptorX>: __disruptor::Sized + __disruptor::Send #clone {
             #bind;
         }
-        impl<H, R> #name<R, ()> for H
+        impl<DisruptorH, #parameter> #name<#outcome, ()> for DisruptorH
         where
-            H: __disruptor::FnMut(#(#types),*) -> R + __disruptor::Send #clone,
-            R: __disruptor::Outcome,
+            DisruptorH: #signature + __disruptor::Send #clone,
         {
             #bind { #function }
         }

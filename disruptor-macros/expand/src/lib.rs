@@ -30,6 +30,7 @@ mod stages;
 #[cfg(test)]
 mod tests;
 mod types;
+mod unlisted;
 mod value;
 
 pub use editor::for_editor;
@@ -66,14 +67,15 @@ fn pipeline(
     }
     let handlers = stages::handlers(plan);
     let stages = stages::stages(body, plan, None, false);
-    let value = value::pipeline(body, plan);
-    let (constants, imports) = (progress_words::constants(plan), imports(crate_path, body));
+    let (races, value) = (unlisted::races(body, plan), value::pipeline(body, plan));
+    let (constants, imports) = (stages::constants(body, plan), imports(crate_path, body));
     quote! {
         {
             #imports
             #messages
             #constants
             #handlers
+            #races
             #stages
             #value
         }

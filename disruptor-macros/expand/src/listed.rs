@@ -3,7 +3,7 @@
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
 use disruptor_topology::Target;
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
-use quote::{ToTokens, quote_spanned};
+use quote::{ToTokens, quote, quote_spanned};
 
 use super::error_type::with_error_type;
 use super::pick::{Field, Picked, numbered, part, projection};
@@ -42,6 +42,62 @@ impl HandlerForm {
     }
 }
 
+/// What the stage keeps, gives to its hooks, and returns at the end: its state, or else its handler.
+struct Slot {
+    /// The expression that creates the slot, and its type.
+    keep: TokenStream,
+    kept: TokenStream,
+    /// The beginning of the closure that gets the slot's content, and calls the handler.
+    holds: TokenStream,
+    /// The type of the state.
+    marker: Option<TokenStream>,
+    /// What `disruptor_bind` needs for a state, and what it is called with.
+    generics: Option<TokenStream>,
+    parameter: Option<TokenStream>,
+    bound: Option<TokenStream>,
+    arguments: Option<TokenStream>,
+}
+
+impl Slot {
+    fn of(
+        body: &Body,
+        clause: &StageClause,
+        keep: TokenStream,
+        kept: TokenStream,
+        clone: &Option<TokenStream>,
+    ) -> Self {
+        let Some(Expr { tokens: kind, .. }) = &clause.options.state else {
+            let holds = quote_mixed!(|__handler);
+            return Self {
+                keep,
+                kept,
+                holds,
+                marker: None,
+                generics: None,
+                parameter: None,
+                bound: None,
+                arguments: None,
+            };
+        };
+        let name = &clause.name;
+        let value = if body.named.is_some() { quote!(self.#name) } else { quote!(#name) };
+        Self {
+            keep: quote_mixed!(__slot),
+            kept: quote_mixed!(K),
+            holds: quote_mixed!(move |__state),
+            marker: Some(kind.clone()),
+            generics: Some(quote_mixed!(, S, K)),
+            parameter: Some(quote_mixed!(__slot: K)),
+            bound: Some(quote_mixed! {
+                K: __disruptor::HandlerSlot<Handler = S, Back: __disruptor::Send> + __disruptor::Send #clone
+            }),
+            arguments: Some(
+                quote_spanned!(call_site_at(name.span())=> , __disruptor::state::<#kind, _, _>(#value)),
+            ),
+        }
+    }
+}
+
 /// Generates two functions, and the calls that bind the handler. `disruptor_check` compares the handler with
 /// the argument list, and lets rustc infer a closure's parameter types. `disruptor_bind` creates the stage.
 /// If one function did both, rustc would report each mismatch more than once.
@@ -62,12 +118,23 @@ pub(super) fn listed(
         passes.push(part.pass);
         picked.extend(part.picked);
     }
+    // The field of `-> field` is no argument: it gets the handler's result.
+    let (mut output, mut listed_output, mut store) = (hygienic("R"), hygienic("R"), None);
+    if let Some(Picked { name, field: Some(field), .. }) = clause.returned().and(picked.last()) {
+        let at = clause.arity();
+        output = field.parameter.clone();
+        listed_output = if field.written.is_some() { numbered("T", at) } else { output.clone() };
+        store = Some(quote_mixed!(*#name =));
+        for list in [&mut kinds, &mut listed_types, &mut passes] {
+            list.truncate(at);
+        }
+    }
     // If the handler doesn't match its argument list, rustc points at the unsatisfied trait bound. Give the
     // bound the span of the argument list, so that the error points there.
     let list = Span::mixed_site().located_at(clause.list.unwrap_or(handler.span));
     let (declared, listed) = (
         Ident::new("disruptor_check", list),
-        quote_spanned!(list=> __disruptor::FnMut(#(#listed_types),*) -> R),
+        quote_spanned!(list=> __disruptor::FnMut(#(#listed_types),*) -> #listed_output),
     );
     let (mut names, mut pointers, mut parameters, mut bounded) = (vec![], vec![], vec![], vec![]);
     for Picked { name, pointer, field, .. } in &picked {
@@ -77,26 +144,40 @@ pub(super) fn listed(
             bounded.push(with_bounds);
             // The user may have written an unsized type in the argument list. Allow it here, so that the
             // later comparison with the field's type reports it, with a clearer error.
-            let unsized_too = written.as_ref().map(|_| quote_mixed!(: ?__disruptor::Sized));
+            let unsized_too = written
+                .as_ref()
+                .filter(|_| *parameter != output)
+                .map(|_| quote_mixed!(: ?__disruptor::Sized));
             parameters.push(quote_mixed!(#parameter #unsized_too));
         }
     }
     let HandlerForm { factory, given, movable, keep, kept, clone } = HandlerForm::of(clause, planned);
-    let (ring, project, value) = (ring(planned), local("project"), with_error_type(handler));
+    let Slot {
+        keep,
+        kept,
+        holds,
+        generics: state,
+        marker,
+        parameter,
+        bound: slot_bound,
+        arguments: given_state,
+    } = Slot::of(body, clause, keep, kept, &clone);
+    let (ring, project) = (ring(planned), local("project"));
+    let value = if store.is_some() { handler.tokens.clone() } else { with_error_type(handler) };
     let (projects, projected, call) = if batch {
-        let call = quote_mixed!(slices(__events, #keep, |__handler, __batch, __sequence, __end_of_batch|));
+        let call = quote_mixed!(slices(__events, #keep, #holds, __batch, __sequence, __end_of_batch|));
         (quote_mixed!(__disruptor::Send), quote_mixed!((#ring.events(), ())), call)
     } else {
         let commits = args.iter().any(|arg| matches!(arg, Arg::EndOfBatch));
         let each = if commits { quote_mixed!(each_committing) } else { quote_mixed!(each) };
         let call = quote_mixed! {
-            #each(__events, #project, #keep, |__handler, (#(#names,)*), __sequence, __end_of_batch|)
+            #each(__events, #project, #keep, #holds, (#(#names,)*), __sequence, __end_of_batch|)
         };
         let projects = quote_mixed!(__disruptor::Fn(*mut E) -> (#(#pointers,)*) + __disruptor::Send #clone);
         let projection = projection(body, &picked);
         (projects, quote_mixed!(__disruptor::project(#ring, #projection)), call)
     };
-    let call = with_body(call, &quote_mixed!(__handler(#(#passes),*)));
+    let call = with_body(call, &quote_mixed!(#store __handler(#(#passes),*)));
     // If the argument list gives a field's type, generate a check that compares it with the field's actual
     // type. If the types differ, rustc can't infer the check's result, and so reports no follow-on errors.
     // The check must be outside the closure that selects the fields, because inside that closure rustc would
@@ -108,13 +189,24 @@ pub(super) fn listed(
     for Picked { name, field, .. } in &picked {
         let Some(Field { parameter, written: Some((written, at)), .. }) = field else { continue };
         let (kind, next, passes) = (numbered("T", *at), numbered("P", *at), numbered("X", *at));
-        more.extend(quote_mixed!(, #kind: ?__disruptor::Sized, #next, #passes));
+        let unsized_too = (kind != listed_output).then(|| quote_mixed!(: ?__disruptor::Sized));
+        more.extend(quote_mixed!(, #kind #unsized_too, #next, #passes));
         marker_parameters.extend(quote_mixed!(_: __disruptor::Kind<#kind>,));
         marker_arguments.extend(quote_spanned!(call_site_at(name.span())=> __disruptor::kind::<#written>(),));
         checks.extend(quote_mixed!(#kind: __disruptor::Listed<#parameter, #picks, #next, #passes>,));
         passed = quote_mixed!(#kind::pass(#passed));
         picks = next;
     }
+    if let Some(kind) = marker {
+        more.extend(quote_mixed!(, S));
+        marker_parameters.extend(quote_mixed!(_: __disruptor::Kind<S>,));
+        marker_arguments.extend(quote_mixed!(__disruptor::kind::<#kind>(),));
+    }
+    // Any value can be stored in a field, so `-> field` needs no check of the result.
+    let (outcome, checked) = match store {
+        Some(_) => (quote_mixed!(()), None),
+        None => (quote_mixed!(R), Some(quote_mixed!(R,))),
+    };
     // The last check requires that the handler can be cloned for each worker of a shard.
     let (last, copy) = match &clone {
         None => (quote_mixed!(B), None),
@@ -134,10 +226,11 @@ pub(super) fn listed(
     // SAFETY of what is emitted: `each` and `slices` require that the handler receives only the parts in its
     // argument list. Both the projection and the call are generated from that list. The user's handler is
     // outside the `unsafe` block.
-    let bound = quote_mixed!(unsafe { __disruptor::#call });
+    let mutable = state.as_ref().map(|_| quote_mixed!(let mut __handler = __handler;));
+    let bound = quote_mixed!(#mutable unsafe { __disruptor::#call });
     quote_mixed! {
         {
-            fn #declared<E, #(#bounded,)* P, H, R, A, B, X, Y #more #factory>(
+            fn #declared<E, #(#bounded,)* P, H, #checked A, B, X, Y #more #factory>(
                 #project: (__disruptor::Events<E>, P),
                 #marker_parameters
                 __handler: #given,
@@ -146,26 +239,29 @@ pub(super) fn listed(
                 P: #projects,
                 H: #listed,
                 #given: __disruptor::#movable<#given, A, X>,
-                R: __disruptor::Returned<A, B, Y>,
+                #outcome: __disruptor::Returned<A, B, Y>,
                 #checks
             {
-                let __handler = R::pass(<#given as __disruptor::#movable<_, _, _>>::pass(__handler));
+                let __handler = <#given as __disruptor::#movable<_, _, _>>::pass(__handler);
+                let __handler = <#outcome as __disruptor::Returned<A, B, Y>>::pass(__handler);
                 #copy
                 (#project.0, #passed, __handler)
             }
-            fn disruptor_bind<E, #(#parameters,)* P, H, R #factory>(
+            fn disruptor_bind<E, #(#parameters,)* P, #checked H #factory #state>(
                 (__events, #project, __handler): (__disruptor::Events<E>, P, #given),
+                #parameter
             ) -> __disruptor::Stage<impl __disruptor::Apply<E, HandlerSlot = #kept> #clone>
             where
                 P: #projects,
-                H: __disruptor::FnMut(#(#kinds),*) -> R,
+                H: __disruptor::FnMut(#(#kinds),*) -> #output,
                 #given: __disruptor::Send #clone,
-                R: __disruptor::Outcome,
+                #outcome: __disruptor::Outcome,
+                #slot_bound
             {
                 #bound
             }
             let #project = #projected;
-            disruptor_bind(#check #arguments)
+            disruptor_bind(#check #arguments #given_state)
         }
     }
 }

@@ -10,16 +10,20 @@ use quote::{format_ident, quote};
 use super::bind::binding_trait;
 use super::function::binding;
 use super::stages::{self, ReturnedHandlers};
-use super::types::{self, argument, event};
-use super::{bind, options, paired, poll, progress_words, value};
+use super::types::{self, event};
+use super::{bind, options, paired, poll, progress_words, unlisted, value};
 
-/// Adds a struct field for each handler that isn't defined in the declaration, and moves the ring size to a
-/// constant.
+/// Adds a struct field for each state, and for each other handler that isn't defined in the declaration. Moves
+/// the ring size to a constant.
 pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
     take_ring(body);
     let Some(named) = &mut body.named else { return };
     for stage in &plan.stages {
         let known = body.stages.iter_mut().find(|clause| clause.name == stage.name);
+        if stage.polled.is_none() && known.as_ref().is_some_and(|clause| clause.options.state.is_some()) {
+            named.handler_fields.push(stage.name.clone());
+            continue;
+        }
         if stage.polled.is_some() || known.as_ref().is_some_and(|clause| clause.handler.is_some()) {
             continue;
         }
@@ -68,8 +72,7 @@ pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenS
     take_handlers_from_fields(&mut body, &plan);
     let Some(named) = &body.named else { return TokenStream::new() };
     let fields = fields(named, &body, &plan);
-    let (structure, aliases) =
-        (structure(named, &fields, &|_| "handler"), aliases(crate_path, named, &plan, &fields));
+    let (structure, aliases) = (structure(named, &fields), aliases(crate_path, named, &plan, &fields));
     quote!(#structure #aliases)
 }
 
@@ -103,7 +106,8 @@ pub(super) fn pipeline(
     let value = if errors.is_empty() { value } else { quote!(let _ = { #value }; #error) };
     let count = progress_words::all(plan);
     let bindings = fields.iter().map(|field| binding(body, field.clause, &plan.stages[field.id], &count));
-    let structs = quote!(#handlers #stages #(#bindings)*);
+    let races = unlisted::races(body, plan);
+    let structs = quote!(#handlers #races #stages #(#bindings)*);
     let bounds = |field: &Field<'_>| bounds(body, plan, field);
     let value = quote!(#errors #value);
     let implementation = implementation(named, body, plan, &fields, &structs, (&value, &bounds));
@@ -126,16 +130,12 @@ pub(super) fn for_editor(
     quote!(#words #implementation)
 }
 
-/// Generates the struct of the handlers. `content` describes what the field of a stage holds.
-pub(super) fn structure(
-    named: &NamedPipeline,
-    fields: &[Field<'_>],
-    content: &dyn Fn(&Ident) -> &'static str,
-) -> TokenStream {
+/// Generates the struct of the handlers.
+pub(super) fn structure(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
     let NamedPipeline { attributes, visibility, name, .. } = named;
     let (mut kinds, mut declared) = (vec![], vec![]);
-    for Field { name, readable_type: kind, .. } in fields {
-        let what = content(name);
+    for Field { name, readable_type: kind, clause, .. } in fields {
+        let what = if clause.options.state.is_some() { "state" } else { "handler" };
         let doc = format!("The {what} of the stage `{}`.", name.to_string().trim_start_matches("r#"));
         declared.push(quote!(#[doc = #doc] pub #name: #kind));
         kinds.push(kind);
@@ -239,7 +239,7 @@ fn implementation(
     (value, bounds): (&TokenStream, &dyn Fn(&Field<'_>) -> Bounds),
 ) -> TokenStream {
     let name = &named.name;
-    let workers = progress_words::constants(plan);
+    let workers = stages::constants(body, plan);
     let slots = named.ring.as_ref().map(|ring| {
         let slots = &ring.tokens;
         quote!(const DISRUPTOR_RING: usize = #slots;)
@@ -353,7 +353,15 @@ fn returned_in_struct(name: &Ident, plan: &ExpansionPlan, fields: &[Field<'_>]) 
 /// Returns the bounds of a handler's type.
 fn bounds(body: &Body, plan: &ExpansionPlan, field: &Field<'_>) -> Bounds {
     let Field { kind, id, clause, .. } = field;
-    let Some(binding) = binding_trait(body, clause) else { return plain_bounds(body, plan, field) };
+    let Some(binding) = binding_trait(body, clause) else {
+        let (parameters, mut bounds) = plain_bounds(body, plan, field);
+        if let (Some(only_reading), [access, ..]) =
+            (unlisted::only_reading(&plan.stages[*id]), &parameters[..])
+        {
+            bounds.extend(quote!(#access: #only_reading,));
+        }
+        return (parameters, bounds);
+    };
     let (returned, passes) = (format_ident!("DisruptorR{id}"), format_ident!("DisruptorX{id}"));
     let bound = quote!(#kind: #binding<#returned, #passes>,);
     (vec![returned, passes], bound)
@@ -368,26 +376,31 @@ fn plain_bounds(body: &Body, plan: &ExpansionPlan, field: &Field<'_>) -> Bounds 
     let event = event(body);
     let clone = plan.stages[*id].workers.as_ref().map(|_| quote!(+ __disruptor::Clone));
     let parameter = format_ident!("DisruptorR{id}");
+    let passes = format_ident!("DisruptorX{id}");
+    if let Some(Expr { tokens: state, .. }) = &clause.options.state {
+        let bound = quote!(#kind: __disruptor::GivenState<#state, #passes> + __disruptor::Send #clone,);
+        return (vec![passes], bound);
+    }
     match clause.args.as_deref() {
         None => {
-            let bound = quote!(__disruptor::GivenHandler<#event, #parameter>);
-            (vec![parameter], quote!(#kind: #bound + __disruptor::Send #clone,))
+            let slot = quote!(__disruptor::HandlerSlot<Handler = #kind, Back = #kind>);
+            let apply = quote!(__disruptor::Apply<#event, HandlerSlot: #slot> #clone);
+            let bound = quote!(#kind: __disruptor::Unlisted<#event, #parameter, #passes, Apply: #apply> + __disruptor::Send,);
+            (vec![parameter, passes], bound)
         }
         Some([Arg::Access { access, .. }])
             if access.target == Target::Event && access.mode == Mode::Write =>
         {
-            let passes = format_ident!("DisruptorX{id}");
             let bound = quote!(__disruptor::GivenHandlerMut<#event, #parameter, #passes>);
             (vec![parameter, passes], quote!(#kind: #bound + __disruptor::Send #clone,))
         }
-        Some(args) => {
-            let args: Vec<_> = args.iter().map(|arg| argument(arg, &event)).collect();
-            let bound = quote!(__disruptor::FnMut(#(#args),*) -> #parameter);
-            let bounds = quote! {
-                #kind: #bound + __disruptor::Send #clone,
-                #parameter: __disruptor::Outcome,
-            };
-            (vec![parameter], bounds)
+        Some(_) => {
+            let function = types::function(clause, &event, &parameter);
+            let bound = quote!(#kind: #function + __disruptor::Send #clone,);
+            match clause.returned() {
+                Some(_) => (vec![], bound),
+                None => (vec![parameter.clone()], quote!(#bound #parameter: __disruptor::Outcome,)),
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The values of a stage's options, among them wait strategies and error policies.
 
 use disruptor_syntax::settings::{POLICIES, POLICY_WORDS, WAITS, WAITS_WITH_FIELDS};
-use disruptor_syntax::{Body, Expr, Options, StageClause, suggest};
+use disruptor_syntax::{Body, Expr, Options, StageClause, suggest, with_whole_fragments};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::{format_ident, quote, quote_spanned};
 
@@ -28,6 +28,8 @@ pub(super) fn options(body: &Body, clause: &StageClause, is_broken: bool) -> Tok
         name: _,
         shard: _,
         poll: _,
+        state: _,
+        effect: _,
     } = &clause.options;
     let wait = stage_wait(body, clause);
     let on_error = match (policy, &body.settings.on_error) {
@@ -201,7 +203,7 @@ fn with_runtime_paths(expr: &Expr, names: &[&str]) -> TokenStream {
 fn qualified(tokens: TokenStream, names: &[&str]) -> TokenStream {
     let mut found = TokenStream::new();
     let mut in_path = false;
-    for token in tokens {
+    for token in with_whole_fragments(tokens) {
         match token {
             TokenTree::Ident(name) if !in_path && names.iter().any(|known| name == known) => {
                 found.extend(quote!(__disruptor::#name));

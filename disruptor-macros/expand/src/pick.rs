@@ -73,6 +73,8 @@ pub(super) fn part(at: usize, arg: &Arg, planned: &PlannedStage) -> Part {
     match arg {
         Arg::Sequence => simple(quote_mixed!(__disruptor::Sequence), quote_mixed!(__sequence)),
         Arg::EndOfBatch => simple(quote_mixed!(bool), quote_mixed!(__end_of_batch)),
+        Arg::Replayed => simple(quote_mixed!(bool), quote_mixed!(__disruptor::is_replayed(__sequence))),
+        Arg::State => simple(quote_mixed!(&mut S), quote_mixed!(__state)),
         Arg::Access { access, field, kind, place } => match (&access.target, field) {
             (Target::Batch, _) if access.mode == Mode::Read => {
                 simple(quote_mixed!(&[E]), quote_mixed!(&*__batch))

@@ -16,16 +16,16 @@ use proc_macro2::{TokenStream, TokenTree};
 use quote::{format_ident, quote};
 
 use super::named::{self, Field, fields};
-use super::{editor, error, errors, options, progress_words, stages};
+use super::{editor, error, errors, options, stages};
 
 /// Decides which stages get a field in the service's struct. A stateful stage gets a field for its initial
 /// state. Any other stage gets a field for its handler, unless the declaration defines the handler.
-fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
+fn take_fields(body: &mut Body, plan: &ExpansionPlan) {
     named::take_ring(body);
     let mut names = vec![];
     for stage in plan.stages.iter().filter(|stage| !is_log_stage(&stage.name)) {
         let has_handler = clauses(body).get(&stage.name.to_string()).is_some_and(|it| it.handler.is_some());
-        if !has_handler || service.stage(&stage.name).state.is_some() {
+        if !has_handler || clauses(body).state(&stage.name).is_some() {
             names.push(stage.name.clone());
         }
     }
@@ -40,14 +40,13 @@ fn take_fields(body: &mut Body, service: &Service, plan: &ExpansionPlan) {
 /// no follow-on errors in code that uses the alias. The rest of the expansion repeats the same error, but
 /// rustc shows it only once.
 #[must_use]
-pub fn types(crate_path: &TokenStream, declaration: Declaration, service: &Service) -> TokenStream {
+pub fn types(crate_path: &TokenStream, declaration: Declaration) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;
     named::name_after_clauses(&body, &mut plan);
-    take_fields(&mut body, service, &plan);
+    take_fields(&mut body, &plan);
     let Some(named @ NamedPipeline { visibility, name, .. }) = &body.named else { return TokenStream::new() };
     let fields = fields(named, &body, &plan);
-    let content = |stage: &_| if service.stage(stage).state.is_some() { "initial state" } else { "handler" };
-    let structure = named::structure(named, &fields, &content);
+    let structure = named::structure(named, &fields);
     let (alias, doc) = (format_ident!("{name}Service"), format!("[`{name}`], while it runs."));
     let head = quote!(#[doc = #doc] #visibility type #alias);
     if let Some((place, text)) = report.errors().next() {
@@ -76,7 +75,7 @@ fn marker(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
 #[must_use]
 pub fn expansion(crate_path: &TokenStream, declaration: Declaration, service: &Service) -> TokenStream {
     let Declaration { mut body, plan, report } = declaration;
-    take_fields(&mut body, service, &plan);
+    take_fields(&mut body, &plan);
     let name = body.named.as_ref().map(|named| named.name.to_string());
     let Some(ring) = &service.ring else { return refused(crate_path, &body, service, &plan, &report) };
     let settings = &mut body.settings;
@@ -86,7 +85,7 @@ pub fn expansion(crate_path: &TokenStream, declaration: Declaration, service: &S
     settings.name = settings.name.take().or_else(|| Expr::new(quote!(#name)));
     let Some(named) = &body.named else { return TokenStream::new() };
     let fields = fields(named, &body, &plan);
-    let (constants, handlers) = (progress_words::constants(&ring.plan), stages::handlers(&ring.plan));
+    let (constants, handlers) = (stages::constants(&body, &ring.plan), stages::handlers(&ring.plan));
     let stages = stages::stages(&body, &ring.plan, None, true);
     let declaration = declaration::items(named, &body, service, &plan, &marker(named, &fields));
     let recipe = recipe::items(named, &body, service, &fields);
@@ -103,7 +102,7 @@ pub fn for_editor(
     service: &Service,
 ) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;
-    take_fields(&mut body, service, &plan);
+    take_fields(&mut body, &plan);
     let words = editor::words(crate_path, written, (&body, Some(service)), &mut plan, &report);
     let Some(named) = &body.named else { return words };
     let fields = fields(named, &body, &plan);
@@ -111,7 +110,7 @@ pub fn for_editor(
         let placeholder = placeholder(named, &fields);
         return quote!(#words #placeholder);
     };
-    let constants = progress_words::constants(&ring.plan);
+    let constants = stages::constants(&body, &ring.plan);
     let declaration = declaration::items(named, &body, service, &plan, &marker(named, &fields));
     let method = recipe::for_editor(named, &body, service, &fields);
     let items = with_services(crate_path, named, &fields, &quote!(#constants #declaration #method));
@@ -175,11 +174,11 @@ fn refused(
         Some(fields) => fields.iter().map(|(_, kind)| kind).collect(),
         None => settings.event.iter().map(|event| &event.kind).collect(),
     };
-    types.extend(&service.input_type);
+    types.extend(&body.settings.input_type);
     types.extend(service.reply.iter().map(|(_, kind)| kind));
     for clause in &body.stages {
         exprs.extend(&clause.handler);
-        types.extend(&service.stage(&clause.name).state);
+        types.extend(&clause.options.state);
         types.extend(service.stage(&clause.name).channels.iter().map(|channel| &channel.kind));
     }
     let types = types.into_iter().map(|kind| &kind.tokens).filter(|kind| kind.to_string() != "_");

@@ -1,34 +1,71 @@
 //! The keys of shards: they decide which worker gets an event.
 
-use disruptor_syntax::{Body, EventSetting, ShardKey, StageClause};
-use disruptor_topology::Mode;
-use proc_macro2::TokenStream;
-use quote::quote_spanned;
+use disruptor_syntax::{Body, EventSetting, Expr, KeyField, ShardKey, StageClause, field_name};
+use proc_macro2::{Ident, Span, TokenStream};
+use quote::{quote, quote_spanned};
 
-use super::pick::{Field, picked_name, picked_part, projection};
-use super::{call_site_at, hygienic, hygienic_at, local, local_at};
+use super::pick::{pattern_path, picked_name};
+use super::{call_site_at, local, local_at, types};
+
+/// Generates statements that borrow a key's fields from the place `event`, and then the key: a reference, or a
+/// tuple of references. `optional` has the fields of an event that the macro generates. Those are `Option`s, so
+/// the statements then use `?`.
+pub(super) fn key(
+    body: &Body,
+    fields: &[KeyField],
+    event: &TokenStream,
+    optional: Option<&[(Ident, Expr)]>,
+) -> (TokenStream, TokenStream) {
+    let (path, mut lets, mut parts) = (pattern_path(body), TokenStream::new(), vec![]);
+    for (at, KeyField { field, name, inner }) in fields.iter().enumerate() {
+        let outer = picked_name(at, field.span());
+        // SAFETY of what is emitted: the event is valid, and nobody writes a field of the key.
+        lets.extend(
+            quote_mixed!(let #outer = unsafe { let #path { #field: ref #outer, .. } = #event; #outer };),
+        );
+        if optional.is_some() {
+            lets.extend(quote!(let #outer = ::core::option::Option::as_ref(#outer)?;));
+        }
+        if inner.is_empty() {
+            parts.push(quote!(#outer));
+            continue;
+        }
+        // `offset_of!` refuses a field behind a `Deref`, which could give each worker another key.
+        let known =
+            optional.and_then(|fields| fields.iter().find(|(it, _)| field_name(&it.clone().into()) == *name));
+        let (kind, steps) = match known {
+            Some((_, kind)) => (kind.tokens.clone(), inner.clone().into_iter().skip(1).collect()),
+            None => (types::event(body), quote!(#field #inner)),
+        };
+        lets.extend(quote!(let _ = ::core::mem::offset_of!(#kind, #steps);));
+        parts.push(quote!(&#outer #inner));
+    }
+    (lets, if let [only] = &parts[..] { only.clone() } else { quote!((#(#parts),*)) })
+}
 
 /// Generates the value with which a shard assigns events to its workers.
 pub(super) fn share(body: &Body, clause: &StageClause) -> TokenStream {
     let ring = local("ring");
     match &clause.options.shard {
         None => quote_mixed!(__disruptor::InTurn),
-        Some(ShardKey::Field { .. })
+        Some(ShardKey::Fields(_))
             if !body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields) =>
         {
             quote_mixed!(__disruptor::InTurn)
         }
-        Some(ShardKey::Field { field, .. }) => {
-            let name = picked_name(0, field.span());
-            let pattern = quote_spanned!(name.span()=> #field: ref #name);
-            let key = Field { parameter: hygienic("K"), bounded: quote_mixed!(), pattern, written: None };
-            let picked = picked_part(name, Mode::Read, &quote_mixed!(_), Some(key)).picked;
-            let projection = projection(body, picked.as_slice());
-            let by = hygienic_at(if clause.shares_by_hash() { "by_hash" } else { "by_value" }, field.span());
+        Some(ShardKey::Fields(fields)) => {
+            let place = fields[0].field.span();
+            let (lets, key) = key(body, fields, &quote_mixed!(*__event), None);
+            let head = quote_spanned!(Span::mixed_site().located_at(place)=> |__event|);
+            let project = local_at("project", place);
             // SAFETY of what is emitted: the projection returns the declared key, and the checks ensure that
-            // the workers don't write it. `by_hash` is only for workers that write nothing.
-            let place = call_site_at(field.span());
-            quote_spanned!(place=> unsafe { __disruptor::#by(#ring.events(), #projection) })
+            // the workers don't write it. `by_fields` is only for workers that write nothing.
+            let share = if clause.shares_events() {
+                quote_spanned!(call_site_at(place)=> unsafe { __disruptor::by_fields(#project) })
+            } else {
+                quote_spanned!(call_site_at(place)=> unsafe { __disruptor::for_writers(#project) }.disruptor_share())
+            };
+            quote!({ let #project = __disruptor::project(#ring, #head { #lets #key }); #share })
         }
         Some(ShardKey::Event(key)) => {
             let (place, ring, key) = (call_site_at(key.span), local_at("ring", key.span), &key.tokens);
@@ -38,13 +75,13 @@ pub(super) fn share(body: &Body, clause: &StageClause) -> TokenStream {
             let by_event = quote_mixed!(unsafe { __disruptor::by_event(__events, __key) });
             quote_mixed! {
                 {
-                    fn disruptor_share<E, K, F, A, B, C, X, Y, Z>(
+                    fn disruptor_share<E, K, N, F, A, B, C, X, Y, Z>(
                         __events: __disruptor::Events<E>,
                         __key: F
                     ) -> C
                     where
-                        F: __disruptor::Fn(&E) -> K + __disruptor::KeyFunction<__disruptor::ByEvent<F>, A, X>,
-                        K: __disruptor::EventKey<A, B, Y>,
+                        F: __disruptor::Fn(&E) -> K + __disruptor::KeyFunction<__disruptor::ByEvent<F, N>, A, X>,
+                        K: __disruptor::EventKey<N, A, B, Y>,
                         E: __disruptor::SeenByAll<B, C, Z>,
                     {
                         #by_event

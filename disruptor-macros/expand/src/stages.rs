@@ -1,6 +1,6 @@
 //! The struct of the handlers and its implementation of the runtime's `StageSet`.
 
-use disruptor_syntax::{Arg, Body, ExpansionPlan, PlannedStage, StageClause, clauses};
+use disruptor_syntax::{Arg, Body, ExpansionPlan, Expr, PlannedStage, StageClause, clauses};
 use proc_macro2::{Ident, Literal, TokenStream};
 use quote::quote;
 
@@ -16,7 +16,11 @@ pub(super) fn handlers(plan: &ExpansionPlan) -> TokenStream {
         fields.push(quote!(pub #name: #kind));
     }
     let pollers = polled(plan);
+    // A stage can be named after the unit struct that handles it.
+    let has_type_name = plan.stages.iter().any(|stage| stage.name.to_string().contains(char::is_uppercase));
+    let lint = has_type_name.then(|| quote!(#[allow(non_snake_case)]));
     quote! {
+        #lint
         struct DisruptorHandlers<#(#parameters),*> { #(#fields),* }
         #pollers
     }
@@ -299,12 +303,23 @@ fn pollers(plan: &ExpansionPlan) -> (TokenStream, Option<TokenStream>) {
     (quote!(DisruptorPollers<#(#kinds),*>), Some(quote!(DisruptorPollers { #(#fields),* })))
 }
 
+/// Generates the constants that hold the user's expressions. They stand outside all generated items, whose
+/// names and `Self` would otherwise change what an expression means.
+pub(super) fn constants(body: &Body, plan: &ExpansionPlan) -> TokenStream {
+    let mut constants = progress_words::constants(plan);
+    if let Some(Expr { tokens, .. }) = &body.settings.name {
+        constants.extend(quote!(const DISRUPTOR_NAME: &str = #tokens;));
+    }
+    constants
+}
+
 /// Generates the constants `STAGES` and, if the pipeline has a name, `NAME`.
 pub(super) fn topology(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     let clauses = clauses(body);
-    let name = body.settings.name.as_ref().map(|name| {
-        let name = &name.tokens;
-        quote!(const NAME: &'static str = #name;)
+    let name = body.settings.name.as_ref().map(|_| {
+        quote!(
+            const NAME: &'static str = DISRUPTOR_NAME;
+        )
     });
     let mut rows = vec![];
     for (id, stage) in plan.stages.iter().enumerate() {

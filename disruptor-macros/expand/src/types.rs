@@ -1,8 +1,8 @@
 //! The types and the ring size that a declaration names, as they stand in signatures.
 
-use disruptor_syntax::{Arg, Body, DEFAULT_RING_SIZE, Expr};
+use disruptor_syntax::{Arg, Body, DEFAULT_RING_SIZE, Expr, StageClause};
 use disruptor_topology::{Mode, Target};
-use proc_macro2::{Literal, TokenStream, TokenTree};
+use proc_macro2::{Ident, Literal, TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
 
 use super::call_site_at;
@@ -16,7 +16,8 @@ pub(super) fn event(body: &Body) -> TokenStream {
 pub(super) fn argument(arg: &Arg, event: &TokenStream) -> TokenStream {
     match arg {
         Arg::Sequence => quote!(__disruptor::Sequence),
-        Arg::EndOfBatch => quote!(bool),
+        Arg::EndOfBatch | Arg::Replayed => quote!(bool),
+        Arg::State => unreachable!("a stateful stage's field has the state, and not a function"),
         Arg::Access { access, kind, .. } => {
             let part = match access.target {
                 Target::Batch => quote!([#event]),
@@ -28,6 +29,16 @@ pub(super) fn argument(arg: &Arg, event: &TokenStream) -> TokenStream {
             if access.mode == Mode::Read { quote!(&#part) } else { quote!(&mut #part) }
         }
     }
+}
+
+/// Returns the bound for a function that handles this stage. `outcome` is its result, unless it returns a field.
+pub(super) fn function(clause: &StageClause, event: &TokenStream, outcome: &Ident) -> TokenStream {
+    let arguments = clause.args()[..clause.arity()].iter().map(|arg| argument(arg, event));
+    let returned = match clause.returned() {
+        Some(Arg::Access { kind, .. }) => quote!(#kind),
+        _ => quote!(#outcome),
+    };
+    quote!(__disruptor::FnMut(#(#arguments),*) -> #returned)
 }
 
 /// Returns the ring size as a generic argument.

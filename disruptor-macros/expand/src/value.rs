@@ -121,6 +121,7 @@ pub(super) fn calls(
         producer_wait: _,
         overflow_given: _,
         input: _,
+        input_type: _,
         clear: _,
         // For the stages, their threads and names.
         wait: _,
@@ -132,6 +133,7 @@ pub(super) fn calls(
         priority,
         huge_pages,
         stack_size,
+        latency,
         overflow,
     } = settings;
     let mut calls = vec![];
@@ -144,17 +146,10 @@ pub(super) fn calls(
             quote!(.cores(#list))
         });
     }
-    if let Some(priority) = priority {
-        let priority = &priority.tokens;
-        calls.push(quote!(.priority(#priority)));
-    }
-    if let Some(wanted) = huge_pages {
-        let wanted = &wanted.tokens;
-        calls.push(quote!(.huge_pages(#wanted)));
-    }
-    if let Some(bytes) = stack_size {
-        let bytes = &bytes.tokens;
-        calls.push(quote!(.stack_size(#bytes)));
+    for (name, value) in
+        [("priority", priority), ("huge_pages", huge_pages), ("stack_size", stack_size), ("latency", latency)]
+    {
+        calls.extend(method(name, value.as_ref()));
     }
     if let Some(rule) = *overflow {
         let rule = Ident::new(rule, Span::call_site());
@@ -192,6 +187,9 @@ fn stage(
     let bound = if unused.is_empty() { bound } else { quote!({ #({ #unused })* #bound }) };
     let (options, thread) = (options(body, clause, is_broken), method("name", thread.as_ref()));
     let (mut one, core) = (quote!(#bound #options #thread), method("core", core.as_ref()));
+    if clause.options.effect.is_some() {
+        one = quote!(#one.effect());
+    }
     if clause.sees_withheld {
         one = quote!(#one.sees_withheld());
     }
@@ -213,5 +211,11 @@ fn input(body: &Body) -> Option<TokenStream> {
     let fields = body.settings.input.as_ref()?;
     body.settings.event.as_ref().filter(|event| event.may_have_fields())?;
     let path = pick::pattern_path(body);
-    Some(quote!(let _ = |#path { #(#fields: _,)* .. }| {};))
+    Some(match (&fields[..], &body.settings.input_type) {
+        ([field], Some(Expr { tokens: kind, span })) => {
+            let value = local_at("input", *span);
+            quote!(let _ = |#path { #field: ref #value, .. }| { let _: &#kind = #value; };)
+        }
+        _ => quote!(let _ = |#path { #(#fields: _,)* .. }| {};),
+    })
 }

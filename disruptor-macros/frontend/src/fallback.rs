@@ -26,6 +26,7 @@ pub(crate) fn plan(body: &Body, lowered: &Lowered) -> ExpansionPlan {
             polled,
             event_shared: false,
             shared_fields: vec![],
+            race: None,
         });
     }
     ExpansionPlan { is_valid: false, stages, gates: all.clone(), first: all }

@@ -12,6 +12,7 @@ mod fallback;
 mod lower;
 mod parse;
 
+pub use disruptor_syntax::with_whole_fragments;
 pub use parse::{Conditional, clauses, conditional, is_named, parse};
 
 use disruptor_syntax::service::{Service, WRONG_MACRO};
@@ -37,6 +38,7 @@ pub fn read_any(input: TokenStream) -> (Declaration, Option<Service>) {
     let (mut report, mut words) = (Report::default(), Service::default());
     let mut body = parse::parse_any(input, &mut words, &mut report);
     lower::correct_typos(&mut body, &mut words, &mut report);
+    lower::complete_lists(&mut body);
     let mut service = words.word().is_some().then_some(words);
     match &mut service {
         Some(service) => lower::prepare_service(&mut body, service, &mut report),

@@ -71,8 +71,8 @@ impl Expr {
         Location::of(&tokens[open..=close])
     }
 
-    /// Returns true for a closure whose result is a closure expression.
-    pub fn ends_with_closure(&self) -> bool {
+    /// Returns the result of a closure, if that is a closure expression.
+    pub fn last_closure(&self) -> Option<Self> {
         let tokens = self.list();
         let start = bars(&tokens).map_or(0, |(_, close)| close + 1);
         let last: Vec<TokenTree> = match &tokens[start..] {
@@ -84,7 +84,7 @@ impl Expr {
             }
             value => value.to_vec(),
         };
-        Self::of(&last).is_some_and(|last| last.is_closure())
+        Self::of(&last).filter(Self::is_closure)
     }
 
     /// Returns the number of parameters if this is a closure expression.

@@ -15,6 +15,7 @@
 //! | [`suggest`] | "did you mean" |
 
 mod expr;
+mod fragments;
 mod number;
 mod plan;
 mod report;
@@ -25,15 +26,16 @@ mod tokens;
 mod tree;
 
 pub use expr::{Closure, Expr, is_type};
+pub use fragments::with_whole_fragments;
 pub use number::integer;
-pub use plan::{Declaration, ExpansionPlan, PlannedStage, Workers};
+pub use plan::{Declaration, ExpansionPlan, PlannedStage, Race, Workers};
 pub use report::{Location, Report};
 pub use tokens::{
     bars, field_name, find, is_joint, is_punct, normalize_spacing, position, without_whitespace,
 };
 pub use tree::{
-    Arg, Body, Clauses, EventSetting, NamedPipeline, Options, Settings, ShardKey, StageClause, Subject,
-    WrittenOption, clauses, is_mut_reference,
+    Arg, Body, Clauses, EventSetting, KeyField, NamedPipeline, Options, Settings, ShardKey, StageClause,
+    Subject, WrittenOption, clauses, is_mut_reference,
 };
 
 /// The size of the ring if the declaration has no `ring`.

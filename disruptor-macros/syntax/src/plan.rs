@@ -50,6 +50,17 @@ pub struct PlannedStage {
     /// The fields that must be `Sync`, because another stage may read them at the same time. Each field is
     /// listed at the first such stage only.
     pub shared_fields: Vec<String>,
+    /// For a stage without a list: the error if its function takes `&mut`, because it doesn't run alone. Only
+    /// rustc knows the function's signature.
+    pub race: Option<Race>,
+}
+
+/// The error about two accesses that may happen at the same time.
+pub struct Race {
+    /// What is wrong.
+    pub text: String,
+    /// How to mend it.
+    pub help: String,
 }
 
 /// The number of workers of a shard.

@@ -20,8 +20,6 @@ pub const WRONG_MACRO: (&str, &str) = (
 #[derive(Default)]
 #[non_exhaustive]
 pub struct Service {
-    /// The type in `input: field: Type`.
-    pub input_type: Option<Expr>,
     /// Where the word `reply` is written.
     pub reply_span: Option<Span>,
     /// The field and the type of the reply. `None` if the setting is missing or has an error.
@@ -40,10 +38,6 @@ pub struct Service {
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct ServiceStage {
-    /// The option `state`: the type of the state.
-    pub state: Option<Expr>,
-    /// Where the option `effect` is written.
-    pub effect: Option<Span>,
     /// The position of `context` in the list as it is written, and its location.
     pub context: Option<(usize, Span)>,
     /// The position of `follow_up` in the list as it is written, and its location.
@@ -52,9 +46,6 @@ pub struct ServiceStage {
     pub effect_key: Option<(usize, Span)>,
     /// The entries `name: To<Service>` of the list.
     pub channels: Vec<Channel>,
-    /// Where the arrow of `-> field` is written. The stage writes that field, so it is the last entry of the
-    /// clause's argument list, although it is no parameter of the handler.
-    pub returns: Option<Span>,
 }
 
 /// A channel on which a stage sends.
@@ -88,9 +79,8 @@ impl Channel {
 
 /// A parameter of a handler.
 ///
-/// The argument list of a [`StageClause`] has an entry for each parameter. For the state, a channel and the other
-/// words of a service, that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the
-/// event.
+/// The argument list of a [`StageClause`] has an entry for each parameter. For a channel and the other words
+/// of a service, that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the event.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub enum Parameter<'a> {
@@ -145,50 +135,23 @@ impl Service {
         if let Some(reply) = self.reply_span {
             return Some(("reply", reply.into()));
         }
-        let of_stage = self.stages.iter().find_map(|(_, stage)| stage.word());
-        of_stage.or_else(|| self.input_type.as_ref().map(|kind| ("input: field: Type", kind.place())))
+        self.stages.iter().find_map(|(_, stage)| stage.word())
     }
 
     /// Returns what the clause of this stage declares.
     #[must_use]
     pub fn stage(&self, name: &Ident) -> &ServiceStage {
-        const PLAIN: &ServiceStage = &ServiceStage {
-            state: None,
-            effect: None,
-            context: None,
-            follow_up: None,
-            effect_key: None,
-            channels: Vec::new(),
-            returns: None,
-        };
+        const PLAIN: &ServiceStage =
+            &ServiceStage { context: None, follow_up: None, effect_key: None, channels: Vec::new() };
         self.stages.iter().find(|(known, _)| known == name).map_or(PLAIN, |(_, stage)| stage)
-    }
-
-    /// Returns the entry for the field that a stage's handler returns.
-    #[must_use]
-    pub fn returned<'a>(&self, clause: &'a StageClause) -> Option<&'a Arg> {
-        self.stage(&clause.name).returns.and(clause.args().last())
-    }
-
-    /// Like [`StageClause::arity`], but doesn't count a returned field.
-    #[must_use]
-    pub fn arity(&self, clause: &StageClause) -> usize {
-        clause.arity() - usize::from(self.returned(clause).is_some())
-    }
-
-    /// Like [`StageClause::arity_fits`], but doesn't count a returned field.
-    #[must_use]
-    pub fn arity_fits(&self, clause: &StageClause) -> bool {
-        let takes = clause.handler.as_ref().and_then(Expr::parameters);
-        takes.is_none_or(|takes| takes == self.arity(clause) || takes == 0)
     }
 
     /// Returns the parameters of a stage's handler.
     #[must_use]
     pub fn parameters<'a>(&'a self, clause: &'a StageClause) -> Vec<Parameter<'a>> {
         let (stage, mut parameters) = (self.stage(&clause.name), vec![]);
-        let first_listed = usize::from(stage.state.is_some());
-        for (at, arg) in clause.args().iter().enumerate().take(self.arity(clause)) {
+        let first_listed = usize::from(clause.options.state.is_some());
+        for (at, arg) in clause.args().iter().enumerate().take(clause.arity()) {
             if let Some(channel) = stage.channels.iter().find(|it| at == first_listed + it.position) {
                 parameters.push(Parameter::Channel(channel));
                 continue;
@@ -197,7 +160,7 @@ impl Service {
                 parameters.push(Parameter::EffectKey);
                 continue;
             }
-            parameters.push(match (&stage.state, stage.context, stage.follow_up) {
+            parameters.push(match (&clause.options.state, stage.context, stage.follow_up) {
                 (Some(state), ..) if at == 0 => Parameter::State(state),
                 (_, Some((listed, span)), _) if at == first_listed + listed => Parameter::Context(span),
                 (.., Some((listed, span))) if at == first_listed + listed => Parameter::FollowUp(span),
@@ -212,14 +175,11 @@ impl ServiceStage {
     /// Returns the first service-specific keyword in the stage's clause, and its location.
     #[must_use]
     pub fn word(&self) -> Option<(&'static str, Location)> {
-        let state = self.state.as_ref().map(|state| ("state", state.place()));
-        let effect = self.effect.map(|effect| ("effect", effect.into()));
         let context = self.context.map(|(_, context)| ("context", context.into()));
         let follow_up = self.follow_up.map(|(_, follow_up)| ("follow_up", follow_up.into()));
         let effect_key = self.effect_key.map(|(_, effect_key)| ("effect_key", effect_key.into()));
         let channel = self.channels.first().map(|channel| ("To", channel.kind.place()));
-        let arrow = self.returns.map(|arrow| ("->", arrow.into()));
-        state.or(effect).or(context).or(follow_up).or(effect_key).or(channel).or(arrow)
+        context.or(follow_up).or(effect_key).or(channel)
     }
 }
 

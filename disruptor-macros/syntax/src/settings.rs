@@ -43,6 +43,8 @@ pub enum Key {
     Threads,
     /// `priority`
     Priority,
+    /// `latency`
+    Latency,
     /// `huge_pages`
     HugePages,
     /// `stack_size`
@@ -145,6 +147,13 @@ pub const SETTINGS: &[Row] = &[
         "stack_size: 8 << 20;",
     ),
     row(
+        Key::Latency,
+        "latency",
+        "whether each stage keeps histograms of waiting and handling",
+        "false",
+        "latency: true;",
+    ),
+    row(
         Key::Input,
         "input",
         "the fields that the producer fills: a stage can read other fields only after a stage that writes \
@@ -226,15 +235,15 @@ pub const OPTIONS: &[Row] = &[
     row(
         Key::Poll,
         "state",
-        "in a service: the type of the stage's state, which snapshots store and recovery restores",
+        "the type of the stage's state, which is the handler's first argument",
         "the stage has no state",
         "state: Ledger",
     ),
     row(
         Key::Poll,
         "effect",
-        "in a service: the stage acts on the outside world, so recovery skips the calls that it has handled",
-        "recovery runs the stage again",
+        "the stage acts on the outside world, so a replay skips it",
+        "a replay runs the stage again",
         "effect",
     ),
 ];

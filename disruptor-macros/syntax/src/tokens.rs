@@ -18,10 +18,10 @@ pub fn is_joint(token: &TokenTree, characters: &str) -> bool {
 }
 
 /// Marks `=` and `:` as joined to the next character only in `==`, `=>` and `::`. The tokenizer also joins
-/// them in `=|x| x`, `:&y` and `=-1`, and this function undoes that.
+/// them in `=|x| x`, `:&y` and `=-1`, and this function undoes that. It also keeps fragments whole.
 #[must_use]
 pub fn normalize_spacing(tokens: TokenStream) -> Vec<TokenTree> {
-    let mut tokens: Vec<_> = tokens.into_iter().collect();
+    let mut tokens = crate::with_whole_fragments(tokens);
     for at in 1..tokens.len() {
         let TokenTree::Punct(sign) = &tokens[at - 1] else { continue };
         let continuations = match sign.as_char() {

@@ -65,6 +65,8 @@ pub struct Settings {
     pub name: Option<Expr>,
     /// `input`: the fields that the producer fills. `None` turns the check for unwritten fields off.
     pub input: Option<Vec<TokenTree>>,
+    /// The type in `input: field: Type`.
+    pub input_type: Option<Expr>,
     /// True if there is an `event` setting that could not be read. Later checks then don't report a missing
     /// event type.
     pub event_has_error: bool,
@@ -78,6 +80,8 @@ pub struct Settings {
     pub huge_pages: Option<Expr>,
     /// `stack_size`
     pub stack_size: Option<Expr>,
+    /// `latency`
+    pub latency: Option<Expr>,
     /// `clear`: the word itself, for its location, and the value.
     pub clear: Option<(Ident, Expr)>,
 }
@@ -94,10 +98,13 @@ pub struct EventSetting {
 pub struct StageClause {
     /// The stage's name.
     pub name: Ident,
-    /// The argument list. Without one, the handler is called with `(&event, sequence, end_of_batch)`.
+    /// The argument list. A stateful stage's begins with [`Arg::State`], and the field of `-> field` is its
+    /// last entry. Without a list, the handler's signature says what it gets.
     pub args: Option<Vec<Arg>>,
     /// Where the argument list is written.
     pub list: Option<Span>,
+    /// Where the arrow of `-> field` is written.
+    pub returns: Option<Span>,
     /// The options.
     pub options: Options,
     /// The handler. Without one, the stage calls the function or variable that has its name.
@@ -131,6 +138,10 @@ pub struct Options {
     pub timeout: Option<Expr>,
     /// `poll`: what happens when the poller is dropped, as a variant of the runtime's `OnDrop`.
     pub poll: Option<&'static str>,
+    /// `state`: the type of the state.
+    pub state: Option<Expr>,
+    /// Where `effect` is written.
+    pub effect: Option<Span>,
 }
 
 /// What an option applies to. This determines which stages can have the option.
@@ -153,23 +164,26 @@ pub struct WrittenOption<'a> {
     pub subject: Subject,
     /// Where its value is written.
     pub place: Location,
-    /// The value, unless it is the name of a field.
+    /// The value, if it is an expression.
     pub value: Option<&'a Expr>,
 }
 
 /// The key of a shard: it decides which worker gets an event.
 pub enum ShardKey {
-    /// `&field`
-    Field {
-        /// The field's name, as it is written.
-        field: TokenTree,
-        /// The name without `r#`, for comparisons.
-        name: String,
-        /// Where the field is written.
-        span: Span,
-    },
+    /// `&field`, or `(&field, &other)`.
+    Fields(Vec<KeyField>),
     /// A function of the whole event.
     Event(Expr),
+}
+
+/// A field in a shard's key: `&order`, or `&order.symbol`.
+pub struct KeyField {
+    /// The event's field, as it is written.
+    pub field: TokenTree,
+    /// Its name without `r#`, for comparisons.
+    pub name: String,
+    /// What follows the field, such as `.symbol`.
+    pub inner: TokenStream,
 }
 
 /// An entry of an argument list.
@@ -189,6 +203,10 @@ pub enum Arg {
     Sequence,
     /// `end_of_batch`
     EndOfBatch,
+    /// `replayed`
+    Replayed,
+    /// The state, which isn't written in the list.
+    State,
 }
 
 impl Body {
@@ -210,12 +228,25 @@ impl Body {
             priority,
             huge_pages,
             stack_size,
+            latency,
             input,
+            input_type: _,
             event_has_error,
             clear,
         } = &self.settings;
-        let exprs =
-            [ring, wait, producer_wait, on_error, name, cores, threads, priority, huge_pages, stack_size];
+        let exprs = [
+            ring,
+            wait,
+            producer_wait,
+            on_error,
+            name,
+            cores,
+            threads,
+            priority,
+            huge_pages,
+            stack_size,
+            latency,
+        ];
         let settings = event.is_none()
             && !event_has_error
             && input.is_none()
@@ -230,7 +261,8 @@ impl Body {
 impl Options {
     /// Returns the options that the clause contains, except `poll`.
     pub fn written(&self) -> Vec<WrittenOption<'_>> {
-        let Self { core, wait, batch, on_error, name, shard, start, stop, timeout, poll: _ } = self;
+        let Self { core, wait, batch, on_error, name, shard, start, stop, timeout, poll: _, state, effect } =
+            self;
         let mut written = vec![];
         for (name, subject, value) in [
             ("core", Subject::Thread, core),
@@ -248,11 +280,17 @@ impl Options {
         }
         if let Some(key) = shard {
             let value = match key {
-                ShardKey::Field { .. } => None,
+                ShardKey::Fields(_) => None,
                 ShardKey::Event(key) => Some(key),
             };
             let (name, subject, place) = ("shard", Subject::Handler, key.span().into());
             written.push(WrittenOption { name, subject, place, value });
+        }
+        for (name, place) in [("state", state.as_ref().map(Expr::place)), ("effect", effect.map(Into::into))]
+        {
+            if let Some(place) = place {
+                written.push(WrittenOption { name, subject: Subject::Handler, place, value: None });
+            }
         }
         written
     }
@@ -262,8 +300,16 @@ impl ShardKey {
     /// Returns where the key is written.
     pub fn span(&self) -> Span {
         match self {
-            Self::Field { span, .. } => *span,
+            Self::Fields(fields) => fields[0].field.span(),
             Self::Event(key) => key.span,
+        }
+    }
+
+    /// Returns the fields of the key; none if it is a function.
+    pub fn fields(&self) -> &[KeyField] {
+        match self {
+            Self::Fields(fields) => fields,
+            Self::Event(_) => &[],
         }
     }
 }
@@ -290,7 +336,12 @@ impl StageClause {
 
     /// Returns the number of arguments with which the runtime calls the handler.
     pub fn arity(&self) -> usize {
-        self.args.as_ref().map_or(3, Vec::len)
+        self.args.as_ref().map_or(3, |args| args.len() - usize::from(self.returns.is_some()))
+    }
+
+    /// Returns the entry for the field that the handler returns.
+    pub fn returned(&self) -> Option<&Arg> {
+        self.returns.and(self.args().last())
     }
 
     /// Returns false if the handler is a closure with the wrong number of parameters.
@@ -305,10 +356,10 @@ impl StageClause {
         self.arity() > 0 && self.handler.as_ref().and_then(Expr::parameters) == Some(0)
     }
 
-    /// Returns true if events are assigned to workers by the hash of a field. That is the case if the shard
-    /// key is a field and the workers only read. Workers that write use the field's value instead.
-    pub fn shares_by_hash(&self) -> bool {
-        !self.writes() && matches!(self.options.shard, Some(ShardKey::Field { .. }))
+    /// Returns true if the key consists of fields, and the workers only read. Nothing then keeps several
+    /// workers from reading one event at the same time.
+    pub fn shares_events(&self) -> bool {
+        !self.writes() && matches!(self.options.shard, Some(ShardKey::Fields(_)))
     }
 
     /// Returns true if a poller drives the stage.
@@ -350,6 +401,7 @@ impl StageClause {
             name,
             args: None,
             list: None,
+            returns: None,
             options: Options::default(),
             handler: None,
             has_error: false,
@@ -393,5 +445,17 @@ impl<'a> Clauses<'a> {
     #[must_use]
     pub fn get(self, name: &str) -> Option<&'a StageClause> {
         self.0.iter().find(|clause| clause.name == name)
+    }
+
+    /// Returns the type of this stage's state, if it has one.
+    #[must_use]
+    pub fn state(self, name: &Ident) -> Option<&'a Expr> {
+        self.get(&name.to_string())?.options.state.as_ref()
+    }
+
+    /// Returns true if this stage is an effect.
+    #[must_use]
+    pub fn is_effect(self, name: &Ident) -> bool {
+        self.get(&name.to_string()).is_some_and(|clause| clause.options.effect.is_some())
     }
 }

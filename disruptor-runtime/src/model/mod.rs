@@ -26,6 +26,7 @@ mod stop;
 mod tap;
 #[cfg(feature = "async")]
 mod tasks;
+mod writers;
 
 use disruptor_topology::{Producers, StageRow, Topology};
 use loom::cell;

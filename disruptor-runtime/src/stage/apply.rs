@@ -21,8 +21,8 @@ pub trait Bound {
 ///
 /// # Safety
 /// `apply` and `picks` may access only the parts of the given events that the stage's declaration names. If
-/// several workers receive the same events, each event must be picked by at most one worker, unless the
-/// workers only read.
+/// several workers receive the same events, no two of them may handle one event at the same time, unless they
+/// only read.
 pub unsafe trait Apply<E>: Bound<HandlerSlot: HandlerSlot<Back: Send>> + Send {
     /// True if a batch counts as handled only as a whole. This applies to handlers that receive
     /// `end_of_batch`, because they may defer work such as a sync or a flush until the end of the batch.

@@ -234,6 +234,8 @@ where
                         place.withhold(&memory.local(at.word).withheld, events);
                     }
                 }
+                // A handler that sees no batches has finished the earlier events for good.
+                Resume::Restart if !A::ATOMIC_BATCHES => from = Some(place.at),
                 Resume::Restart => place.unmark(memory, at.word, extent.end),
             }
         }

@@ -12,7 +12,7 @@ use std::ops::{Deref, DerefMut};
 use super::diagnostics::{Handles, HandlesMut, Movable};
 use super::indirect::{Pointed, pointed};
 use super::per_event::{IsHandler, by_mut, by_ref};
-use super::{ByMut, ByRef, Handler, HandlerMut, Ready, Ring, Stage};
+use super::{ByMut, ByRef, Handler, HandlerMut, Ready, Ring, Stage, Unlisted};
 
 /// The first step: the value is a handler.
 pub struct Direct<E, H, const N: usize, const STAGES: usize>(Pointer<E, H, N, STAGES>);
@@ -73,15 +73,12 @@ impl<E, P: DerefMut<Target: Handler<E>>, const N: usize, const STAGES: usize> Po
 }
 
 impl<E, H, const N: usize, const STAGES: usize> Other<E, H, N, STAGES> {
-    /// Binds a function that reads events.
-    pub fn disruptor_by_ref<Handling, Moving, HandlingCheck, MovingCheck>(
-        &self,
-    ) -> Stage<ByRef<Ready<Moving>>>
+    /// Binds a function without a list.
+    pub fn disruptor_by_ref<Access, Form, Moving, MovingCheck>(&self) -> Stage<Moving>
     where
-        H: Handles<E, H, Handling, HandlingCheck> + Movable<Handling, Moving, MovingCheck>,
+        H: Unlisted<E, Access, Form> + Movable<Stage<H::Apply>, Stage<Moving>, MovingCheck>,
     {
-        let (ring, handler) = self.take();
-        by_ref(ring, handler)
+        H::pass(self.take().1.bind())
     }
 
     /// Binds a function that changes events.

@@ -24,6 +24,8 @@ pub(crate) struct Options {
     /// If true, the stage also sees events that upstream stages withhold. This is true only for the stage
     /// that the `clear` setting adds.
     pub(crate) sees_withheld: bool,
+    /// True if the stage changes events although it has no list. The topology then doesn't show that.
+    pub(crate) writes_unlisted: bool,
     /// Set just before the stage starts: the progress words of all upstream stages that may withhold events
     /// from it.
     pub(crate) before: Vec<usize>,

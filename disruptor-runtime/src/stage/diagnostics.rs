@@ -4,10 +4,8 @@
 //! can't infer `Out`, and so reports no follow-on errors. For this to work, each trait has a second impl that
 //! applies to no type. With only one impl, the compiler would infer `Out` from it even when the check fails.
 
-use std::hash::Hash;
-
 use super::outcome::Returns;
-use super::shard_key::ShardKey;
+use super::shard_key::Key;
 use super::{HandleMut, Handler, OnError, Outcome};
 use crate::type_tokens::Ring;
 use crate::wait::Wait;
@@ -56,27 +54,11 @@ check! {
     Handles<E,>: Handler<E>
 }
 
-/// A handler that is given to a named pipeline.
+/// A handler that is given to a named pipeline, for a stage declared with `(&mut *)` alone.
 ///
 /// The second impl applies to no type. It forces the compiler to check the handler when it chooses an impl,
 /// and to report this message on failure. This matters for a closure without parameter types, which accepts
 /// events of only one lifetime. Such a closure would otherwise fail later, with an obscure lifetime error.
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot be given to a stage that handles events of type `{E}`",
-    label = "one of its handlers does not handle `{E}`",
-    note = "a stage without an argument list takes a function or closure of `(&{E}, Sequence, bool)`, or a \
-            type that implements `Handler<{E}>`",
-    note = "a closure outside the declaration needs parameter types: `|event: &{E}, sequence: i64, \
-            end_of_batch: bool| …`",
-    note = "to give a `Box` or a `&mut` of a handler, write `Indirect(boxed)`"
-)]
-pub trait GivenHandler<E, Passes>: Handler<E> {}
-
-#[diagnostic::do_not_recommend]
-impl<E, T: Handler<E>> GivenHandler<E, Yes> for T {}
-impl<E, T: Handler<E> + Nobody> GivenHandler<E, No> for T {}
-
-/// A handler that is given to a named pipeline, for a stage declared with `(&mut *)` alone.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be given to a stage that changes events of type `{E}`",
     label = "one of its handlers does not change a `{E}`",
@@ -194,24 +176,13 @@ check! {
 }
 
 check! {
-    /// A shard key that is valid if the workers write to events.
-    #[diagnostic::on_unimplemented(
-        message = "`{Self}` cannot be the key of workers that write",
-        label = "not a plain value",
-        note = "the key must be an integer, a `bool` or a `char`: let an earlier stage write such a field, a \
-                hash for example"
-    )]
-    PlainKey<>: ShardKey
-}
-
-check! {
-    /// A shard key that is valid if the workers only read events.
+    /// The fields that are a shard's key.
     #[diagnostic::on_unimplemented(
         message = "`{Self}` cannot be the key of a shard",
         label = "not `Hash`, or not `Sync`",
-        note = "the key must be `Hash` and `Sync`; or give a function of the event, `shard: |event| …`"
+        note = "derive `Hash` for the key, or name a part of it, as in `shard: &order.symbol`"
     )]
-    HashedKey<>: SyncHash
+    FieldKey<Kind,>: SyncKey<Kind>
 }
 
 /// Implemented only for `T` itself, and not for types that coerce to `T`.
@@ -223,9 +194,9 @@ check! {
     #[diagnostic::on_unimplemented(
         message = "`{Self}` cannot be the key of a shard",
         label = "this returns a `{Self}`, which is not `Hash`",
-        note = "return a type that is `Hash`, such as an integer, a `String` or a tuple of these"
+        note = "return a `Worker`, or a type that is `Hash`, such as an integer, a `String` or a tuple of these"
     )]
-    EventKey<>: Hash
+    EventKey<Kind,>: Key<Kind>
 }
 
 check! {
@@ -267,9 +238,9 @@ impl NoValue for <fn() -> ! as Returns>::Value {}
 pub trait SendClone: Send + Clone {}
 impl<F: Send + Clone> SendClone for F {}
 
-/// A type that several threads may hash at once.
-pub trait SyncHash: Hash + Sync {}
-impl<K: Hash + Sync> SyncHash for K {}
+/// A key that several threads may read at once.
+pub trait SyncKey<Kind>: Key<Kind> + Sync {}
+impl<Kind, K: Key<Kind> + Sync> SyncKey<Kind> for K {}
 
 /// An error policy that may move to its stage's thread.
 pub trait SendOnError: OnError + Send {}

@@ -9,6 +9,9 @@ pub trait HandlerSlot {
     /// What is returned to the user when the pipeline ends.
     type Back;
 
+    /// True if the slot marks the stage as running in another process.
+    const IS_ELSEWHERE: bool = false;
+
     /// Creates the handler if there is none yet. Called before anything else.
     ///
     /// # Safety

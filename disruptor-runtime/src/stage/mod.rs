@@ -7,7 +7,8 @@
 //! | `outcome`, `handler`, `all`, `elsewhere`, `answer`, `on_error` | handlers and error policies |
 //! | `handler_slot`, `indirect`, `apply`, `hooks` | how a stage holds and calls its handler |
 //! | `shard_key`, `diagnostics`, `config` | a stage as declared, and its type checks |
-//! | `per_event`, `per_batch`, `placeholder`, `choose`, `share` | binding each kind of handler to a stage |
+//! | `per_event`, `per_batch`, `unlisted`, `state`, `placeholder`, `choose` | binding each kind of handler |
+//! | `share`, `writers` | which worker of a shard gets an event |
 //! | `at`, `stopped`, `recovery`, `batch` | one batch |
 //! | `silence`, `waiting`, `adaptive_pause`, `tail`, `run` | the loop |
 //! | `give_back`, `fused`, `guests` | returning handlers, and stages without a thread of their own |
@@ -44,11 +45,14 @@ mod shard;
 mod shard_key;
 mod share;
 mod silence;
+mod state;
 mod stopped;
 mod tail;
 #[cfg(test)]
 pub(crate) mod tests;
+mod unlisted;
 mod waiting;
+mod writers;
 
 pub use crate::failure::Fault;
 pub use crate::type_tokens::{Events, Kind, Ring, event, kind, ring};
@@ -62,8 +66,8 @@ pub use choose::handler;
 pub(crate) use config::Options;
 pub use config::Stage;
 pub use diagnostics::{
-    Copied, EventKey, GivenHandler, GivenHandlerMut, KeyFunction, Known, Listed, Movable, MovableFactory,
-    ReadTogether, Returned, SeenByAll, initial, policy, shared, slots, wait,
+    Copied, EventKey, GivenHandlerMut, KeyFunction, Known, Listed, Movable, MovableFactory, ReadTogether,
+    Returned, SeenByAll, initial, policy, shared, slots, wait,
 };
 pub use elsewhere::Elsewhere;
 pub(crate) use fused::Fused;
@@ -84,6 +88,10 @@ pub use per_event::{
 pub use placeholder::unknown;
 pub(crate) use run::run;
 pub use shard::shard;
-pub use share::{ByEvent, InTurn, Share, by_event, by_hash, by_value};
-pub(crate) use share::{hash, spread};
+pub use shard_key::Worker;
+pub(crate) use shard_key::{hash, spread};
+pub use share::{ByEvent, InTurn, Share, by_event, by_fields};
+pub use state::{GivenState, state};
 pub(crate) use tail::Tail;
+pub use unlisted::{Accesses, Reads, Unlisted, unlisted};
+pub use writers::for_writers;

@@ -14,7 +14,8 @@ pub enum Decision {
     /// The fields that the handler didn't write still hold the values of an older event. If downstream stages
     /// read them, [`Withhold`](Self::Withhold) the event.
     Skip,
-    /// Rewind the batch, and retry it from its first event after this delay.
+    /// Handle the event again after this delay. A handler that sees batch boundaries gets the batch again, from
+    /// its first event.
     Retry(Duration),
     /// Continue with the next event, and count this one as withheld. Downstream stages don't see it.
     Withhold,
@@ -88,7 +89,7 @@ impl OnError for Withhold {
     }
 }
 
-/// Retries the batch, a number of times or forever, immediately or after a delay. When the retries are
+/// [Retries](Decision::Retry), a number of times or forever, immediately or after a delay. When the retries are
 /// exhausted, the `after` policy decides.
 ///
 /// The equivalents of LMAX's batch rewind strategies are `Retry::forever()`, `Retry::times(n)` and
@@ -120,13 +121,13 @@ pub struct Retry<After = Stop> {
 }
 
 impl Retry {
-    /// Retries the batch up to `times` times, without a delay, and then stops the pipeline.
+    /// Retries up to `times` times, without a delay, and then stops the pipeline.
     #[must_use]
     pub const fn times(times: u32) -> Self {
         Self { times: Some(times), pause: Duration::ZERO, doubles: false, after: Stop }
     }
 
-    /// Retries the batch until the handler succeeds, without a delay. A halt ends the retries, and so does
+    /// Retries until the handler succeeds, without a delay. A halt ends the retries, and so does
     /// the removal of the stage.
     #[must_use]
     pub const fn forever() -> Self {

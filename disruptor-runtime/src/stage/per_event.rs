@@ -245,7 +245,7 @@ where
     }
 
     fn is_elsewhere(&mut self) -> bool {
-        R::is_elsewhere()
+        K::IS_ELSEWHERE || R::is_elsewhere()
     }
 
     #[inline(always)]

@@ -1,11 +1,14 @@
 //! Shards: stages of several workers, each on its own thread, that share the events.
 
+use std::marker::PhantomData;
+
 use super::config::Options;
 use super::diagnostics::Copied;
-use super::share::{Share, Worker};
-use super::{Apply, Bound, HandlerSlot, OnError, Stage, StageConfig, Tail};
+use super::{Apply, Bound, Failed, HandlerSlot, OnError, Share, Stage, StageConfig, Tail, Verdict};
+use crate::Sequence;
 use crate::barrier::Barrier;
 use crate::memory::Memory;
+use crate::panics::drop_quietly;
 use crate::stage::launch::Collect;
 use crate::stage::launch::Launch;
 use crate::wait::{Wait, Waiters};
@@ -62,8 +65,7 @@ impl<const WORKERS: usize> ShardCores<WORKERS> for &[usize; WORKERS] {
     }
 }
 
-// SAFETY: adds a stage for each worker, each with its own progress word. `Worker` picks different events for
-// each worker.
+// SAFETY: adds a stage for each worker, each with its own progress word. `Share` keeps the workers apart.
 unsafe impl<M, A, W, X, S, const WORKERS: usize> StageConfig<M> for Shard<A, W, X, S, WORKERS>
 where
     M: Memory,
@@ -79,26 +81,29 @@ where
     type Fused<F: Waiters, T: Tail<M>> = ();
 
     unsafe fn launch<'a, B: Barrier<M> + Default + 'a, F: Waiters>(
-        self,
+        mut self,
         plan: &mut Launch<'a, M, impl Sized>,
         word: usize,
     ) -> Collect<'a, Self::Handler>
     where
         Self: 'a,
     {
+        self.share.prepare(plan.memory().ring(), WORKERS);
         let worker = |index: usize| {
             let Stage { apply, wait, on_error, options } = &self.stage;
-            let Options { batch, name, sees_withheld, .. } = options;
             let stage = Stage {
-                apply: Worker::<A, S, WORKERS>::new(apply.clone(), self.share.clone(), index),
+                apply: Member::<A, S, M::Event, WORKERS> {
+                    apply: apply.clone(),
+                    share: self.share.clone(),
+                    index,
+                    events: PhantomData,
+                },
                 wait: wait.clone(),
                 on_error: on_error.clone(),
                 options: Options {
                     core: self.cores.get(index).copied(),
-                    batch: *batch,
-                    name: name.as_ref().map(|name| format!("{name}[{index}]")),
-                    sees_withheld: *sees_withheld,
-                    before: Vec::new(),
+                    name: options.name.as_ref().map(|name| format!("{name}[{index}]")),
+                    ..options.clone()
                 },
             };
             // SAFETY: the caller upholds the same contract. The workers' words are consecutive, starting at
@@ -131,5 +136,80 @@ where
         Self: 'a,
     {
         unreachable!("the macro refuses to fuse a shard")
+    }
+}
+
+/// One worker of a shard.
+struct Member<A, S, E, const WORKERS: usize> {
+    apply: A,
+    share: S,
+    index: usize,
+    events: PhantomData<fn(E)>,
+}
+
+impl<A: Bound, S: Share<E>, E, const WORKERS: usize> Bound for Member<A, S, E, WORKERS> {
+    type HandlerSlot = A::HandlerSlot;
+
+    #[inline(always)]
+    fn handler_slot(&mut self) -> &mut A::HandlerSlot {
+        self.apply.handler_slot()
+    }
+
+    fn into_handler_slot(self) -> A::HandlerSlot {
+        // `stop` isn't called if the worker's factory has panicked.
+        self.share.leave(self.index);
+        drop_quietly(self.share);
+        self.apply.into_handler_slot()
+    }
+}
+
+// SAFETY: `apply` and `share` uphold their own contracts.
+unsafe impl<E, A: Apply<E>, S: Share<E>, const WORKERS: usize> Apply<E> for Member<A, S, E, WORKERS> {
+    const ATOMIC_BATCHES: bool = A::ATOMIC_BATCHES;
+    const FILTERS: bool = true;
+
+    #[inline(always)]
+    fn may_withhold(&mut self) -> bool {
+        self.apply.may_withhold()
+    }
+
+    fn is_elsewhere(&mut self) -> bool {
+        self.apply.is_elsewhere()
+    }
+
+    fn start(&mut self) {
+        self.apply.start();
+    }
+
+    #[inline(always)]
+    unsafe fn picks(&self, event: *mut E, sequence: Sequence) -> bool {
+        // SAFETY: the caller upholds the same contract.
+        unsafe { self.share.picks(event, sequence, self.index, WORKERS) }
+    }
+
+    #[inline(always)]
+    fn batch_start(&mut self, size: usize, backlog: usize) {
+        self.apply.batch_start(size, backlog);
+    }
+
+    fn timeout(&mut self, next: Sequence) {
+        self.apply.timeout(next);
+    }
+
+    #[inline(always)]
+    unsafe fn apply(
+        &mut self,
+        events: *mut [E],
+        first: Sequence,
+        closes: bool,
+        at: &mut Sequence,
+    ) -> Result<Verdict, Failed> {
+        // SAFETY: the caller upholds the same contract.
+        unsafe { self.share.apply((&mut self.apply, self.index), events, first, closes, at) }
+    }
+
+    fn stop(&mut self) {
+        self.share.leave(self.index);
+        self.apply.stop();
     }
 }

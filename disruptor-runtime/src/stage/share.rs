@@ -1,26 +1,46 @@
 //! Shards: decides which worker gets an event.
 
-use std::hash::{Hash, Hasher};
+use std::marker::PhantomData;
 
-use super::apply::{Bound, inside};
-use super::diagnostics::{EventKey, HashedKey, KeyFunction, PlainKey, SeenByAll};
-use super::shard_key::ShardKey;
-use super::{Apply, Events};
+use super::diagnostics::{EventKey, FieldKey, KeyFunction, SeenByAll};
+use super::shard_key::Key;
+use super::{Apply, Events, Failed, Verdict};
 use crate::Sequence;
-use crate::panics::drop_quietly;
 
-/// Decides which of a shard's workers gets an event.
+/// Decides which of a shard's workers get an event. Each worker has a clone.
 ///
 /// # Safety
-/// [`worker`](Self::worker) must not write to the event, and may read only the key named in the shard's
-/// declaration. If the workers write any part of the event, `worker` must return the same result in every
-/// worker.
+/// Only the key named in the shard's declaration may be read, and nothing may be written. If the workers write
+/// any part of the event, [`apply`](Self::apply) must never run two handlers on one event at the same time.
 pub unsafe trait Share<E>: Clone + Send {
-    /// Returns the index of this event's worker, which is below `workers`.
+    /// Called once, before the value is cloned for the workers.
+    fn prepare(&mut self, _slots: usize, _workers: usize) {}
+
+    /// Returns true if the event is for the worker with `index`.
     ///
     /// # Safety
     /// The event is valid, and nobody writes the parts that the key is made of.
-    unsafe fn worker(&self, event: *mut E, sequence: Sequence, workers: usize) -> usize;
+    unsafe fn picks(&self, event: *mut E, sequence: Sequence, index: usize, workers: usize) -> bool;
+
+    /// Lets the worker with `index` handle the events that it has picked.
+    ///
+    /// # Safety
+    /// The same as for [`Apply::apply`], except that other workers may have picked these events too.
+    #[inline(always)]
+    unsafe fn apply<A: Apply<E>>(
+        &self,
+        (apply, _index): (&mut A, usize),
+        events: *mut [E],
+        first: Sequence,
+        closes: bool,
+        at: &mut Sequence,
+    ) -> Result<Verdict, Failed> {
+        // SAFETY: an implementation that keeps this method gives an event to several workers only if they read.
+        unsafe { apply.apply(events, first, closes, at) }
+    }
+
+    /// Called when the worker with `index` has handled its last event.
+    fn leave(&self, _index: usize) {}
 }
 
 /// The workers get the events round-robin.
@@ -30,222 +50,76 @@ pub struct InTurn;
 // SAFETY: accesses no memory, and depends on the sequence alone.
 unsafe impl<E> Share<E> for InTurn {
     #[inline(always)]
-    unsafe fn worker(&self, _: *mut E, sequence: Sequence, workers: usize) -> usize {
-        sequence as usize % workers
+    unsafe fn picks(&self, _: *mut E, sequence: Sequence, index: usize, workers: usize) -> bool {
+        sequence as usize % workers == index
     }
 }
 
-/// Assigns events to workers by the value of a field.
-#[derive(Clone, Copy)]
-pub struct ByValue<P>(P);
+/// Assigns events to workers that only read, by some of their fields.
+pub struct ByFields<P, Kind>(P, PhantomData<fn() -> Kind>);
 
-/// Assigns events to workers by the field that `project` picks.
+impl<P: Clone, Kind> Clone for ByFields<P, Kind> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone(), PhantomData)
+    }
+}
+
+/// Assigns events to workers by the key that `project` borrows.
 ///
 /// # Safety
-/// `project` returns a pointer to the field that the declaration names as the key, and accesses no memory.
-pub unsafe fn by_value<E, K, P, Out, Passes>(_: Events<E>, project: P) -> Out
+/// `project` borrows only the fields that the declaration names as the key. The workers write no part of the
+/// event, and what they read of it is `Sync`.
+pub unsafe fn by_fields<E, K, Kind, P, Out, Passes>((_, project): (Events<E>, P)) -> Out
 where
-    P: Fn(*mut E) -> (*const K,) + Clone + Send,
-    K: PlainKey<ByValue<P>, Out, Passes>,
+    P: Fn(*mut E) -> K,
+    K: FieldKey<Kind, ByFields<P, Kind>, Out, Passes>,
 {
-    K::pass(ByValue(project))
+    K::pass(ByFields(project, PhantomData))
 }
 
-// SAFETY: reads only the key, and the bits of a plain value are the same for all readers.
-unsafe impl<E, K: ShardKey, P: Fn(*mut E) -> (*const K,) + Clone + Send> Share<E> for ByValue<P> {
+// SAFETY: reads only the key. Several workers may get one event, but they only read `Sync` data.
+unsafe impl<E, Kind, K, P> Share<E> for ByFields<P, Kind>
+where
+    K: Key<Kind> + Sync,
+    P: Fn(*mut E) -> K + Clone + Send,
+{
     #[inline(always)]
-    unsafe fn worker(&self, event: *mut E, _: Sequence, workers: usize) -> usize {
-        // SAFETY: the event is valid, and nobody writes its key.
-        spread(unsafe { *(self.0)(event).0 }.bits(), workers)
+    unsafe fn picks(&self, event: *mut E, _: Sequence, index: usize, workers: usize) -> bool {
+        (self.0)(event).worker().includes(index, workers)
     }
 }
 
-/// Assigns events to workers by the hash of a field.
-#[derive(Clone, Copy)]
-pub struct ByHash<P>(P);
+/// Assigns events to workers that only read, by a key that a function computes from the whole event.
+pub struct ByEvent<F, Kind>(F, PhantomData<fn() -> Kind>);
 
-/// Assigns events to workers by the hash of the field that `project` picks.
-///
-/// # Safety
-/// The same as for [`by_value`]. Also, the workers write no part of the event, and what they read of it is
-/// `Sync`.
-pub unsafe fn by_hash<Event, Key, Project, Out, Passes>(_: Events<Event>, project: Project) -> Out
-where
-    Project: Fn(*mut Event) -> (*const Key,) + Clone + Send,
-    Key: HashedKey<ByHash<Project>, Out, Passes>,
-{
-    Key::pass(ByHash(project))
-}
-
-// SAFETY: this passes only the key to the key's `Hash` implementation. If the hash is inconsistent, two
-// workers may get the same event. That is harmless, because the workers only read `Sync` data.
-unsafe impl<E, K: Hash + Sync, P: Fn(*mut E) -> (*const K,) + Clone + Send> Share<E> for ByHash<P> {
-    #[inline(always)]
-    unsafe fn worker(&self, event: *mut E, _: Sequence, workers: usize) -> usize {
-        // SAFETY: the event is valid, and nobody writes its key.
-        spread(hash(unsafe { &*(self.0)(event).0 }), workers)
+impl<F: Clone, Kind> Clone for ByEvent<F, Kind> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone(), PhantomData)
     }
 }
 
-/// Assigns events to workers by a key that a function computes from the whole event.
-#[derive(Clone, Copy)]
-pub struct ByEvent<F>(F);
-
-/// Assigns events to workers by the hash of the value that `key` returns.
+/// Assigns events to workers by the value that `key` returns.
 ///
 /// # Safety
 /// The workers write no part of the event.
-pub unsafe fn by_event<Event, Key, Function, Moving, Keyed, Sharing, MovingCheck, KeyCheck, SharingCheck>(
-    _: Events<Event>,
-    key: Function,
+pub unsafe fn by_event<E, K, Kind, F, Moving, Hashing, Sharing, MovingCheck, KeyCheck, SharingCheck>(
+    _: Events<E>,
+    key: F,
 ) -> Sharing
 where
-    Function: Fn(&Event) -> Key + KeyFunction<ByEvent<Function>, Moving, MovingCheck>,
-    Key: EventKey<Moving, Keyed, KeyCheck>,
-    Event: SeenByAll<Keyed, Sharing, SharingCheck>,
+    F: Fn(&E) -> K + KeyFunction<ByEvent<F, Kind>, Moving, MovingCheck>,
+    K: EventKey<Kind, Moving, Hashing, KeyCheck>,
+    E: SeenByAll<Hashing, Sharing, SharingCheck>,
 {
-    Event::pass(Key::pass(Function::pass(ByEvent(key))))
+    E::pass(K::pass(F::pass(ByEvent(key, PhantomData))))
 }
 
-// SAFETY: this creates a shared reference to the whole event, which the stage is declared to read. If the key
-// function is inconsistent, two workers may get the same event. That is harmless, because the workers only
-// read.
-unsafe impl<E: Sync, K: Hash, F: Fn(&E) -> K + Clone + Send> Share<E> for ByEvent<F> {
+// SAFETY: this creates a shared reference to the whole event, which the stage is declared to read. Several
+// workers may get one event, but they only read.
+unsafe impl<E: Sync, Kind, K: Key<Kind>, F: Fn(&E) -> K + Clone + Send> Share<E> for ByEvent<F, Kind> {
     #[inline(always)]
-    unsafe fn worker(&self, event: *mut E, _: Sequence, workers: usize) -> usize {
+    unsafe fn picks(&self, event: *mut E, _: Sequence, index: usize, workers: usize) -> bool {
         // SAFETY: the event is valid, and nobody writes to it.
-        spread(hash(&(self.0)(unsafe { &*event })), workers)
-    }
-}
-
-/// Spreads keys evenly over the workers, even if the keys are consecutive. This is Fibonacci hashing (Knuth,
-/// The Art of Computer Programming, 6.4): it multiplies the key by 2⁶⁴ divided by the golden ratio, and
-/// scales the upper bits of the product to the number of workers.
-#[inline(always)]
-pub(crate) fn spread(key: u64, workers: usize) -> usize {
-    let mixed = key.wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    (((mixed >> 32) * workers as u64) >> 32) as usize
-}
-
-pub(crate) fn hash(key: &impl Hash) -> u64 {
-    let mut fold = Fold(0);
-    key.hash(&mut fold);
-    fold.finish()
-}
-
-/// Folds a key's words into one value, and leaves the mixing to `spread`. The result is the same in every
-/// run, so that a replay assigns events to the same workers.
-struct Fold(u64);
-
-impl Hasher for Fold {
-    fn write(&mut self, bytes: &[u8]) {
-        for chunk in bytes.chunks(8) {
-            let mut word = [0; 8];
-            word[..chunk.len()].copy_from_slice(chunk);
-            self.write_u64(u64::from_le_bytes(word));
-        }
-    }
-
-    #[inline(always)]
-    fn write_u64(&mut self, word: u64) {
-        self.0 = (self.0.rotate_left(5) ^ word).wrapping_mul(0xD6E8_FEB8_6659_FD93);
-    }
-
-    fn write_u32(&mut self, word: u32) {
-        self.write_u64(word.into());
-    }
-
-    fn write_usize(&mut self, word: usize) {
-        self.write_u64(word as u64);
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
-}
-
-/// One worker of a shard.
-pub(super) struct Worker<A, S, const WORKERS: usize> {
-    apply: A,
-    share: S,
-    index: usize,
-}
-
-impl<A, S, const WORKERS: usize> Worker<A, S, WORKERS> {
-    pub(super) fn new(apply: A, share: S, index: usize) -> Self {
-        Self { apply, share, index }
-    }
-}
-
-impl<A: Bound, S, const WORKERS: usize> Bound for Worker<A, S, WORKERS> {
-    type HandlerSlot = A::HandlerSlot;
-
-    #[inline(always)]
-    fn handler_slot(&mut self) -> &mut A::HandlerSlot {
-        self.apply.handler_slot()
-    }
-
-    fn into_handler_slot(self) -> A::HandlerSlot {
-        drop_quietly(self.share);
-        self.apply.into_handler_slot()
-    }
-}
-
-// SAFETY: `apply` and `share` uphold their own contracts. If the workers write, each event is assigned to
-// exactly one worker.
-unsafe impl<E, A: Apply<E>, S: Share<E>, const WORKERS: usize> Apply<E> for Worker<A, S, WORKERS> {
-    const ATOMIC_BATCHES: bool = A::ATOMIC_BATCHES;
-    const FILTERS: bool = true;
-
-    fn start(&mut self) {
-        self.apply.start();
-    }
-
-    #[inline(always)]
-    unsafe fn picks(&self, event: *mut E, sequence: Sequence) -> bool {
-        // SAFETY: the caller upholds the same contract.
-        unsafe { self.share.worker(event, sequence, WORKERS) == self.index }
-    }
-
-    inside!(E);
-
-    fn stop(&mut self) {
-        self.apply.stop();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn shares(keys: impl Iterator<Item = u64>, workers: usize) -> Vec<usize> {
-        let mut shares = vec![0; workers];
-        keys.for_each(|key| shares[spread(key, workers)] += 1);
-        shares
-    }
-
-    #[test]
-    #[cfg_attr(miri, ignore = "arithmetic, and much of it")]
-    fn spread_is_even_for_keys_that_count_up_and_keys_far_apart() {
-        for step in [1, 2, 8, 1000, 1 << 32, 1 << 48] {
-            for workers in 1..=9 {
-                let each = 9000 / workers;
-                let shares = shares((0..9000).map(|key| key * step), workers);
-                assert!(
-                    shares.iter().all(|share| *share > each / 2 && *share < each * 2),
-                    "step {step}: {shares:?}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    #[cfg_attr(miri, ignore = "arithmetic, and much of it")]
-    fn hashes_of_different_strings_differ() {
-        let hashes: std::collections::HashSet<u64> =
-            (0..9000).map(|key| hash(&format!("key {key}"))).collect();
-        assert_eq!(hashes.len(), 9000);
-        let shares = shares((0..9000).map(|key| hash(&format!("key {key}"))), 4);
-        assert!(shares.iter().all(|share| *share > 1500), "{shares:?}");
+        (self.0)(unsafe { &*event }).worker().includes(index, workers)
     }
 }

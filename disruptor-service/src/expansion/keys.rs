@@ -14,7 +14,8 @@ use crate::base::slot::Header;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the key of a shard in a service",
     label = "not a key",
-    note = "the worker of a key must never change, so a key is an integer, a `bool`, a `char`, a string or bytes",
+    note = "the worker of a key must never change, so a key is an integer, a `bool`, a `char`, a string, bytes, \
+            or an array or a tuple of those",
     note = "let an earlier stage write such a key to a field"
 )]
 pub trait ShardKey: Sync + Sealed {
@@ -65,7 +66,7 @@ macro_rules! bytes {
 
 bytes! {
     [] String, |key| key.as_bytes();
-    [] &str, |key| key.as_bytes();
+    [] str, |key| key.as_bytes();
     [] Box<str>, |key| key.as_bytes();
     [] Arc<str>, |key| key.as_bytes();
     [] Vec<u8>, |key| key;
@@ -76,6 +77,58 @@ bytes! {
 bytes! {
     [const N: usize] disruptor_ipc::Text<N>, |key| key.as_bytes();
     [const N: usize] disruptor_ipc::Bytes<N>, |key| key;
+}
+
+impl<K: ShardKey + ?Sized> Sealed for &K {}
+
+impl<K: ShardKey + ?Sized> ShardKey for &K {
+    #[inline(always)]
+    fn number(&self) -> u64 {
+        K::number(self)
+    }
+}
+
+/// Adds a part of a key to the number of the parts before it.
+fn combine(earlier: u64, part: &impl ShardKey) -> u64 {
+    XxHash64::oneshot(earlier, &part.number().to_le_bytes())
+}
+
+macro_rules! arrays {
+    ($($part:ty)*) => {$(
+        impl<const N: usize> Sealed for [$part; N] {}
+
+        #[diagnostic::do_not_recommend]
+        impl<const N: usize> ShardKey for [$part; N] {
+            fn number(&self) -> u64 {
+                self.iter().fold(0, combine)
+            }
+        }
+    )*};
+}
+
+// An array of `u8` is bytes.
+arrays!(u16 u32 u64 u128 usize i8 i16 i32 i64 i128 isize bool char String);
+
+macro_rules! tuples {
+    ($(($($part:ident $index:tt)*))*) => {$(
+        impl<$($part: ShardKey),*> Sealed for ($($part),*) {}
+
+        impl<$($part: ShardKey),*> ShardKey for ($($part),*) {
+            fn number(&self) -> u64 {
+                let number = 0;
+                $(let number = combine(number, &self.$index);)*
+                number
+            }
+        }
+    )*};
+}
+
+tuples!((A 0 B 1) (A 0 B 1 C 2) (A 0 B 1 C 2 D 3));
+
+/// Returns the worker that `find` returns, or the first one for a call whose key has no value.
+#[inline(always)]
+pub fn or_first_worker(find: impl FnOnce() -> Option<usize>) -> usize {
+    find().unwrap_or(0)
 }
 
 /// Returns the worker of a key. The multiplication spreads consecutive keys evenly (Fibonacci hashing).

@@ -35,7 +35,7 @@ pub use events::{
     NotClone, Stale, default_event, filled, kind_in, kind_of, lend, lend_mut, not_returned, read_together,
     reset_all,
 };
-pub use keys::{ShardKey, in_turn, key_function, worker_of};
+pub use keys::{ShardKey, in_turn, key_function, or_first_worker, worker_of};
 pub use steps::{
     Run, Shard, ShardConfig, Step, clearing, committing_stage, cores, one, shard, stage, step, wired, workers,
 };

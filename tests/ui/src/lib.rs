@@ -6,6 +6,9 @@
 //! `--all-features` for the cases of tasks, processes and services.
 #![cfg(any(test, doctest))]
 
+#[cfg(all(test, not(feature = "extras")))]
+mod fragments;
+
 /// `cargo test` checks that these cases don't compile, and the gate compares their errors.
 #[cfg(doctest)]
 #[doc = concat!("```compile_fail\n", include_str!("../built/ring_constant.rs"), "```")]
@@ -52,4 +55,11 @@ fn refused_code_has_the_expected_errors_when_built() {
     let cases = trybuild::TestCases::new();
     cases.compile_fail("built/*.rs");
     cases.pass("built/accepted/*.rs");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("fragments.rs");
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("SEED is a number"));
+    std::fs::write(&path, fragments::program(seed)).unwrap();
+    cases.pass(path);
+    // The cases run when they are dropped.
+    drop(cases);
 }

@@ -2,7 +2,7 @@
 
 use disruptor_syntax::service::split_returned;
 use disruptor_syntax::settings::{self, OPTIONS};
-use disruptor_syntax::{Expr, bars, is_joint, is_punct, normalize_spacing, position};
+use disruptor_syntax::{Expr, bars, clauses, is_joint, is_punct, normalize_spacing, position};
 use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
 
 use super::code::{code, variable};
@@ -21,7 +21,7 @@ impl Context<'_> {
             (list, rest) = (Some(group), after);
         }
         let mut returned = None;
-        if let Some((field, after)) = split_returned(rest).filter(|_| self.service.is_some()) {
+        if let Some((field, after)) = split_returned(rest) {
             let mut written: Vec<_> = code("&mut", &[]).into_iter().collect();
             written.extend_from_slice(field);
             (returned, rest) = (Some(argument(&written)), after);
@@ -33,7 +33,7 @@ impl Context<'_> {
             (options, rest) = (Some(group), after);
         }
         let (arguments, count) = arguments(list);
-        let state = self.service.and_then(|service| service.stage(name).state.as_ref());
+        let state = clauses(self.body).state(name);
         // In a service, generate the options before the handler. The handler's tokens depend on the option
         // `state`, and no word may be preceded by tokens that depend on it.
         let (early, options) = match options {
@@ -51,6 +51,11 @@ impl Context<'_> {
                     (visible_if(is_function), if is_function { name.clone() } else { without_source(name) });
                 code("{ $0 $1 }", &[&shown, &name])
             }
+        };
+        // The hooks and `join` get the state, and not the handler.
+        let value = match state {
+            Some(state) => code("let _ = { $0 }; __words::any::<$1>()", &[&value, &state.tokens]),
+            None => value,
         };
         self.handlers.push(Handler { stage: name.to_string(), is_declared: true });
         code(
@@ -112,7 +117,8 @@ fn argument(written: &[TokenTree]) -> TokenStream {
             _ => None,
         };
         let shown = visible_if(
-            *word == "sequence" || *word == "end_of_batch" || *word == "effect_key" || kind.is_some(),
+            ["sequence", "end_of_batch", "replayed", "effect_key"].iter().any(|known| word == known)
+                || kind.is_some(),
         );
         // The type of a channel, however much of it is typed.
         let kind = kind.or_else(|| match written {
@@ -219,13 +225,23 @@ fn option(written: &[TokenTree], handler: &str) -> TokenStream {
         ("start" | "stop" | "timeout", value) => {
             statement(&format!("__words::changes({handler}, $0);"), value)
         }
-        ("shard", [and, field @ ..]) if is_punct(and, '&') => {
-            let field: TokenStream = field.iter().cloned().collect();
-            let field = if field.is_empty() { code("disruptor_method::<()>()", &[]) } else { field };
-            code("__words::reads(&*__slot, |_| &__slot.$0);", &[&field])
+        ("shard", [and, ..]) if is_punct(and, '&') => key_fields(value),
+        ("shard", [TokenTree::Group(tuple)]) if tuple.stream().to_string().starts_with('&') => {
+            key_fields(&normalize_spacing(tuple.stream()))
         }
         ("shard", value) => statement("__words::reads(&*__slot, $0);", value),
         (name, value) => value_statement(name, value),
     };
     code("$0 $1", &[&word, &value])
+}
+
+/// Generates an access for each `&field` of a shard's key.
+fn key_fields(written: &[TokenTree]) -> TokenStream {
+    let mut accesses = TokenStream::new();
+    for entry in written.split(|token| is_punct(token, ',')).filter(|entry| !entry.is_empty()) {
+        let field =
+            if entry.len() == 1 { code("disruptor_method::<()>()", &[]) } else { completed(&entry[1..]) };
+        accesses.extend(code("__words::reads(&*__slot, |_| &__slot.$0);", &[&field]));
+    }
+    accesses
 }

@@ -2,7 +2,7 @@
 //! reference for each stage name in a chain, and a value of the pipeline's type.
 
 use disruptor_syntax::service::{GENERATED_EVENT, Service};
-use disruptor_syntax::{Arg, ExpansionPlan, PlannedStage, StageClause, clauses};
+use disruptor_syntax::{Arg, Body, ExpansionPlan, PlannedStage, StageClause, clauses};
 use proc_macro2::{Ident, Span, TokenStream};
 
 use super::code::{code, variable};
@@ -72,14 +72,21 @@ pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
     code(
         "$0 #[allow(non_upper_case_globals)] mod disruptor_names { $1 } \
          struct DisruptorHandlers<$2> { $3 } $4 $5",
-        &[&stages::polled(plan), &names, &kinds, &fields, &given, &context.service.map(service_types)],
+        &[
+            &stages::polled(plan),
+            &names,
+            &kinds,
+            &fields,
+            &given,
+            &context.service.map(|it| service_types(context.body, it)),
+        ],
     )
 }
 
 /// Generates the types that the clauses of a service refer to. They come last, because a clause may come
 /// before the one that gives the type.
-fn service_types(service: &Service) -> TokenStream {
-    let input = service.input_type.as_ref().map_or_else(|| code("()", &[]), |kind| kind.tokens.clone());
+fn service_types(body: &Body, service: &Service) -> TokenStream {
+    let input = body.settings.input_type.as_ref().map_or_else(|| code("()", &[]), |kind| kind.tokens.clone());
     // Unlike the struct that the service runs with, this one has the types that the handlers get.
     let mut fields = TokenStream::new();
     for (name, kind) in service.generated_fields.iter().flatten() {
@@ -142,7 +149,7 @@ pub(super) fn value(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
         let handler = of_stage(true).or_else(|| of_stage(false)).map(|at| variable("handler", at));
         // The setting `clear` adds a stage that has no handler here.
         let handler = handler.map_or_else(|| code("()", &[]), |handler| code("$0", &[&handler]));
-        if context.body.settings.event.is_none() {
+        if context.body.settings.event.is_none() && clauses(context.body).state(&stage.name).is_none() {
             // Without an `event` setting, let the editor infer the event type from this handler.
             let template = "let _ = __disruptor::handler($0, __words::another(&$1)).disruptor_by_ref();";
             seen.extend(code(template, &[&ring, &handler]));

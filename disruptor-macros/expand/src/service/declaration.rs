@@ -17,13 +17,14 @@ pub(super) fn items(
     marker: &TokenStream,
 ) -> Option<TokenStream> {
     let (settings, ring) = (&body.settings, service.ring.as_ref()?);
-    let input_type = checked(service.input_type.as_ref()?, &["Stored"]);
+    let input_type = checked(body.settings.input_type.as_ref()?, &["Stored"]);
     let reply_type = checked(&service.reply.as_ref()?.1, &["Stored", "CopiedToCaller"]);
     let event = types::event(body);
     let (mut infos, mut states, mut targets) = (vec![], vec![], vec![]);
     for (id, stage) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let name = stage.name.to_string();
-        let options = service.stage(&stage.name);
+        let clause = clauses(body).get(&name)?;
+        let (options, channels) = (&clause.options, &service.stage(&stage.name).channels);
         let kind = match (&options.state, options.effect) {
             (Some(state), _) => {
                 let state = &state.tokens;
@@ -33,18 +34,17 @@ pub(super) fn items(
             (None, Some(_)) => quote!(Effect),
             (None, None) => quote!(Plain),
         };
-        for channel in &options.channels {
+        for channel in channels {
             let (kind, target) = (&channel.kind.tokens, channel.target_name());
             targets
                 .push(quote_spanned!(call_site_at(channel.kind.span)=> __service::target::<#kind>(#target)));
         }
         let name = name.trim_start_matches("r#");
         let workers = progress_words::workers(&ring.plan, id).unwrap_or_else(|| quote!(1));
-        let clause = clauses(body).get(&stage.name.to_string())?;
         states.extend(super::timers::check(service, clause));
         let key = clause.options.shard.as_ref().filter(|_| options.state.is_some()).map(key_text);
         let key = key.map(|key| quote!(.with_shard_key(#key)));
-        let sends = (!options.channels.is_empty()).then(|| quote!(.sending()));
+        let sends = (!channels.is_empty()).then(|| quote!(.sending()));
         infos.push(
             quote!(__service::StageInfo::new(#name, __service::StageKind::#kind, #workers) #key #sends),
         );
@@ -54,11 +54,11 @@ pub(super) fn items(
             let name = named.name.to_string();
             quote!(#name)
         },
-        |name| name.tokens.clone(),
+        |_| quote!(DISRUPTOR_NAME),
     );
     let targets = (!targets.is_empty())
         .then(|| quote!(const TARGETS: &'static [__service::Target] = &[#(#targets),*];));
-    let (constants, rows) = (progress_words::constants(declared), stages::topology(body, declared));
+    let (constants, rows) = (stages::constants(body, declared), stages::topology(body, declared));
     let (size, EventCode { items, methods }) = (types::size(body), event::code(body, service)?);
     Some(quote_mixed! {
         #items
@@ -99,7 +99,10 @@ fn checked(Expr { tokens: kind, span }: &Expr, traits: &[&str]) -> TokenStream {
 /// Returns the text that identifies a shard's key in stored data.
 fn key_text(key: &ShardKey) -> String {
     match key {
-        ShardKey::Field { name, .. } => name.clone(),
+        ShardKey::Fields(fields) => {
+            let texts = fields.iter().map(|key| key.name.clone() + &without_whitespace(key.inner.clone()));
+            texts.collect::<Vec<_>>().join(",")
+        }
         ShardKey::Event(function) => without_whitespace(function.tokens.clone()),
     }
 }

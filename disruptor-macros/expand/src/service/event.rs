@@ -19,7 +19,7 @@ type Typed<'a> = (&'a TokenTree, &'a Expr);
 
 /// Generates the code for a service without errors.
 pub(super) fn code(body: &Body, service: &Service) -> Option<EventCode> {
-    let input = (body.settings.input.as_ref()?.first()?, service.input_type.as_ref()?);
+    let input = (body.settings.input.as_ref()?.first()?, body.settings.input_type.as_ref()?);
     let reply = service.reply.as_ref().map(|(field, kind)| (field, kind))?;
     Some(match &service.generated_fields {
         Some(fields) => generated(body, service, fields, input, reply),
@@ -152,7 +152,7 @@ fn taken_before_returned(body: &Body, service: &Service, name: &str) -> Option<S
             if let Arg::Access { field: Some(field), .. } = arg
                 && field_name(field) == name
             {
-                return (at < service.arity(clause)).then(|| field.span());
+                return (at < clause.arity()).then(|| field.span());
             }
         }
     }

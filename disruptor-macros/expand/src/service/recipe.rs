@@ -51,7 +51,7 @@ pub(super) fn items(
     let (name, names, givens) =
         (&named.name, fields.iter().map(|field| field.name), fields.iter().map(given));
     let states = fields.iter().filter_map(|field| {
-        let (given, state) = (given(field), &service.stage(field.name).state.as_ref()?.tokens);
+        let (given, state) = (given(field), &field.clause.options.state.as_ref()?.tokens);
         Some(quote!(let #given = __service::InitialState::<#state, _>::into_state(#given);))
     });
     let wiring = quote_mixed!(__wiring: &mut __service::Wiring<#marker>);
@@ -113,7 +113,7 @@ pub(super) fn items(
     let (mut traits, mut parameters, mut bounds) = (vec![], vec![], vec![]);
     for field in fields {
         parameters.push(returned(field));
-        bounds.push(state_bound(service, field).unwrap_or_else(|| {
+        bounds.push(state_bound(field).unwrap_or_else(|| {
             let (kind, name, returned) = (&field.kind, handler_trait(field), returned(field));
             traits.push(step::binding(body, service, field));
             quote!(#kind: #name<#returned>)
@@ -131,9 +131,9 @@ pub(super) fn for_editor(
     fields: &[Field<'_>],
 ) -> TokenStream {
     let (mut parameters, mut bounds) = (vec![], vec![]);
-    for field in fields.iter().filter(|field| service.stage(field.name).state.is_none()) {
+    for field in fields.iter().filter(|field| field.clause.options.state.is_none()) {
         let (kind, function) = (&field.kind, function_bound(body, service, field.clause, &returned(field)));
-        parameters.extend(service.returned(field.clause).is_none().then(|| returned(field)));
+        parameters.extend(field.clause.returned().is_none().then(|| returned(field)));
         bounds.push(quote!(#kind: #function));
     }
     method(named, fields, &parameters, &bounds, &quote!(__disruptor::words::any()))
@@ -220,8 +220,8 @@ fn step_variable(id: usize) -> Ident {
 
 /// Returns the bounds for a field that holds an initial state. Because of `for`, rustc checks the state's
 /// type only where the method is called, and doesn't repeat an error for each use in the method's body.
-fn state_bound(service: &Service, field: &Field<'_>) -> Option<TokenStream> {
-    let (kind, state) = (&field.kind, service.stage(field.name).state.as_ref()?);
+fn state_bound(field: &Field<'_>) -> Option<TokenStream> {
+    let (kind, state) = (&field.kind, field.clause.options.state.as_ref()?);
     let (place, at) = (returned(field), call_site_at(state.span));
     let state = &state.tokens;
     let is_state = quote_spanned!(at=> for<'disruptor> #state: __service::DeclaredState);

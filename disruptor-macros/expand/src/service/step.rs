@@ -1,7 +1,7 @@
 //! Steps: a stage's handler together with the closure that calls the handler for a slot of the ring.
 
 use disruptor_syntax::service::{Channel, Parameter, Service, ServiceStage};
-use disruptor_syntax::{Arg, Body, Expr, PlannedStage, ShardKey, StageClause, field_name};
+use disruptor_syntax::{Arg, Body, Expr, Options, PlannedStage, ShardKey, StageClause, field_name};
 use disruptor_topology::Mode;
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
@@ -9,7 +9,7 @@ use quote::{format_ident, quote, quote_spanned};
 use crate::error_type::with_error_type;
 use crate::named::Field;
 use crate::pick::{numbered, pattern_path, picked_name};
-use crate::{call_site_at, hygienic_at, local, types};
+use crate::{call_site_at, hygienic_at, local, share, types};
 
 /// This name appears in rustc's error when a replayed closure mutates a captured variable.
 const ONLY_EFFECTS: &str = "only_an_effect_may_change_what_it_captures";
@@ -53,29 +53,29 @@ pub(super) fn function_bound(
     returned: &Ident,
 ) -> TokenStream {
     let types = parameter_types(body, service, clause);
-    let function = if service.stage(&clause.name).effect.is_some() { quote!(FnMut) } else { quote!(Fn) };
-    let returned = returned_type(service, clause).cloned().unwrap_or_else(|| quote!(#returned));
+    let function = if clause.options.effect.is_some() { quote!(FnMut) } else { quote!(Fn) };
+    let returned = returned_type(clause).cloned().unwrap_or_else(|| quote!(#returned));
     quote!(__disruptor::#function(#(#types),*) -> #returned)
 }
 
 /// Returns the type of the field that a handler returns, if the declaration gives it.
-fn returned_type<'a>(service: &Service, clause: &'a StageClause) -> Option<&'a TokenStream> {
-    let Arg::Access { kind, .. } = service.returned(clause)? else { return None };
+fn returned_type(clause: &StageClause) -> Option<&TokenStream> {
+    let Arg::Access { kind, .. } = clause.returned()? else { return None };
     kind.as_ref()
 }
 
 fn parameter_types(body: &Body, service: &Service, clause: &StageClause) -> Vec<TokenStream> {
-    service.parameters(clause).into_iter().map(|parameter| parameter_type(body, service, parameter)).collect()
+    service.parameters(clause).into_iter().map(|parameter| parameter_type(body, parameter)).collect()
 }
 
 /// Returns the type of a handler's parameter. If the parameter is a field of the event, the argument list
 /// must specify its type.
-fn parameter_type(body: &Body, service: &Service, parameter: Parameter<'_>) -> TokenStream {
+fn parameter_type(body: &Body, parameter: Parameter<'_>) -> TokenStream {
     match parameter {
         Parameter::State(Expr { tokens, .. }) => quote!(&mut #tokens),
         Parameter::Context(_) => quote!(&mut __service::Context),
         Parameter::FollowUp(_) => {
-            let input = service.input_type.as_ref().map(|kind| &kind.tokens);
+            let input = body.settings.input_type.as_ref().map(|kind| &kind.tokens);
             quote!(&mut __service::FollowUp<#input>)
         }
         Parameter::EffectKey => quote!(&str),
@@ -90,7 +90,7 @@ pub(super) fn binding(body: &Body, service: &Service, field: &Field<'_>) -> Toke
     let names: Vec<_> = (0..types.len()).map(|at| picked_name(at, Span::call_site())).collect();
     let function = function_bound(body, service, field.clause, &format_ident!("DisruptorR"));
     let called = quote!(self(#(#names),*));
-    let (output, parameter, argument, called) = match returned_type(service, field.clause) {
+    let (output, parameter, argument, called) = match returned_type(field.clause) {
         Some(kind) => (kind.clone(), None, quote!(()), called),
         None => (
             quote!(__service::HandlerResult),
@@ -148,10 +148,10 @@ impl Step<'_> {
     /// Generates the expression that creates the step, or the steps of a shard. The variable `__wiring` must
     /// be in scope where the expression is used.
     pub(super) fn value(&self) -> TokenStream {
-        let (id, event, options) = (self.id, types::event(self.body), self.stage());
+        let (id, event, options) = (self.id, types::event(self.body), &self.clause.options);
         let (handler, mut call) = self.handler();
         let mut senders = TokenStream::new();
-        for channel in &options.channels {
+        for channel in &self.stage().channels {
             let (sender, kind, target) = (sender(channel), &channel.kind.tokens, channel.target_name());
             let new = quote_spanned!(call_site_at(channel.kind.span)=> __service::sender::<#kind>(#target));
             senders.extend(quote!(let mut #sender = #new;));
@@ -224,7 +224,7 @@ impl Step<'_> {
         let Some(field) = self.field else { return quote!(true) };
         let (kind, name, returned, given) =
             (&field.kind, handler_trait(field), returned(field), given(field));
-        match &self.stage().state {
+        match &self.clause.options.state {
             Some(_) => quote!(::core::option::Option::is_some(&#given)),
             None => quote!(<#kind as #name<#returned>>::IS_HERE),
         }
@@ -236,7 +236,8 @@ impl Step<'_> {
         let (clause, mut passed) = (self.clause, vec![]);
         for (at, parameter) in self.service.parameters(clause).into_iter().enumerate() {
             passed.push(match parameter {
-                Parameter::State(_) => quote_mixed!(__state),
+                Parameter::State(_) | Parameter::Listed(Arg::State) => quote_mixed!(__state),
+                Parameter::Listed(Arg::Replayed) => unreachable!("a service can't take `replayed`"),
                 Parameter::Context(span) => quote_spanned!(Span::mixed_site().located_at(span)=> __context),
                 Parameter::FollowUp(span) => {
                     quote_spanned!(Span::mixed_site().located_at(span)=> __follow_up)
@@ -261,7 +262,7 @@ impl Step<'_> {
                     if handler.is_closure() { self.inferred(handler) } else { handler.tokens.clone() };
                 // Only an effect may mutate its captured variables. Every other handler is called through a
                 // shared reference, so that rustc rejects such a mutation.
-                let reference = if self.stage().effect.is_some() { quote!(&mut) } else { quote!(&) };
+                let reference = if self.clause.options.effect.is_some() { quote!(&mut) } else { quote!(&) };
                 let function = Ident::new(ONLY_EFFECTS, place);
                 let call = quote_spanned!(place=> {
                     let #function = #reference *__handler;
@@ -269,7 +270,7 @@ impl Step<'_> {
                 });
                 (value, call)
             }
-            (None, Some(field)) if self.stage().state.is_none() => {
+            (None, Some(field)) if self.clause.options.state.is_none() => {
                 let (given, name) = (given(field), handler_trait(field));
                 let call = quote_mixed!(#name::disruptor_call(__handler, #(#passed),*));
                 (quote!(__disruptor::Clone::clone(&#given)), call)
@@ -279,11 +280,11 @@ impl Step<'_> {
                 (quote!(()), quote_spanned!(place=> __state.#method(#(#passed),*)))
             }
         };
-        let Some(Arg::Access { place: field, .. }) = self.service.returned(clause) else {
+        let Some(Arg::Access { place: field, .. }) = clause.returned() else {
             return (handler, quote_spanned!(place=> __service::Returns::into_result(#call)));
         };
-        let field = picked_name(self.service.arity(clause), field.first());
-        let stored = match returned_type(self.service, clause).filter(|_| self.has_optional_fields()) {
+        let field = picked_name(clause.arity(), field.first());
+        let stored = match returned_type(clause).filter(|_| self.has_optional_fields()) {
             Some(kind) => quote_mixed!(let __value: #kind = #call; *#field = __service::Some(__value);),
             None => quote!(*#field = #call;),
         };
@@ -292,9 +293,9 @@ impl Step<'_> {
 
     /// Passes a closure through a function whose bound lets rustc infer the types of its parameters.
     fn inferred(&self, handler: &Expr) -> TokenStream {
-        let (event, options) = (types::event(self.body), self.stage());
+        let (event, options) = (types::event(self.body), &self.clause.options);
         let (mut parameters, mut types, mut patterns, mut names) = (vec![], vec![], vec![], vec![]);
-        let returned = self.service.returned(self.clause).map(Parameter::Listed);
+        let returned = self.clause.returned().map(Parameter::Listed);
         for (at, parameter) in self.service.parameters(self.clause).into_iter().chain(returned).enumerate() {
             types.push(match parameter {
                 Parameter::Listed(Arg::Access { access, field: Some(field), place, .. }) => {
@@ -304,7 +305,7 @@ impl Step<'_> {
                     parameters.push(kind.clone());
                     if access.writes() { quote!(&mut #kind) } else { quote!(&#kind) }
                 }
-                other => parameter_type(self.body, self.service, other),
+                other => parameter_type(self.body, other),
             });
         }
         // If the closure mutates a captured variable, rustc's error shows this function's name.
@@ -356,7 +357,7 @@ impl Step<'_> {
             let lend = if mutable.is_some() { quote!(lend_mut) } else { quote!(lend) };
             typed.push(quote_spanned!(name.span()=> let #name = __service::#lend(&__call, #name);));
             match field {
-                Some(_) if self.has_optional_fields() && at == self.service.arity(self.clause) => {}
+                Some(_) if self.has_optional_fields() && at == self.clause.arity() => {}
                 Some(field) if self.has_optional_fields() => {
                     let otherwise = self.without_value(&field_name(field));
                     typed.push(quote!(let __service::Some(#name) = #name else { return #otherwise };));
@@ -382,8 +383,8 @@ impl Step<'_> {
     /// added to the service later. A plain stage only writes fields, so it can be left out too. Any other
     /// stage would lose the call.
     fn without_value(&self, field: &str) -> TokenStream {
-        match self.stage() {
-            ServiceStage { state: None, effect: None, .. } => quote!(__service::Ok(())),
+        match self.clause.options {
+            Options { state: None, effect: None, .. } => quote!(__service::Ok(())),
             _ => quote!(__service::not_returned(#field)),
         }
     }
@@ -412,24 +413,22 @@ impl Step<'_> {
     /// if the slot's call belongs to another worker.
     fn routing(&self) -> (Option<TokenStream>, Option<TokenStream>) {
         let Some(workers) = &self.workers else { return (None, None) };
-        let (event, path) = (types::event(self.body), pattern_path(self.body));
+        let event = types::event(self.body);
         // SAFETY of what is emitted: the checks ensure that no worker writes the key. Only the runtime
         // implements `ShardKey`, so all workers agree on the owner of a call, and only the owner writes. With
         // a key function the workers don't write at all, and `key_function` requires `Sync`.
         let (key, owner) = match &self.clause.options.shard {
             None => (None, quote_mixed!(__service::in_turn(__header, #workers))),
-            Some(ShardKey::Field { field, .. }) => {
-                let name = picked_name(0, field.span());
-                let owner =
-                    quote_spanned!(call_site_at(field.span())=> __service::worker_of(#name, #workers));
-                let owner = if self.has_optional_fields() {
-                    quote!(::core::option::Option::as_ref(#name).map_or(0, |#name| #owner))
-                } else {
-                    owner
+            Some(ShardKey::Fields(fields)) => {
+                let optional = self.service.generated_fields.as_deref();
+                let (lets, key) = share::key(self.body, fields, &quote_mixed!((*__slot).event), optional);
+                let owner = quote_spanned!(call_site_at(fields[0].field.span())=> __service::worker_of(&#key, #workers));
+                // A call whose key has no value goes to the first worker.
+                let owner = match optional {
+                    Some(_) => quote!(__service::or_first_worker(|| { #lets __service::Some(#owner) })),
+                    None => quote!({ #lets #owner }),
                 };
-                let key =
-                    quote_mixed!(unsafe { let #path { #field: ref #name, .. } = (*__slot).event; #name });
-                (None, quote!({ let #name = #key; #owner }))
+                (None, owner)
             }
             Some(ShardKey::Event(key)) => {
                 let (function, place) = (&key.tokens, call_site_at(key.span));

@@ -10,7 +10,7 @@ use crate::call_site_at;
 
 /// Generates the check, if the stage's handler is a closure that sets a timer through its context.
 pub(super) fn check(service: &Service, clause: &StageClause) -> Option<TokenStream> {
-    let (state, closure) = (service.stage(&clause.name).state.as_ref()?, clause.handler.as_ref()?.closure()?);
+    let (state, closure) = (clause.options.state.as_ref()?, clause.handler.as_ref()?.closure()?);
     let position = service.parameters(clause).iter().position(|it| matches!(it, Parameter::Context(_)))?;
     let TokenTree::Ident(context) = closure.parameters.get(position)?.first()? else { return None };
     let (method, state) = (find_call(&closure.body, context)?, &state.tokens);

@@ -64,7 +64,7 @@ fn expansion(declaration: &str) -> TokenStream {
     };
     code.extend(match read_any(input) {
         (declaration, None) => named_types(&crate_path, declaration),
-        (declaration, Some(words)) => service::types(&crate_path, declaration, &words),
+        (declaration, Some(_)) => service::types(&crate_path, declaration),
     });
     code
 }

@@ -233,8 +233,8 @@ fn a_closure_with_a_wrong_number_of_parameters_is_an_error() {
     takes("1 parameter", "|raw| 5");
     takes("3 parameters", "|raw: &Map<K, V>, (a, b), c,| a | b");
     let text =
-        "the closure of stage `a` has 1 parameter, but is called with `(&event, sequence, end_of_batch)`";
-    rejects("a = |event| drop(event); < a >", text, "`a(&*) = |event| …;`");
+        "the closure of stage `a` has 2 parameters, but is called with `(&event, sequence, end_of_batch)`";
+    rejects("a = |event, _| drop(event); < a >", text, "give the closure 1 or 3 parameters");
     let fine = "event: T; a(&raw, &mut out) = |raw: &Map<K, fn(V) -> W>, (a, b),| a | b; < a >";
     assert_eq!(errors(fine), [""; 0]);
 }
@@ -347,9 +347,9 @@ fn a_closure_that_writes_what_its_stage_reads_is_an_error() {
     );
     let bare = |closure: &str| {
         rejects(
-            &format!("a = {closure}; < a >"),
-            "`a` has no argument list, so it may only read the event, but its closure modifies the event",
-            "list what it writes: `a(&mut field) = …`, or `a(&mut *) = …` for the whole event",
+            &format!("a = {closure}; < (a, b) >"),
+            "`a` and `b` may run at the same time: `a` writes the whole event, `b` reads the whole event",
+            "a -> b",
         );
     };
     bare("|event, _, _| event.0.price = 1");
@@ -365,7 +365,7 @@ fn a_closure_that_writes_what_its_stage_reads_is_an_error() {
         "|_, event, _| event.x = 5",
     ];
     for closure in fine {
-        assert_eq!(errors(&format!("event: T; a = {closure}; < a >")), [""; 0], "{closure}");
+        assert_eq!(errors(&format!("event: T; a = {closure}; < (a, b) >")), [""; 0], "{closure}");
     }
 }
 

@@ -32,7 +32,7 @@ fn types(declaration: &str) -> TokenStream {
     let crate_path = quote::quote!(::disruptor_pipeline);
     match read_any(declaration.parse().expect("a declaration is made of tokens")) {
         (declaration, None) => named_types(&crate_path, declaration),
-        (declaration, Some(words)) => service::types(&crate_path, declaration, &words),
+        (declaration, Some(_)) => service::types(&crate_path, declaration),
     }
 }
 

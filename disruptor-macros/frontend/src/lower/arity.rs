@@ -7,7 +7,7 @@ use proc_macro2::TokenTree;
 /// Compares the parameters of each closure with the arguments that its stage passes.
 pub(super) fn check(body: &Body, service: &Service, report: &mut Report) {
     for clause in &body.stages {
-        if clause.has_error || clause.is_polled() || service.arity_fits(clause) {
+        if clause.has_error || clause.is_polled() || clause.arity_fits() {
             continue;
         }
         let Some(handler) = &clause.handler else { continue };
@@ -25,7 +25,7 @@ pub(super) fn check(body: &Body, service: &Service, report: &mut Report) {
             parameters(takes)
         );
         let help = match &clause.args {
-            Some(_) => match missing(&args, handler, service.stage(name).effect.is_some()) {
+            Some(_) => match missing(&args, handler, clause.options.effect.is_some()) {
                 Some(word) => {
                     let mut list: Vec<_> =
                         args.iter().map(String::as_str).filter(|arg| *arg != STATE).collect();
@@ -39,7 +39,9 @@ pub(super) fn check(body: &Body, service: &Service, report: &mut Report) {
                 None => format!("give the closure {}, or change the list", parameters(args.len())),
             },
             None => {
-                format!("give the closure 3 parameters, or list its arguments: `{name}(&*) = |event| …;`")
+                format!(
+                    "give the closure 1 or 3 parameters, or list its arguments: `{name}(&field, sequence)`"
+                )
             }
         };
         report.error(handler.parameter_list().unwrap_or_else(|| handler.place()), text, help);
@@ -67,10 +69,11 @@ pub(super) fn written(parameter: Parameter<'_>) -> String {
         Parameter::Listed(Arg::Access { access, .. }) => access.to_string(),
         Parameter::Listed(Arg::Sequence) => "sequence".to_owned(),
         Parameter::Listed(Arg::EndOfBatch) => "end_of_batch".to_owned(),
+        Parameter::Listed(Arg::Replayed) => "replayed".to_owned(),
         Parameter::Context(_) => "context".to_owned(),
         Parameter::FollowUp(_) => "follow_up".to_owned(),
         Parameter::EffectKey => "effect_key".to_owned(),
         Parameter::Channel(channel) => channel.target.to_string(),
-        Parameter::State(_) => STATE.to_owned(),
+        Parameter::State(_) | Parameter::Listed(Arg::State) => STATE.to_owned(),
     }
 }

@@ -5,6 +5,8 @@ mod arity;
 mod clear;
 mod cores;
 mod fusion;
+mod kinds;
+mod lists;
 mod lost;
 mod named;
 mod poll;
@@ -18,13 +20,14 @@ mod writes;
 
 use disruptor_syntax::service::Service;
 use disruptor_syntax::{
-    Arg, Body, Clauses, ExpansionPlan, Location, PlannedStage, Report, StageClause, clauses, field_name,
-    suggest,
+    Arg, Body, Clauses, ExpansionPlan, Location, PlannedStage, Race, Report, StageClause, clauses,
+    field_name, suggest,
 };
 use disruptor_topology::{Access, Code, Concern, Finding, Graph, Mode, StageId, Step, Target};
 use proc_macro2::{Ident, Span, TokenTree};
 
 pub(crate) use clear::clear;
+pub(crate) use lists::complete as complete_lists;
 pub(crate) use service::prepare as prepare_service;
 pub(crate) use typos::correct_typos;
 
@@ -84,11 +87,12 @@ pub(crate) fn lower(body: &Body) -> Lowered {
         lowered.stage(&clause.name);
     }
     // Check `input` only if we know which stages write which fields.
-    if let Some(input) = &body.settings.input
+    if let Some(input) =
+        body.settings.input.as_deref().map(field_names).or_else(|| kinds::implied_input(body))
         && !body.stages.iter().any(|stage| stage.has_error)
         && lowered.stages.len() == placed
     {
-        lowered.graph.set_input(field_names(input));
+        lowered.graph.set_input(input);
     }
     let clauses = clauses(body);
     // For a stage that is in no chain, report only that error, and skip errors about its accesses.
@@ -113,6 +117,7 @@ pub(crate) fn check(
     lost::check(body, report);
     cores::check(body, lowered, report);
     shard::check(body, &lowered.shards, report);
+    kinds::check(body, lowered, report);
     timeouts::check(body, lowered, report);
     poll::check(body, lowered, report);
     if let Some(service) = &service {
@@ -136,6 +141,7 @@ pub(crate) fn check(
     if let Some(service) = service {
         return service::plan(body, service, lowered, &plan, report);
     }
+    kinds::check_after_effects(body, lowered, &plan, &[], report);
     fusion::check(body, lowered, &plan, report);
     named::check(body, lowered, &plan, report);
     let threads = threads::of(body, lowered, &plan, report);
@@ -177,7 +183,8 @@ impl Lowered {
         if clause.is_some_and(|clause| clause.has_error) {
             return;
         }
-        if let Some((access, place)) = clause.and_then(|clause| shard::access(&self.shards, clause)) {
+        for (access, place) in clause.map(|clause| shard::accesses(&self.shards, clause)).unwrap_or_default()
+        {
             self.graph.add_access(id, access);
             self.accesses.push(place.into());
         }
@@ -219,15 +226,21 @@ impl Lowered {
     ) -> PlannedStage {
         let name = &self.stages[id.index()];
         let workers = self.shards.workers(name);
-        // With a shard key that is hashed, an inconsistent `Hash` implementation could give two workers the
-        // same event. The fields that the workers read must therefore be `Sync`. A key function needs no such
-        // check here, because the expansion then requires the whole event to be `Sync`.
-        let meets_itself =
-            workers.is_some() && clauses.get(&name.to_string()).is_some_and(StageClause::shares_by_hash);
+        let clause = clauses.get(&name.to_string());
+        // `Worker::All` and an inconsistent `Hash` give several workers the same event, so what they read must
+        // be `Sync`. With a key function, the expansion requires that of the whole event.
+        let meets_itself = workers.is_some() && clause.is_some_and(StageClause::shares_events);
+        // The expansion checks only listed fields. Of a key's field, the workers read only the key.
+        let is_listed = |target: &Target| {
+            let args = clause.map_or(&[][..], StageClause::args);
+            args.iter().any(|arg| matches!(arg, Arg::Access { access, .. } if access.target == *target))
+        };
         let (mut reads_whole, mut shared_fields) = (false, vec![]);
         for (_, access) in self.graph.accesses(id) {
             match &access.target {
-                Target::Field(field) if meets_itself || plan.field_shared(id, field) => {
+                target @ Target::Field(field)
+                    if (meets_itself || plan.field_shared(id, field)) && is_listed(target) =>
+                {
                     shared_fields.push(field.clone());
                 }
                 Target::Field(_) => {}
@@ -252,10 +265,46 @@ impl Lowered {
             previous_on_thread,
             next_on_thread,
             workers: workers.cloned(),
-            polled: clauses.get(&name.to_string()).and_then(|clause| clause.options.poll),
+            polled: clause.and_then(|clause| clause.options.poll),
             event_shared: plan.event_shared(id) || meets_itself && reads_whole,
             shared_fields,
+            race: self.race(id, plan, clause),
         }
+    }
+
+    /// Returns why a stage without a list may not change the event, unless nothing runs beside it.
+    fn race(
+        &self,
+        id: StageId,
+        plan: &disruptor_topology::Plan,
+        clause: Option<&StageClause>,
+    ) -> Option<Race> {
+        if clause.is_some_and(|clause| clause.args.is_some() || clause.is_polled()) {
+            return None;
+        }
+        let name = self.graph.name(id);
+        if clause.is_some_and(|clause| clause.options.shard.is_some()) {
+            let text = format!("a worker of `{name}` writes the whole event while the others read its key");
+            let help = format!("list only the fields that the workers write: `{name}(&mut field);`");
+            return Some(Race { text, help });
+        }
+        let mut others = self.graph.stages().filter(|other| *other != id && plan.concurrent(id, *other));
+        let (other, access) = others.find_map(|other| Some((other, self.graph.accesses(other).next()?.1)))?;
+        let (other, verb) = (self.graph.name(other), if access.writes() { "writes" } else { "reads" });
+        let (part, lists) = match &access.target {
+            Target::Field(field) => (format!("the field `{field}`"), String::new()),
+            _ => ("the whole event".to_owned(), format!(" {other}(&other);")),
+        };
+        Some(Race {
+            text: format!(
+                "`{name}` and `{other}` may run at the same time: `{name}` writes the whole event, `{other}` \
+                 {verb} {part}"
+            ),
+            help: format!(
+                "order them with `{name} -> {other}`, or list the fields that each takes: \
+                 `{name}(&mut field);{lists}`"
+            ),
+        })
     }
 
     fn place(&self, concern: &Concern) -> Option<Location> {

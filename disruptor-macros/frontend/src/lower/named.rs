@@ -12,8 +12,8 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
     }
     event(body, report);
     for clause in &body.stages {
-        if clause.handler.is_none() && !clause.has_error {
-            fields(clause, None, report);
+        if clause.handler.is_none() && clause.options.state.is_none() && !clause.has_error {
+            fields(clause, report);
         }
     }
     typed("wait", body.settings.wait.as_ref(), report);
@@ -58,11 +58,11 @@ fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> 
 }
 
 /// Checks that each field in a stage's argument list has a type. This is required if the handler isn't in the
-/// declaration, because the types can't be inferred then. `returned` is the entry for `-> field`.
-pub(super) fn fields(clause: &StageClause, returned: Option<&Arg>, report: &mut Report) {
+/// declaration, because the types can't be inferred then.
+pub(super) fn fields(clause: &StageClause, report: &mut Report) {
     for arg in clause.args().iter() {
         if let Arg::Access { access, field: Some(field), kind: None, place } = arg {
-            let is_returned = returned.is_some_and(|returned| std::ptr::eq(returned, arg));
+            let is_returned = clause.returned().is_some_and(|returned| std::ptr::eq(returned, arg));
             let access = if is_returned { format!("-> {field}") } else { access.to_string() };
             let text = format!(
                 "the type of `{access}` can't be inferred, because `{}` has no handler here",

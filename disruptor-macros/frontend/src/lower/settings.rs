@@ -1,6 +1,6 @@
 //! Checks settings and options, as far as that is possible without rustc.
 
-use disruptor_syntax::{Arg, Body, DEFAULT_RING_SIZE, EventSetting, Expr, Report, ShardKey, field_name};
+use disruptor_syntax::{Arg, Body, DEFAULT_RING_SIZE, EventSetting, Expr, Report, field_name};
 /// Checks `input`, and checks the ring and batch sizes if they are literals. Also checks that an event type
 /// is declared if any argument list names fields.
 pub(super) fn check(body: &Body, report: &mut Report) {
@@ -38,9 +38,9 @@ pub(super) fn check(body: &Body, report: &mut Report) {
             Arg::Access { access, field: Some(_), place, .. } => Some((access.to_string(), *place)),
             _ => None,
         });
-        let key = || match &clause.options.shard {
-            Some(ShardKey::Field { name, span, .. }) => Some((format!("&{name}"), (*span).into())),
-            _ => None,
+        let key = || {
+            let first = clause.options.shard.as_ref()?.fields().first()?;
+            Some((format!("&{}", first.name), first.field.span().into()))
         };
         let Some((access, place)) = field.or_else(key) else { continue };
         match &body.settings.event {

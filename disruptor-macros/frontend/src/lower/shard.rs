@@ -1,6 +1,8 @@
 //! Checks shards, `[work; 4]`: the number of workers, and the key that assigns events to them.
 
-use disruptor_syntax::{Arg, Body, Expr, Location, Report, ShardKey, StageClause, Workers};
+use disruptor_syntax::{
+    Arg, Body, Expr, KeyField, Location, Report, ShardKey, StageClause, Workers, with_whole_fragments,
+};
 use disruptor_topology::{Access, Mode, Step, Target, Unit};
 use proc_macro2::{Ident, Span, TokenStream};
 
@@ -15,7 +17,8 @@ impl Shards {
         mentions(body, &mut |worker, count| {
             let place = Expr::new(count.clone()).map_or_else(|| worker.span(), |count| count.span);
             if shards.workers(worker).is_none() {
-                shards.0.push((worker.to_string(), Workers { count: count.clone(), place }));
+                let count = with_whole_fragments(count.clone()).into_iter().collect();
+                shards.0.push((worker.to_string(), Workers { count, place }));
             }
         });
         shards
@@ -48,28 +51,31 @@ fn mentions(body: &Body, see: &mut dyn FnMut(&Ident, &TokenStream)) {
     }
 }
 
-/// Returns the read access that a shard's key implies: a field, or the whole event for a key function. This
-/// is added to the accesses in the stage's argument list.
-pub(super) fn access(shards: &Shards, clause: &StageClause) -> Option<(Access, Span)> {
-    shards.workers(&clause.name)?;
+/// Returns the read accesses that a shard's key implies: its fields, or the whole event for a key function.
+/// These are added to the accesses in the stage's argument list.
+pub(super) fn accesses(shards: &Shards, clause: &StageClause) -> Vec<(Access, Span)> {
     // If the workers write the key, `check` reports that. Omit the access here, so that the topology doesn't
     // report the same conflict again.
-    if clash(clause).is_some() {
-        return None;
-    }
-    match clause.options.shard.as_ref()? {
-        ShardKey::Field { name, span, .. } => {
-            Some((Access { target: Target::Field(name.clone()), mode: Mode::Read }, *span))
+    let is_valid = shards.workers(&clause.name).is_some() && clash(clause).is_none();
+    let mut accesses = vec![];
+    match clause.options.shard.as_ref().filter(|_| is_valid) {
+        Some(ShardKey::Event(key)) => accesses.push((Access::read(Target::Event), key.span)),
+        Some(ShardKey::Fields(fields)) => {
+            for key in fields {
+                accesses.push((Access::read(Target::Field(key.name.clone())), key.field.span()));
+            }
         }
-        ShardKey::Event(key) => Some((Access { target: Target::Event, mode: Mode::Read }, key.span)),
+        None => {}
     }
+    accesses
 }
 
 /// Checks all shards, and that no other stage has a key.
 pub(super) fn check(body: &Body, shards: &Shards, report: &mut Report) {
     mentions(body, &mut |worker, count| {
         let Some(first) = shards.workers(worker) else { return };
-        if first.count.to_string() != count.to_string() {
+        if first.count.to_string() != TokenStream::from_iter(with_whole_fragments(count.clone())).to_string()
+        {
             let text = format!("`{worker}` has {} workers in one place but {count} in another", first.count);
             let help = format!("write `[{worker}; {count}]` once, and `{worker}` everywhere else");
             report.error(worker.span(), text, help);
@@ -145,21 +151,25 @@ fn clash(clause: &StageClause) -> Option<(Span, String, String)> {
             let help = "choose a key field that the workers don't write: `shard: &field`";
             (key.span, text, help.to_owned())
         }),
-        ShardKey::Field { name: field, span, .. } => {
-            let hits =
-                |access: &Access| access.target.is_whole() || access.target == Target::Field(field.clone());
-            written(&hits).map(|access| {
-                let text =
-                    format!("a worker of `{name}` writes `{access}` while the others read the key `{field}`");
-                let help = if access.target.is_whole() {
-                    format!("list only the fields that the workers write: `{name}(&mut field)`")
-                } else {
-                    format!(
-                        "choose a key that `{name}` doesn't write, or leave `shard` out: the workers \
-                         then take turns"
-                    )
+        ShardKey::Fields(fields) => {
+            fields.iter().find_map(|KeyField { name: field, field: token, .. }| {
+                let hits = |access: &Access| {
+                    access.target.is_whole() || access.target == Target::Field(field.clone())
                 };
-                (*span, text, help)
+                written(&hits).map(|access| {
+                    let text = format!(
+                        "a worker of `{name}` writes `{access}` while the others read the key `{field}`"
+                    );
+                    let help = if access.target.is_whole() {
+                        format!("list only the fields that the workers write: `{name}(&mut field)`")
+                    } else {
+                        format!(
+                            "choose a key that `{name}` doesn't write, or leave `shard` out: the workers \
+                         then take turns"
+                        )
+                    };
+                    (token.span(), text, help)
+                })
             })
         }
     }

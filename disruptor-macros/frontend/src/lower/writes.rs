@@ -12,7 +12,7 @@ use proc_macro2::{Ident, Spacing, TokenTree};
 /// Checks the parameters of closures that are `&` references.
 pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
     for clause in &mut body.stages {
-        if clause.has_error || clause.is_polled() || !service.arity_fits(clause) || clause.is_factory() {
+        if clause.has_error || clause.is_polled() || !clause.arity_fits() || clause.is_factory() {
             continue;
         }
         let Some(closure) = clause.handler.as_ref().and_then(|handler| handler.closure()) else { continue };
@@ -20,15 +20,7 @@ pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
             if !clause.reads(at) {
                 continue;
             }
-            let [TokenTree::Ident(name), rest @ ..] = &parameter[..] else { continue };
-            let place = if is_mut_reference(rest) {
-                Location::of(parameter)
-            } else if is_bound_again(&closure.body, name) {
-                None
-            } else {
-                written(&closure.body, name)
-            };
-            let Some(place) = place else { continue };
+            let Some(place) = changed(parameter, &closure) else { continue };
             if let Some((takes, listed)) = other_order(&service.parameters(clause), &closure) {
                 let text =
                     format!("the closure of `{}` takes `{takes}`, but its list is `{listed}`", clause.name);
@@ -42,6 +34,22 @@ pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
             tell(clause, at, place, report);
         }
     }
+}
+
+/// Finds where a closure declares this parameter as `&mut`, or assigns to it.
+fn changed(parameter: &[TokenTree], closure: &Closure) -> Option<Location> {
+    let [TokenTree::Ident(name), rest @ ..] = parameter else { return None };
+    if is_mut_reference(rest) {
+        Location::of(parameter)
+    } else if is_bound_again(&closure.body, name) {
+        None
+    } else {
+        written(&closure.body, name)
+    }
+}
+
+pub(super) fn changes_first_parameter(closure: &Closure) -> bool {
+    closure.parameters.first().is_some_and(|first| changed(first, closure).is_some())
 }
 
 /// Detects a closure whose parameters have the same names as the argument list, but in a different order.
@@ -68,26 +76,11 @@ fn other_order(parameters: &[Parameter<'_>], closure: &Closure) -> Option<(Strin
 
 fn tell(clause: &StageClause, at: usize, place: Location, report: &mut Report) {
     let name = &clause.name;
-    let (text, help) = match clause.args.as_ref().and_then(|args| args.get(at)) {
-        Some(Arg::Access { access, .. }) => {
-            let listed = access.to_string();
-            let to_write = Access { mode: Mode::Write, ..access.clone() };
-            (
-                format!("`{name}` only reads `{listed}`, but its closure changes it"),
-                format!("list it as `{to_write}`"),
-            )
-        }
-        _ => (
-            format!(
-                "`{name}` has no argument list, so it may only read the event, but its closure modifies the \
-                 event"
-            ),
-            format!(
-                "list what it writes: `{name}(&mut field) = …`, or `{name}(&mut *) = …` for the whole event"
-            ),
-        ),
-    };
-    report.error(place, text, help);
+    // A closure without a list that changes the event has got the list `(&mut *)`.
+    let Some(Arg::Access { access, .. }) = clause.args().get(at) else { return };
+    let to_write = Access { mode: Mode::Write, ..access.clone() };
+    let text = format!("`{name}` only reads `{access}`, but its closure changes it");
+    report.error(place, text, format!("list it as `{to_write}`"));
 }
 
 /// Returns true if the closure's body may shadow the name.

@@ -10,7 +10,7 @@ use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
 use super::punctuation::is_path;
 
 const HELP: &str = "an argument is `&field`, `&mut field`, `&*` or `&mut *` (the whole event), \
-                    `&[*]` or `&mut [*]` (the batch), `sequence` or `end_of_batch`";
+                    `&[*]` or `&mut [*]` (the batch), `sequence`, `end_of_batch` or `replayed`";
 
 /// Reads the list in parentheses. Returns `None` if it has an error.
 pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report) -> Option<Vec<Arg>> {
@@ -142,9 +142,11 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
         [TokenTree::Ident(word), rest @ ..] => match (word.to_string().as_str(), rest) {
             ("sequence" | "context" | "follow_up" | "effect_key", []) => Some(Arg::Sequence),
             ("end_of_batch", []) => Some(Arg::EndOfBatch),
-            ("sequence" | "end_of_batch" | "context" | "follow_up" | "effect_key", [next, ..]) => {
-                next_argument(next, report)
-            }
+            ("replayed", []) => Some(Arg::Replayed),
+            (
+                "sequence" | "end_of_batch" | "replayed" | "context" | "follow_up" | "effect_key",
+                [next, ..],
+            ) => next_argument(next, report),
             (other, _) => {
                 if other == "mut" {
                     let field = rest.first().map_or("field".to_owned(), ToString::to_string);
@@ -152,7 +154,7 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
                     report.error(place, "`mut` needs an `&` before it", help);
                     return None;
                 }
-                let words = ["sequence", "end_of_batch", "context", "follow_up", "effect_key"];
+                let words = ["sequence", "end_of_batch", "replayed", "context", "follow_up", "effect_key"];
                 let meant = match suggest::closest(other, &words) {
                     Some(guess) => format!("did you mean `{guess}`?"),
                     None => format!("write `&{other}` to read the field, or `&mut {other}` to write it;"),
@@ -257,7 +259,7 @@ fn access(taken: &[TokenTree], mode: Mode, place: Location, report: &mut Report)
                 place,
             })
         }
-        [dot, ..] if is_punct(dot, '.') => {
+        [next, ..] if is_punct(next, '.') || is_index(next) => {
             let whole = match field {
                 Some(field) => format!("{}{field}", if mode == Mode::Read { "&" } else { "&mut " }),
                 None => Access { target, mode }.to_string(),
@@ -272,6 +274,10 @@ fn access(taken: &[TokenTree], mode: Mode, place: Location, report: &mut Report)
         }
         [next, ..] => next_argument(next, report),
     }
+}
+
+fn is_index(token: &TokenTree) -> bool {
+    matches!(token, TokenTree::Group(index) if index.delimiter() == Delimiter::Bracket)
 }
 
 fn next_argument(next: &TokenTree, report: &mut Report) -> Option<Arg> {

@@ -47,10 +47,7 @@ fn one(
         [TokenTree::Ident(name), colon, value @ ..] if is_punct(colon, ':') && !is_path(colon) => {
             setting(name, value, written_names, body, service, report);
         }
-        [TokenTree::Ident(name), rest @ ..] => {
-            let has_reply = written_names.iter().any(|name| name == "reply");
-            stage(name, rest, has_reply, body, service, report);
-        }
+        [TokenTree::Ident(name), rest @ ..] => stage(name, rest, body, service, report),
         [other, ..] => {
             let help = "write a setting (`ring: 1024;`), a stage (`risk(&order) = check;`) or a chain \
                         (`< a -> b >`)";
@@ -97,7 +94,7 @@ pub(crate) fn setting(
             if let Some(value) = value {
                 let input = match typed_field(&value) {
                     Some((field, kind)) => {
-                        service.input_type = Some(kind);
+                        settings.input_type = Some(kind);
                         vec![field]
                     }
                     None => input(&value, report),
@@ -137,6 +134,7 @@ pub(crate) fn setting(
         Key::Priority => &mut settings.priority,
         Key::HugePages => &mut settings.huge_pages,
         Key::StackSize => &mut settings.stack_size,
+        Key::Latency => &mut settings.latency,
         Key::Clear => {
             if settings.clear.is_some() {
                 twice(name, report);
@@ -226,8 +224,7 @@ fn input(value: &Expr, report: &mut Report) -> Vec<TokenTree> {
         match written {
             [] => {}
             [field @ TokenTree::Ident(_), colon, _, ..] if is_punct(colon, ':') && !is_path(colon) => {
-                let help =
-                    "only a service has a type here, and its input is one field: `input: raw: Vec<u8>;`";
+                let help = "leave the types out, or name one field: `input: raw: Vec<u8>;`";
                 report.error(colon.span(), "a list of several fields can't have types", help);
                 fields.push(field.clone());
             }
@@ -247,16 +244,8 @@ fn input(value: &Expr, report: &mut Report) -> Vec<TokenTree> {
     fields
 }
 
-/// Reads a stage: `name(list) { options } = handler`. If the declaration `has_reply`, `-> field` may follow
-/// the list. Elsewhere, an arrow is probably a mistyped `=`.
-fn stage(
-    name: &Ident,
-    mut rest: &[TokenTree],
-    has_reply: bool,
-    body: &mut Body,
-    service: &mut Service,
-    report: &mut Report,
-) {
+/// Reads a stage: `name(list) -> field { options } = handler`.
+fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Service, report: &mut Report) {
     let (mut clause, mut stage) = (StageClause::new(name.clone()), ServiceStage::default());
     if let [TokenTree::Group(list), after @ ..] = rest
         && list.delimiter() == Delimiter::Parenthesis
@@ -264,11 +253,11 @@ fn stage(
         rest = after;
         clause.list = Some(list.span());
         clause.args = args::parse(list, &mut stage, report);
-        if let Some((field, after)) = split_returned(rest).filter(|_| has_reply) {
+        if let Some((field, after)) = split_returned(rest) {
             let arrow = rest[0].span();
             let listed = clause.args.take().zip(args::returned(field, arrow, report));
             clause.args = listed.map(|(args, returned)| args.into_iter().chain([returned]).collect());
-            (stage.returns, rest) = (Some(arrow), after);
+            (clause.returns, rest) = (clause.args.as_ref().map(|_| arrow), after);
         }
         clause.has_error = clause.args.is_none();
     }
@@ -276,7 +265,7 @@ fn stage(
         && list.delimiter() == Delimiter::Brace
     {
         rest = after;
-        options::parse(list, &mut clause.options, &mut stage, &mut body.unused_exprs, report);
+        options::parse(list, &mut clause.options, &mut body.unused_exprs, report);
     }
     match rest {
         [] => {}
@@ -289,7 +278,7 @@ fn stage(
             clause.handler = clause.handler.filter(|handler| finished(handler, report));
             clause.has_error |= clause.handler.is_none();
         }
-        [arrow, ..] if has_reply && split_returned(rest).is_some() => {
+        [arrow, ..] if split_returned(rest).is_some() => {
             let help = format!("write `{name}(&field) -> result {{ option: value }} = handler;`");
             report.error(
                 arrow.span(),
@@ -318,10 +307,8 @@ fn stage(
         }
         keep(clause.handler, &mut body.unused_exprs);
     } else {
-        if let (Some(args), Some(_)) = (&mut clause.args, &stage.state) {
-            // The state is the handler's first parameter. `Arg::Sequence` serves as its placeholder, because
-            // it accesses no part of the event.
-            args.insert(0, Arg::Sequence);
+        if let (Some(args), Some(_)) = (&mut clause.args, &clause.options.state) {
+            args.insert(0, Arg::State);
         }
         if stage.word().is_some() {
             service.stages.push((name.clone(), stage));

@@ -1,24 +1,17 @@
 //! Reads the options of a stage: `{ core: 2, batch: 512 }`.
 
-use disruptor_syntax::service::ServiceStage;
 use disruptor_syntax::settings::{Key, OPTIONS, POLL_WORDS};
 use disruptor_syntax::{
-    Expr, Location, Options, Report, bars, field_name, integer, is_punct, normalize_spacing, position,
-    suggest,
+    Expr, KeyField, Location, Options, Report, ShardKey, bars, field_name, integer, is_punct,
+    normalize_spacing, position, suggest,
 };
-use proc_macro2::{Group, Ident, TokenTree};
+use proc_macro2::{Delimiter, Group, Ident, TokenTree};
 
 use super::args;
 use super::values::{known, once, twice, written, written_names};
 
 /// Reads the list in braces.
-pub(super) fn parse(
-    list: &Group,
-    options: &mut Options,
-    stage: &mut ServiceStage,
-    unused_exprs: &mut Vec<Expr>,
-    report: &mut Report,
-) {
+pub(super) fn parse(list: &Group, options: &mut Options, unused_exprs: &mut Vec<Expr>, report: &mut Report) {
     let tokens = normalize_spacing(list.stream());
     let written_names = written_names(&tokens);
     if let Some(semicolon) = position(&tokens, &|token| is_punct(token, ';')) {
@@ -33,7 +26,7 @@ pub(super) fn parse(
         let (written_option, after) = rest.split_at(end(rest));
         rest = after.get(1..).unwrap_or_default();
         if !written_option.is_empty() {
-            option(written_option, &written_names, options, stage, unused_exprs, report);
+            option(written_option, &written_names, options, unused_exprs, report);
         }
     }
 }
@@ -60,12 +53,11 @@ fn option(
     tokens: &[TokenTree],
     written_names: &[String],
     options: &mut Options,
-    stage: &mut ServiceStage,
     unused_exprs: &mut Vec<Expr>,
     report: &mut Report,
 ) {
     if let [TokenTree::Ident(name), rest @ ..] = tokens
-        && kind(name, rest, stage, report)
+        && kind(name, rest, options, report)
     {
         return;
     }
@@ -100,9 +92,9 @@ fn option(
         Key::Start => &mut options.start,
         Key::Stop => &mut options.stop,
         Key::Timeout => &mut options.timeout,
-        Key::Poll if row.name == "state" => &mut stage.state,
+        Key::Poll if row.name == "state" => &mut options.state,
         // Only a misspelling of `effect` gets here, and it has already been reported.
-        Key::Poll if row.name == "effect" => return stage.effect = Some(name.span()),
+        Key::Poll if row.name == "effect" => return options.effect = Some(name.span()),
         Key::Poll => {
             if options.poll.is_some() {
                 twice(name, report);
@@ -133,6 +125,7 @@ fn option(
         | Key::Priority
         | Key::HugePages
         | Key::StackSize
+        | Key::Latency
         | Key::Clear => return,
     };
     once(place, Some(value), name, unused_exprs, report);
@@ -140,12 +133,12 @@ fn option(
 
 /// Reads `effect`, which has no value, and reports a `state` without a type. Returns false for any other
 /// option.
-fn kind(name: &Ident, rest: &[TokenTree], stage: &mut ServiceStage, report: &mut Report) -> bool {
+fn kind(name: &Ident, rest: &[TokenTree], options: &mut Options, report: &mut Report) -> bool {
     if *name == "effect" {
         if let Some(value) = Location::of(rest) {
             report.error(value, "the option `effect` has no value", "write `{ effect }`");
         }
-        if stage.effect.replace(name.span()).is_some() {
+        if options.effect.replace(name.span()).is_some() {
             twice(name, report);
         }
         return true;
@@ -154,7 +147,7 @@ fn kind(name: &Ident, rest: &[TokenTree], stage: &mut ServiceStage, report: &mut
     if lacks_type {
         report.error(name.span(), "`state` needs the type of the state", "write `{ state: YourType }`");
         // The stage still counts as a stateful stage, which avoids follow-on errors.
-        stage.state = Expr::of(&[Ident::new("_", name.span()).into()]);
+        options.state = Expr::of(&[Ident::new("_", name.span()).into()]);
     }
     lacks_type
 }
@@ -184,35 +177,55 @@ fn on_drop(value: &Expr, report: &mut Report) -> &'static str {
     POLL_WORDS[0].1
 }
 
-/// Reads the key of a shard: `&field`, or a function of the event. Returns `None` if the field isn't valid.
-fn key(value: Expr, report: &mut Report) -> Option<disruptor_syntax::ShardKey> {
-    let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
-    let [and, field @ (TokenTree::Ident(_) | TokenTree::Literal(_))] = &tokens[..] else {
-        return Some(disruptor_syntax::ShardKey::Event(value));
-    };
-    if !is_punct(and, '&') {
-        return Some(disruptor_syntax::ShardKey::Event(value));
+/// Reads the key of a shard: `&field`, a tuple of those, or a function of the event. Returns `None` if a field
+/// isn't valid.
+fn key(value: Expr, report: &mut Report) -> Option<ShardKey> {
+    let mut tokens: Vec<_> = value.tokens.clone().into_iter().collect();
+    if let [TokenTree::Group(tuple)] = &tokens[..]
+        && tuple.delimiter() == Delimiter::Parenthesis
+    {
+        tokens = normalize_spacing(tuple.stream());
     }
+    if !tokens.first().is_some_and(|first| is_punct(first, '&')) {
+        return Some(ShardKey::Event(value));
+    }
+    let mut fields = vec![];
+    for written in args::split(&tokens).into_iter().filter(|written| !written.is_empty()) {
+        fields.push(key_field(written, report)?);
+    }
+    Some(ShardKey::Fields(fields))
+}
+
+/// Reads `&field` or `&field.inner`.
+fn key_field(written: &[TokenTree], report: &mut Report) -> Option<KeyField> {
+    let is_name = |token: &TokenTree| matches!(token, TokenTree::Ident(_) | TokenTree::Literal(_));
+    let is_step = |step: &[TokenTree]| matches!(step, [dot, name] if is_punct(dot, '.') && is_name(name));
+    let help = "write `&field`, `&field.inner`, a tuple of those, or a function of the event";
+    let (field, inner) = match written {
+        [and, field, inner @ ..] if is_punct(and, '&') && is_name(field) && inner.chunks(2).all(is_step) => {
+            (field, inner)
+        }
+        _ => {
+            report.error(Location::of(written)?, "this key is not a field", help);
+            return None;
+        }
+    };
     let name = match field {
         // Normalize a tuple index such as `0x1`, so that the key and the argument list use the same name for
         // the field.
         TokenTree::Literal(literal) => match integer(&literal.to_string()) {
             Some((number, "")) => number.to_string(),
             Some((number, _)) => {
-                report.error(
-                    field.span(),
-                    "a field's number can't have a suffix",
-                    format!("write `{number}`"),
-                );
+                let text = "a field's number can't have a suffix";
+                report.error(field.span(), text, format!("write `{number}`"));
                 return None;
             }
             None => {
-                let text = format!("expected a field, found `{literal}`");
-                report.error(field.span(), text, "write `&field`, or a function of the event");
+                report.error(field.span(), format!("expected a field, found `{literal}`"), help);
                 return None;
             }
         },
         field => field_name(field),
     };
-    Some(disruptor_syntax::ShardKey::Field { field: field.clone(), name, span: field.span() })
+    Some(KeyField { field: field.clone(), name, inner: inner.iter().cloned().collect() })
 }

@@ -15,7 +15,7 @@ pub(super) fn complete(body: &mut Body, service: &mut Service, report: &mut Repo
     refuse_whole_event(body, report);
     let mut fields = typed_fields(body, service, report);
     // A setting or a list with an error may be the one that has the missing type.
-    let is_complete = service.input_type.is_some()
+    let is_complete = body.settings.input_type.is_some()
         && service.reply.is_some()
         && !body.stages.iter().any(|clause| clause.has_error);
     for arg in body.stages.iter_mut().flat_map(|clause| clause.args.iter_mut().flatten()) {
@@ -55,8 +55,7 @@ pub(super) fn complete(body: &mut Body, service: &mut Service, report: &mut Repo
 fn type_returned_reply(body: &mut Body, service: &Service) {
     let Some((reply, reply_type)) = &service.reply else { return };
     for clause in body.stages.iter_mut().filter(|clause| clause.handler.is_none()) {
-        let stage = service.stage(&clause.name);
-        if let (Some(_), None, Some(args)) = (stage.returns, &stage.state, &mut clause.args)
+        if let (Some(_), None, Some(args)) = (clause.returns, &clause.options.state, &mut clause.args)
             && let Some(Arg::Access { field: Some(field), kind: kind @ None, .. }) = args.last_mut()
             && field_name(field) == field_name(reply)
         {
@@ -67,7 +66,7 @@ fn type_returned_reply(body: &mut Body, service: &Service) {
 
 /// Returns each field whose type is written somewhere, and reports fields with two types.
 fn typed_fields(body: &Body, service: &Service, report: &mut Report) -> Vec<(TokenTree, Expr)> {
-    let input = body.settings.input.iter().flatten().next().cloned().zip(service.input_type.clone());
+    let input = body.settings.input.iter().flatten().next().cloned().zip(body.settings.input_type.clone());
     let mut fields: Vec<_> = input.into_iter().chain(service.reply.clone()).collect();
     for arg in body.stages.iter().flat_map(|clause| clause.args()) {
         let Arg::Access { field: Some(field), kind: Some(kind), .. } = arg else { continue };

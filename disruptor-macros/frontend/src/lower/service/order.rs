@@ -1,40 +1,40 @@
 //! Checks the order of a service's stages, and the data that flows between them.
 
 use disruptor_syntax::service::Service;
-use disruptor_syntax::{Body, Location, Report, field_name};
+use disruptor_syntax::{Body, Clauses, Location, Report, clauses, field_name};
 use disruptor_topology::{Access, Plan, StageId, Target};
 use proc_macro2::TokenTree;
 
-use crate::lower::Lowered;
+use crate::lower::{Lowered, kinds};
 
 /// The stages of a declaration that has no other errors.
 struct Order<'a> {
     lowered: &'a Lowered,
     plan: &'a Plan,
-    service: &'a Service,
+    clauses: Clauses<'a>,
 }
 
 /// Reports any stage ordering that could make recovery lose or change a reply, a state or an effect.
 pub(super) fn check(body: &Body, service: &Service, lowered: &Lowered, plan: &Plan, report: &mut Report) {
     let (Some([input]), Some((reply, _))) = (body.settings.input.as_deref(), &service.reply) else { return };
-    let order = Order { lowered, plan, service };
+    let order = Order { lowered, plan, clauses: clauses(body) };
     let (journal, replicate) = (lowered.graph.stage_named("journal"), lowered.graph.stage_named("replicate"));
     let mut reported = vec![];
     for stage in lowered.graph.stages() {
-        let (name, options) = (order.name(stage), service.stage(&lowered.stages[stage.index()]));
+        let (name, state) = (order.name(stage), order.clauses.state(&lowered.stages[stage.index()]));
         let place = lowered.stages[stage.index()].span().into();
-        let is_wrong = if options.effect.is_some() {
+        let is_wrong = if order.is_effect(stage) {
             order.misses(stage, &[journal, replicate], &format!("the effect `{name}`"), place, report)
                 || order.effect_writes(stage, reply, report)
         } else {
             let what = format!("the stateful stage `{name}`");
-            options.state.is_some() && order.misses(stage, &[journal], &what, place, report)
+            state.is_some() && order.misses(stage, &[journal], &what, place, report)
         };
         if is_wrong || order.changes_input(stage, &[journal, replicate], input, report) {
             reported.push(stage);
         }
     }
-    order.after_effects(&reported, report);
+    kinds::check_after_effects(body, lowered, plan, &reported, report);
     match order.last_writer(reply) {
         None => {
             let help = format!(
@@ -56,7 +56,7 @@ impl Order<'_> {
     }
 
     fn is_effect(&self, stage: StageId) -> bool {
-        self.service.stage(&self.lowered.stages[stage.index()]).effect.is_some()
+        self.clauses.is_effect(&self.lowered.stages[stage.index()])
     }
 
     /// Returns the location of an access in the stage's argument list that satisfies the predicate `is`.
@@ -136,21 +136,5 @@ impl Order<'_> {
             }
         }
         false
-    }
-
-    /// Reports each stage that directly follows an effect and isn't an effect itself. Such a stage would
-    /// behave differently in a replay or on a standby. A replay skips effects, an effect on a standby waits
-    /// for the leader, and an effect's `on_error` can withhold events.
-    fn after_effects(&self, reported: &[StageId], report: &mut Report) {
-        for stage in self.lowered.graph.stages().filter(|stage| !self.is_effect(*stage)) {
-            let mut upstreams = self.plan.upstreams(stage).iter();
-            let Some(effect) = upstreams.find(|id| self.is_effect(**id) && !reported.contains(id)) else {
-                continue;
-            };
-            let (name, effect) = (self.name(stage), self.name(*effect));
-            let text = format!("`{name}` runs after the effect `{effect}`, but a replay skips effects");
-            let help = format!("order them as `{name} -> {effect}`, or add `{{ effect }}` to `{name}`");
-            report.error(self.lowered.stages[stage.index()].span(), text, help);
-        }
     }
 }

@@ -21,9 +21,9 @@ pub(super) fn plan(
     let of_handlers = checked(&ring, report)?;
     fusion::check(body, &ring, &of_handlers, report);
     let mut threads = threads::of(body, &ring, &of_handlers, report);
-    let is_replayed = |id: &StageId| service.stage(&ring.stages[id.index()]).effect.is_none();
+    let is_replayed = |id: &StageId| !clauses(body).is_effect(&ring.stages[id.index()]);
     let (replayed, effects): (Vec<_>, Vec<_>) = of_handlers.order().iter().copied().partition(is_replayed);
-    let early = early_stages(service, (declared, plan), (&ring, &of_handlers), &replayed, &threads);
+    let early = early_stages(body, (declared, plan), (&ring, &of_handlers), &replayed, &threads);
     let reply = Target::Field(field_name(&service.reply.as_ref()?.0));
     let mut name = "reply".to_owned();
     while ring.graph.stage_named(&name).is_some() {
@@ -81,7 +81,7 @@ pub(super) fn plan(
 /// Returns the stages that may see an entry before it is committed: the plain stages that don't wait for
 /// `replicate`, and neither follow another kind of stage nor share its thread.
 fn early_stages(
-    service: &Service,
+    body: &Body,
     (declared, declared_plan): (&Lowered, &Plan),
     (ring, plan): (&Lowered, &Plan),
     replayed: &[StageId],
@@ -90,7 +90,7 @@ fn early_stages(
     let Some(replicate) = declared.graph.stage_named("replicate") else { return vec![] };
     let waits = |stage: &StageId| {
         let as_declared = declared.graph.stage_named(ring.graph.name(*stage));
-        service.stage(&ring.stages[stage.index()]).state.is_some()
+        clauses(body).state(&ring.stages[stage.index()]).is_some()
             || as_declared.is_none_or(|stage| declared_plan.reaches(replicate, stage))
     };
     let (mut late, mut early): (Vec<_>, Vec<_>) = replayed.iter().copied().partition(waits);

@@ -2,11 +2,11 @@
 
 use disruptor_syntax::service::{LOG_STAGES, Service};
 use disruptor_syntax::{Arg, Body, Location, Report, StageClause, field_name};
-use disruptor_topology::{Access, Target};
+use disruptor_topology::{Access, Mode, Target};
 use proc_macro2::Ident;
 
 use super::event;
-use crate::lower::clear;
+use crate::lower::{clear, lists};
 
 /// Checks everything that doesn't need the topology. Afterwards, every stage in a chain has a clause.
 pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Report) {
@@ -31,6 +31,7 @@ pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Repor
         let help = format!("begin the chain with it: `< journal -> {} >`", placed[0]);
         report.error(placed[0].span(), "a service must have the stage `journal`", help);
     }
+    let has_event = body.settings.event.is_some();
     event::complete(body, service, report);
     log_stages(body, &placed, report);
     for name in placed {
@@ -39,11 +40,15 @@ pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Repor
         }
     }
     for clause in body.stages.iter_mut().filter(|clause| clause.args.is_none() && !clause.has_error) {
+        if has_event {
+            clause.args = Some(vec![lists::whole(clause, Mode::Read)]);
+            continue;
+        }
         let name = &clause.name;
         let help = format!("list what the stage reads and writes: `{name}(&field, &mut other)`");
         report.error(
             name.span(),
-            format!("`{name}` needs an argument list, as every stage of a service"),
+            format!("`{name}` needs an argument list, because this service has no `event`"),
             help,
         );
         clause.has_error = true;
@@ -52,7 +57,7 @@ pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Repor
 
 /// Checks that the input is one field with a type, and that the reply is another field.
 fn input(body: &Body, service: &Service, place: Location, report: &mut Report) {
-    match (body.settings.input.as_deref().unwrap_or_default(), &service.input_type) {
+    match (body.settings.input.as_deref().unwrap_or_default(), &body.settings.input_type) {
         ([], _) => {
             let help = "name the field that is journaled: `input: raw: YourType;`";
             report.error(place, "a service must have an `input`", help);

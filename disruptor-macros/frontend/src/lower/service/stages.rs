@@ -1,6 +1,6 @@
 //! Checks each stage of a service on its own.
 
-use disruptor_syntax::service::{Service, ServiceStage, is_log_stage};
+use disruptor_syntax::service::{Service, is_log_stage};
 use disruptor_syntax::{Arg, Body, Report, StageClause};
 use disruptor_topology::Target;
 
@@ -10,12 +10,9 @@ use crate::lower::{Lowered, named};
 /// behaviour.
 pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered, report: &mut Report) {
     for clause in &body.stages {
-        let (name, stage) = (&clause.name, service.stage(&clause.name));
-        if let (Some(effect), Some(_)) = (stage.effect, &stage.state) {
-            let text = format!("`{name}` can't have both `state` and `effect`");
-            let help =
-                "split it in two: a stateful stage that writes a field, then an effect that reads the field";
-            report.error(effect, text, help);
+        let name = &clause.name;
+        if clause.options.effect.is_some() && clause.options.state.is_some() {
+            // `kinds` has reported that.
             continue;
         }
         if clause.is_polled() {
@@ -23,8 +20,8 @@ pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered,
             report.error(name.span(), format!("`{name}` is polled, but a service can't have pollers"), help);
             continue;
         }
-        shard(lowered, clause, stage, report);
-        if stage.effect.is_none() {
+        shard(lowered, clause, report);
+        if clause.options.effect.is_none() {
             replayed(clause, report);
         }
         if !clause.has_error {
@@ -36,27 +33,27 @@ pub(in crate::lower) fn check(body: &Body, service: &Service, lowered: &Lowered,
 /// Checks the argument list and the handler.
 fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
     let (name, stage) = (&clause.name, service.stage(&clause.name));
-    if let Some((_, context)) = stage.context.filter(|_| stage.state.is_none()) {
+    if let Some((_, context)) = stage.context.filter(|_| clause.options.state.is_none()) {
         let text = format!("`{name}` takes `context`, but only a stateful stage has a context");
         let help = format!(
             "add `{{ state: YourType }}` to `{name}`, or let a stateful stage copy the value to a field"
         );
         report.error(context, text, help);
     }
-    if let Some(channel) = stage.channels.first().filter(|_| stage.state.is_none()) {
+    if let Some(channel) = stage.channels.first().filter(|_| clause.options.state.is_none()) {
         let text = format!("`{name}` sends to `{}`, but only a stateful stage can send", channel.target);
         let help =
             format!("add `{{ state: YourType }}` to `{name}`, or move the channel to a stateful stage");
         report.error(channel.target.span(), text, help);
     }
-    if let Some((_, effect_key)) = stage.effect_key.filter(|_| stage.effect.is_none()) {
+    if let Some((_, effect_key)) = stage.effect_key.filter(|_| clause.options.effect.is_none()) {
         let text = format!("`{name}` takes `effect_key`, but only an effect has one");
         report.error(effect_key, text, format!("add `{{ effect }}` to `{name}`, or take `sequence`"));
     }
     if let Some((_, follow_up)) = stage.follow_up {
-        if stage.effect.is_none() {
+        if clause.options.effect.is_none() {
             let text = format!("`{name}` takes `follow_up`, but only an effect can make follow-up calls");
-            let help = match stage.state {
+            let help = match clause.options.state {
                 Some(_) => {
                     format!("write the result to a field, and let an effect after `{name}` make the call")
                 }
@@ -69,6 +66,11 @@ fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
                         couldn't be logged once";
             report.error(follow_up, text, help);
         }
+    }
+    if clause.args().iter().any(|arg| matches!(arg, Arg::Replayed)) {
+        let text = format!("`{name}` takes `replayed`, but a service must do the same in a replay");
+        let help = "move what a replay must not repeat to a stage with `{ effect }`";
+        report.error(clause.list.unwrap_or(name.span()), text, help);
     }
     for arg in clause.args() {
         if let Arg::Access { access, place, .. } = arg
@@ -83,13 +85,13 @@ fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
         }
     }
     match &clause.handler {
-        Some(factory) if clause.is_factory() && service.arity(clause) > 0 => {
+        Some(factory) if clause.is_factory() && clause.options.state.is_none() => {
             let text = format!("`{name}` has a factory, but a service can't have factories");
             let help =
                 "write the handler without `||` before it: every recovery evaluates the expression again";
             report.error(factory.parameter_list().unwrap_or(factory.place()), text, help);
         }
-        None if stage.state.is_none() => named::fields(clause, service.returned(clause), report),
+        None if clause.options.state.is_none() => named::fields(clause, report),
         _ => {}
     }
 }
@@ -117,19 +119,15 @@ fn replayed(clause: &StageClause, report: &mut Report) {
 }
 
 /// Checks that each worker of a shard can recover.
-fn shard(lowered: &Lowered, clause: &StageClause, stage: &ServiceStage, report: &mut Report) {
-    let (name, options) = (&clause.name, &clause.options);
+fn shard(lowered: &Lowered, clause: &StageClause, report: &mut Report) {
+    let name = &clause.name;
     let Some(workers) = lowered.shards.workers(name) else { return };
     if is_log_stage(name) {
         let text = format!("`{name}` can't be a shard: a service has one log");
         report.error(workers.place, text, format!("write `{name}` in the chain, without brackets"));
-    } else if stage.effect.is_some() {
+    } else if clause.options.effect.is_some() {
         let text = format!("the effect `{name}` can't be a shard: an effect has one position in the log");
         let help = format!("write `{name}` in the chain without brackets, or declare several effects");
-        report.error(workers.place, text, help);
-    } else if stage.state.is_some() && options.shard.is_none() {
-        let text = format!("the workers of `{name}` have state, but no key that assigns calls to them");
-        let help = "add the option `shard: &field`, so that calls with equal keys reach the same state";
         report.error(workers.place, text, help);
     }
 }

@@ -1,0 +1,72 @@
+//! The state of a stage with the option `state`. It takes the handler's place: hooks get it, each worker of a
+//! shard has a clone, and `join` returns it.
+
+use std::marker::PhantomData;
+
+use super::diagnostics::{No, Yes};
+use super::{Elsewhere, HandlerSlot};
+
+/// A stage's initial state: an `S`, or [`Elsewhere`].
+#[diagnostic::on_unimplemented(
+    message = "the stage's state is a `{S}`, but its first value is a `{Self}`",
+    label = "not a `{S}`",
+    note = "the first value is the variable, or the field of the named pipeline, that has the stage's name"
+)]
+pub trait GivenState<S, Passes> {
+    /// True if the stage runs in another process.
+    const IS_ELSEWHERE: bool;
+
+    /// Returns the state.
+    fn state(&mut self) -> &mut S;
+}
+
+#[diagnostic::do_not_recommend]
+impl<S> GivenState<S, Yes> for S {
+    const IS_ELSEWHERE: bool = false;
+
+    #[inline(always)]
+    fn state(&mut self) -> &mut S {
+        self
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S> GivenState<S, No> for Elsewhere {
+    const IS_ELSEWHERE: bool = true;
+
+    fn state(&mut self) -> &mut S {
+        unreachable!("the stage doesn't run in this process")
+    }
+}
+
+/// Holds a state.
+pub struct State<S, Given, Passes>(Given, PhantomData<fn() -> (S, Passes)>);
+
+/// Wraps an initial state.
+pub fn state<S, Given: GivenState<S, Passes>, Passes>(given: Given) -> State<S, Given, Passes> {
+    State(given, PhantomData)
+}
+
+impl<S, Given: Clone, Passes> Clone for State<S, Given, Passes> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone(), PhantomData)
+    }
+}
+
+impl<S, Given: GivenState<S, Passes>, Passes> HandlerSlot for State<S, Given, Passes> {
+    type Handler = S;
+    type Back = Given;
+
+    const IS_ELSEWHERE: bool = Given::IS_ELSEWHERE;
+
+    unsafe fn make(&mut self) {}
+
+    #[inline(always)]
+    fn handler(&mut self) -> &mut S {
+        self.0.state()
+    }
+
+    fn give_back(self) -> Given {
+        self.0
+    }
+}
