@@ -378,6 +378,13 @@ pub enum SpawnError {
         /// The stages of the thread.
         stages: Vec<String>,
     },
+    /// A stage of a shared ring changes events, but has no list. After its death, nobody would know that an
+    /// event may be half written.
+    #[error("`{stage}` changes events in a shared ring, so it needs a list: declare `{stage}(&mut *);`")]
+    UnlistedWriter {
+        /// The stage's name.
+        stage: &'static str,
+    },
     /// The OS couldn't start a stage's thread.
     #[error("the system could not start a thread for stage `{stage}`: {source}")]
     Thread {

@@ -218,6 +218,42 @@ fn stage_list() {
     });
 }
 
+/// The first stage writes a running sum, which the second turns back into the numbers.
+macro_rules! summing {
+    ($sum:ident, $release:ident, $($stage:tt)*) => {
+        counted_twice!(|held, total| {
+            let ($release, check, mut last) = (held.stage("sum"), held.stage("check"), 0);
+            #[allow(unused_mut, reason = "only the closure changes the variable")]
+            let mut $sum = 0_u64;
+            disruptor! {
+                event: Doubled;
+                ring: RING;
+                wait: Blocking::after(0);
+                $($stage)*;
+                check(&double) { start: move |_| wait_for(check) } =
+                    move |sum| total.add(sum - std::mem::replace(&mut last, *sum));
+                < $sum -> check >
+            }
+        })
+    };
+}
+
+#[library_benchmark]
+fn stage_capturing() {
+    summing!(sum, release, sum(&number, &mut double) { start: move |_| wait_for(release) } = move |number, out| {
+        sum += number;
+        *out = sum;
+    });
+}
+
+#[library_benchmark]
+fn stage_state() {
+    summing!(sum, release, sum(&number) -> double { state: u64, start: move |_| wait_for(release) } = |sum, number| {
+        *sum += number;
+        *sum
+    });
+}
+
 #[library_benchmark]
 fn stage_slice() {
     counted_twice!(|held, total| {
@@ -259,6 +295,8 @@ library_benchmark_group!(
         stage_closure,
         stage_handler,
         stage_list,
+        stage_capturing,
+        stage_state,
         stage_slice,
         stage_multi,
         stage_batch_of_1,

@@ -71,6 +71,8 @@ pub const MEASURES: &[Measure] = &[
     thread("stage_closure", (1, 1), "a stage without a list, a closure, in large batches"),
     thread("stage_handler", (1, 1), "the same with a `Handler`"),
     thread("stage_list", (1, 2), "a stage with the list `(&number, &mut double)`, in large batches"),
+    thread("stage_capturing", (1, 2), "a closure that writes a running sum, which it has captured"),
+    thread("stage_state", (1, 2), "the same with `state` and `-> field`"),
     thread("stage_slice", (1, 1), "a stage with the list `(&[*])`, in large batches"),
     thread(
         "stage_multi",

@@ -236,3 +236,30 @@ fn blocked_stage_stays_asleep_until_the_other_end_publishes() {
         }
     });
 }
+
+#[test]
+fn function_that_changes_events_needs_a_list() {
+    disruptor! { struct Line; event: u64; < double > }
+    let folder = folder();
+    let pipeline = Line { double: |number: &mut u64| *number *= 2 }.pipeline();
+    let refused = pipeline.create(Options::new("line").folder(folder.path())).map(drop);
+    assert!(
+        matches!(refused, Err(Error::Spawn(SpawnError::UnlistedWriter { stage: "double" }))),
+        "{refused:?}"
+    );
+}
+
+#[test]
+fn state_stays_in_the_process_that_runs_its_stage() {
+    disruptor! { struct Line; event: u64; sum(&*) { state: u64 } = |sum, number| *sum += number; < sum > }
+    within("a state in another process", || {
+        let folder = folder();
+        let options = Options::new("line").folder(folder.path());
+        let (mut producer, first) = Line { sum: Elsewhere }.pipeline().create(&options).expect("it is free");
+        let second = Line { sum: 0 }.pipeline().attach(&options).expect("it attaches");
+        (1..=20).for_each(|number| assert!(producer.publish(|event| *event = number).is_ok()));
+        drop(producer);
+        assert!(first.join().is_ok());
+        assert_eq!(second.join().expect("no failure").sum, 210);
+    });
+}

@@ -81,6 +81,11 @@ impl Slot {
         };
         let name = &clause.name;
         let value = if body.named.is_some() { quote!(self.#name) } else { quote!(#name) };
+        let place = call_site_at(name.span());
+        let mut state = quote_spanned!(place=> __disruptor::state(__disruptor::kind::<#kind>(), #value));
+        if clone.is_some() {
+            state = quote_spanned!(place=> __disruptor::for_each_worker(#state));
+        }
         Self {
             keep: quote_mixed!(__slot),
             kept: quote_mixed!(K),
@@ -91,9 +96,7 @@ impl Slot {
             bound: Some(quote_mixed! {
                 K: __disruptor::HandlerSlot<Handler = S, Back: __disruptor::Send> + __disruptor::Send #clone
             }),
-            arguments: Some(
-                quote_spanned!(call_site_at(name.span())=> , __disruptor::state::<#kind, _, _>(#value)),
-            ),
+            arguments: Some(quote!(, #state)),
         }
     }
 }
@@ -132,6 +135,7 @@ pub(super) fn listed(
     // If the handler doesn't match its argument list, rustc points at the unsatisfied trait bound. Give the
     // bound the span of the argument list, so that the error points there.
     let list = Span::mixed_site().located_at(clause.list.unwrap_or(handler.span));
+    listed_output.set_span(list);
     let (declared, listed) = (
         Ident::new("disruptor_check", list),
         quote_spanned!(list=> __disruptor::FnMut(#(#listed_types),*) -> #listed_output),

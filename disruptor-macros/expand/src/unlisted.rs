@@ -37,10 +37,10 @@ pub(super) fn races(body: &Body, plan: &ExpansionPlan) -> TokenStream {
 /// Passes a bound stage through the check for its race.
 pub(super) fn checked(stage: &PlannedStage, bound: TokenStream, place: Span) -> TokenStream {
     let Some(name) = only_reading(stage) else { return bound };
-    let call = quote_spanned!(call_site_at(place)=> disruptor_check(#bound));
+    let call = quote_spanned!(call_site_at(place)=> disruptor_reads(#bound));
     quote! {
         {
-            fn disruptor_check<A: __disruptor::Accesses<Access: #name>>(
+            fn disruptor_reads<A: __disruptor::Accesses<Access: #name>>(
                 __stage: __disruptor::Stage<A>,
             ) -> __disruptor::Stage<A> {
                 __stage

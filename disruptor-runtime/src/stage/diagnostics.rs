@@ -6,7 +6,7 @@
 
 use super::outcome::Returns;
 use super::shard_key::Key;
-use super::{HandleMut, Handler, OnError, Outcome};
+use super::{GivenState, HandleMut, Handler, OnError, Outcome};
 use crate::type_tokens::Ring;
 use crate::wait::Wait;
 
@@ -118,6 +118,36 @@ check! {
                 thread, with a closure without parameters: `name = || Worker::new();`"
     )]
     Copied<>: Clone
+}
+
+check! {
+    /// The first value of a state.
+    #[diagnostic::on_unimplemented(
+        message = "the stage's state is a `{S}`, but its first value is a `{Self}`",
+        label = "not a `{S}`",
+        note = "the first value is the variable that has the stage's name"
+    )]
+    FirstValue<S, Kind,>: GivenState<S, Kind>
+}
+
+check! {
+    /// A state that may move to its stage's thread.
+    #[diagnostic::on_unimplemented(
+        message = "a state moves to its stage's thread, and `{Self}` is not `Send`",
+        label = "this state cannot leave its thread",
+        note = "let it own only types that are `Send`: `Arc` instead of `Rc`, for example"
+    )]
+    MovableState<>: Send
+}
+
+check! {
+    /// The state of a shard.
+    #[diagnostic::on_unimplemented(
+        message = "each worker of a shard starts with a clone of the state, and this one is not `Clone`",
+        label = "this state cannot be cloned",
+        note = "derive `Clone` for its type"
+    )]
+    CopiedState<>: Clone
 }
 
 check! {

@@ -149,7 +149,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
             tail.give_back();
             return slot;
         }
-        self.places.get_mut().add_handler::<A::HandlerSlot>(word);
+        self.places.get_mut().add_handler::<A::HandlerSlot>(word, &stage.options);
         let (options, wait) = (stage.options.clone(), stage.wait.name());
         let (at, memory) = (self.at(word), Arc::clone(&self.memory));
         stage.find_earlier_stages(&*memory, word);

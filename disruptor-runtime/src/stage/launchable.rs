@@ -113,7 +113,7 @@ where
     {
         self.find_earlier_stages(plan.memory(), word);
         plan.places().add(word, Role::Fused, self.options.sees_withheld);
-        plan.places().add_handler::<A::HandlerSlot>(word);
+        plan.places().add_handler::<A::HandlerSlot>(word, &self.options);
         let slot = Slot::new();
         let taken = slot.clone();
         // SAFETY: the caller guarantees that all of the stage's upstreams have handled an event before

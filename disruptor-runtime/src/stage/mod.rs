@@ -91,7 +91,7 @@ pub use shard::shard;
 pub use shard_key::Worker;
 pub(crate) use shard_key::{hash, spread};
 pub use share::{ByEvent, InTurn, Share, by_event, by_fields};
-pub use state::{GivenState, state};
+pub use state::{GivenState, for_each_worker, state};
 pub(crate) use tail::Tail;
 pub use unlisted::{Accesses, Reads, Unlisted, unlisted};
 pub use writers::for_writers;

@@ -2,7 +2,7 @@
 
 use crate::error::SpawnError;
 use crate::notes::Role;
-use crate::stage::HandlerSlot;
+use crate::stage::{HandlerSlot, Options};
 use crate::stage_list::StageList;
 
 /// The parts of a pipeline that a process has asked to run.
@@ -46,6 +46,8 @@ pub(crate) struct Places {
     clear: Option<usize>,
     /// The words of a thread whose stages are split between this process and other processes.
     split: Vec<usize>,
+    /// The word of a stage that changes events although it has no list.
+    unlisted_writer: Option<usize>,
 }
 
 impl Places {
@@ -62,7 +64,10 @@ impl Places {
     }
 
     /// Notes the handler of a stage that was added.
-    pub(crate) fn add_handler<K: HandlerSlot>(&mut self, word: usize) {
+    pub(crate) fn add_handler<K: HandlerSlot>(&mut self, word: usize, options: &Options) {
+        if options.writes_unlisted {
+            self.unlisted_writer = Some(word);
+        }
         if size_of::<K>() > 0 && self.clear != Some(word) {
             self.holders.push((word, std::any::type_name::<K::Handler>()));
         }
@@ -105,6 +110,9 @@ impl Places {
         if !self.split.is_empty() {
             let stages = self.split.iter().map(|word| stage_list.name_of(*word).to_owned()).collect();
             return Err(SpawnError::SplitThread { stages });
+        }
+        if let Some(word) = self.unlisted_writer.filter(|_| has_segment) {
+            return Err(SpawnError::UnlistedWriter { stage: stage_list.name_of(word) });
         }
         match self.elsewhere.first() {
             Some(word) if !has_segment => Err(SpawnError::Elsewhere { stage: stage_list.name_of(*word) }),

@@ -3,14 +3,13 @@
 
 use std::marker::PhantomData;
 
-use super::diagnostics::{No, Yes};
-use super::{Elsewhere, HandlerSlot};
+use super::diagnostics::{CopiedState, FirstValue, MovableState, No, Yes};
+use super::{Elsewhere, HandlerSlot, Kind};
 
 /// A stage's initial state: an `S`, or [`Elsewhere`].
 #[diagnostic::on_unimplemented(
     message = "the stage's state is a `{S}`, but its first value is a `{Self}`",
-    label = "not a `{S}`",
-    note = "the first value is the variable, or the field of the named pipeline, that has the stage's name"
+    label = "a field of the pipeline is not a `{S}`"
 )]
 pub trait GivenState<S, Passes> {
     /// True if the stage runs in another process.
@@ -42,9 +41,19 @@ impl<S> GivenState<S, No> for Elsewhere {
 /// Holds a state.
 pub struct State<S, Given, Passes>(Given, PhantomData<fn() -> (S, Passes)>);
 
-/// Wraps an initial state.
-pub fn state<S, Given: GivenState<S, Passes>, Passes>(given: Given) -> State<S, Given, Passes> {
-    State(given, PhantomData)
+/// Checks and wraps an initial state.
+pub fn state<S, Given, Passes, Fitting, Moving, FittingCheck, MovingCheck>(_: Kind<S>, given: Given) -> Moving
+where
+    Given: FirstValue<S, Passes, State<S, Given, Passes>, Fitting, FittingCheck>
+        + MovableState<Fitting, Moving, MovingCheck>,
+{
+    let state = <Given as FirstValue<_, _, _, _, _>>::pass(State(given, PhantomData));
+    <Given as MovableState<_, _, _>>::pass(state)
+}
+
+/// Checks that each worker of a shard can have a clone of a state.
+pub fn for_each_worker<K: CopiedState<K, Out, Passes>, Out, Passes>(state: K) -> Out {
+    K::pass(state)
 }
 
 impl<S, Given: Clone, Passes> Clone for State<S, Given, Passes> {

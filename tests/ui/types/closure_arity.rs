@@ -11,7 +11,7 @@ fn main() {
     let _pipeline = disruptor! {
         event: Trade;
         unmarshal(&raw, &mut order) = |raw| drop(*raw);
-        business = |event| drop(event.order);
+        business = |event, _| drop(event.order);
         < unmarshal -> business >
     };
 }

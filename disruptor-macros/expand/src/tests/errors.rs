@@ -346,11 +346,9 @@ fn a_closure_that_writes_what_its_stage_reads_is_an_error() {
         "`|x, y|`",
     );
     let bare = |closure: &str| {
-        rejects(
-            &format!("a = {closure}; < (a, b) >"),
-            "`a` and `b` may run at the same time: `a` writes the whole event, `b` reads the whole event",
-            "a -> b",
-        );
+        assert_eq!(errors(&format!("a = {closure}; < a -> b >")), [""; 0]);
+        let found = errors(&format!("a = {closure}; < (a, b) >"));
+        assert!(found[0].starts_with("`a` and `b` may run at the same time: `a` writes the whole event"));
     };
     bare("|event, _, _| event.0.price = 1");
     bare("|event, _, _| *event *= 2");
