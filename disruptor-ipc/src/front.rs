@@ -139,14 +139,19 @@ impl Kind {
     /// runtime's words, or the meaning of the file locks. `docs/reference/formats.md` lists the versions.
     const fn version(self) -> u32 {
         match self {
-            Self::Ring => 2,
+            Self::Ring => 3,
             Self::Tap => 3,
         }
     }
 
     /// Returns how many words of notes follow the marks, in a file with this version and these stages.
     fn notes(self, version: u32, stages: usize) -> usize {
-        if self == Self::Ring && version > 1 { Notes::words(stages) } else { 0 }
+        match (self, version) {
+            (Self::Tap, _) | (Self::Ring, ..2) => 0,
+            // This version doesn't count replayed events.
+            (Self::Ring, 2) => Notes::words(stages) - 1,
+            (Self::Ring, _) => Notes::words(stages),
+        }
     }
 }
 
@@ -252,9 +257,9 @@ impl Front {
         unsafe { &*self.0.as_ptr().cast::<Header>() }
     }
 
-    /// True if this version of the crate writes the same format.
-    pub(crate) fn is_current(&self) -> bool {
-        self.header().version == self.kind().version()
+    /// True if live owners of seats hold shared locks. In older formats, they hold exclusive ones.
+    pub(crate) fn has_shared_locks(&self) -> bool {
+        self.header().version >= if self.kind() == Kind::Ring { 2 } else { 3 }
     }
 
     /// True if this version of the crate can use the memory after the front. Taps of version 1 have a

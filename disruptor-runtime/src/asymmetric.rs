@@ -11,14 +11,45 @@
 //! later, for example when the process enters a sandbox. Publishers then switch to ordinary fences as soon as
 //! they see the failure. Until then a publisher may fail to wake a parked thread, so threads park with a
 //! timeout from that point on.
+//!
+//! The end of a stream uses a second pair, [`seen_in_time`] and [`see_all_stores`]. Its frequent side never
+//! has a fence, and its rare side waits if the kernel can't help.
+
+use std::time::Duration;
+
+use crate::sync::{Ordering, compiler_barrier, fence, thread};
+
+/// How long to wait for another CPU's store to become visible. This is very generous: in practice it takes
+/// nanoseconds.
+pub(crate) const STORE_VISIBILITY_DELAY: Duration = Duration::from_micros(100);
+
+/// Whether the memory model is simulated. There, no time passes and no kernel fences.
+const IS_SIMULATED: bool = cfg!(any(miri, disruptor_loom, disruptor_shuttle));
+
+/// Call this between a publication and the check for a close. It costs no instruction.
+#[inline(always)]
+pub(crate) fn seen_in_time() {
+    // Pairs with `see_all_stores`, and with the fence in `end::check`.
+    if IS_SIMULATED { fence(Ordering::SeqCst) } else { compiler_barrier() }
+}
+
+/// Afterwards, for each [`seen_in_time`] of another thread: either this thread sees the stores before it, or
+/// the loads after it see this thread's earlier stores.
+#[cold]
+pub(crate) fn see_all_stores() {
+    let is_fenced = heavy_fence() && kernel_fences();
+    if !is_fenced && !IS_SIMULATED {
+        thread::sleep(STORE_VISIBILITY_DELAY);
+    }
+}
 
 #[cfg(all(target_os = "linux", not(any(miri, disruptor_loom, disruptor_shuttle))))]
 pub(crate) use self::membarrier::{
-    heavy_fence, is_refused, light_fence, register, register_between_processes,
+    heavy_fence, is_refused, kernel_fences, light_fence, register, register_between_processes,
 };
 #[cfg(not(all(target_os = "linux", not(any(miri, disruptor_loom, disruptor_shuttle)))))]
 pub(crate) use self::symmetric::{
-    heavy_fence, is_refused, light_fence, register, register_between_processes,
+    heavy_fence, is_refused, kernel_fences, light_fence, register, register_between_processes,
 };
 
 #[cfg(not(all(target_os = "linux", not(any(miri, disruptor_loom, disruptor_shuttle)))))]
@@ -43,6 +74,11 @@ mod symmetric {
         // The fence pairs with the one in `light_fence`.
         fence(Ordering::SeqCst);
         true
+    }
+
+    /// Always false: only `membarrier` fences other threads.
+    pub(crate) fn kernel_fences() -> bool {
+        false
     }
 
     /// Always false: this fence can't fail.
@@ -127,6 +163,11 @@ mod membarrier {
         KERNEL_FENCES.store(false, Ordering::Relaxed);
         REFUSED.store(true, Ordering::Relaxed);
         false
+    }
+
+    /// True if [`heavy_fence`] makes the other threads execute a fence.
+    pub(crate) fn kernel_fences() -> bool {
+        KERNEL_FENCES.load(Ordering::Relaxed)
     }
 
     /// True once the kernel has rejected a fence. Publishers may then miss a parked thread, so no thread may

@@ -120,8 +120,11 @@ impl<M: Memory> Barrier<M> for Head {
 
     fn signals(&self, memory: &M, next: Sequence, visit: &mut Visit<'_>) {
         visit(memory.published(), &|| {
+            // After a close, the stream of a single producer has either events or its end. Only the reader's
+            // own poll may choose the end, because it then handles no later event.
             let closing = memory.cold().control.state() != State::Open;
-            has_progress(memory.head().poll_slow(next, 1, closing), next)
+            (closing && !M::Head::MULTI_PRODUCER)
+                || has_progress(memory.head().poll_slow(next, 1, closing), next)
         });
     }
 }

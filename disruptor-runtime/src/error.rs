@@ -280,6 +280,20 @@ pub struct OwnRing {
     pub ring: usize,
 }
 
+/// A thread published through a clone of the producer while it was writing an event, and the ring was full
+/// behind that event. The thread would have to finish the event first, so it would wait forever.
+///
+/// This error is the [`Cause::Error`] of a [`Failure`] whose stage is `producer`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error(
+    "a thread publishes while it writes this event, and the ring's {ring} slots are full behind it, so it \
+     would wait for itself forever: publish after the closure has returned, or use `try_publish` in it"
+)]
+pub struct NestedPublish {
+    /// The number of slots in the ring.
+    pub ring: usize,
+}
+
 /// Why a pipeline didn't start. None of its threads is left running, and no event was handled.
 #[derive(Debug, Error)]
 #[non_exhaustive]

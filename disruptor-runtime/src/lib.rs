@@ -10,12 +10,13 @@
 //! | `barrier` | what a stage or a producer waits for, as types |
 //! | [`wait`], `signal`, `asymmetric` | wait strategies, and how parked threads are woken |
 //! | `stage` | handlers, the stage loop, and error policies |
+//! | `replay` | which events are replayed |
 //! | `poller` | stages that one of the user's threads drives |
 //! | `pipeline`, `placement`, `stack`, `type_tokens` | from a declaration to threads on cores |
 //! | `running`, `monitor`, `control`, `stage_list` | monitoring and stopping a running pipeline |
 //! | `processes`, `segment`, `member`, `notes`, `tap` | what `disruptor-ipc` needs for several processes |
 //! | `error`, `failure`, `fatal`, `panics`, `self_publish` | errors, and what a pipeline does about them |
-//! | `counters`, `snapshot`, `metrics`, `reports`, `run_plan`, `text_table` | what users can observe |
+//! | `counters`, `latency`, `snapshot`, `metrics`, `reports`, `run_plan`, `text_table` | what users see |
 //! | [`dynamic`] | pipelines that are built at run time |
 //! | `sync`, `model` | the only source of atomics, locks and threads, and the models that check their use |
 
@@ -32,12 +33,15 @@ mod checkpoint;
 mod control;
 mod counters;
 pub mod dynamic;
+#[cfg(all(test, not(any(disruptor_loom, disruptor_shuttle))))]
+mod effect_tests;
 mod error;
 mod failure;
 mod fatal;
 #[cfg(not(feature = "async"))]
 mod feature;
 mod lap;
+mod latency;
 mod marks;
 mod member;
 mod memory;
@@ -57,6 +61,7 @@ pub mod processes;
 mod producer;
 mod progress;
 mod publication;
+mod replay;
 mod reports;
 mod run_plan;
 mod running;
@@ -79,11 +84,12 @@ pub use dynamic::Builder;
 #[doc(hidden)]
 pub use error::end_the_closure_with;
 pub use error::{
-    BatchError, Closed, OwnRing, RunError, SpawnError, TimedBatchError, TimedPublishError, TooLarge,
-    TryBatchError, TryPublishError,
+    BatchError, Closed, NestedPublish, OwnRing, RunError, SpawnError, TimedBatchError, TimedPublishError,
+    TooLarge, TryBatchError, TryPublishError,
 };
 pub use failure::{BoxError, Cause, Failure, Panic};
 pub use fatal::Fatal;
+pub use latency::{Durations, StageLatency};
 #[cfg(feature = "async")]
 pub use memory::Ended;
 #[cfg(feature = "prometheus")]
@@ -95,6 +101,7 @@ pub use placement::{PlaceError, ThreadPlace};
 pub use poller::Polling;
 pub use poller::{OnDrop, Poll, PollError, Polled, Poller, Take};
 pub use producer::{Batch, Claim, Offered, Overflow, Publisher, Translate, TranslateEach};
+pub use replay::is_replayed;
 pub use run_plan::{RunPlan, Scheduling, ThreadPlan, Warning};
 pub use running::{JoinError, Overdue, Running};
 pub use snapshot::{FailureSnapshot, Snapshot, StageSnapshot, StateSnapshot};
@@ -155,6 +162,7 @@ pub mod __private {
     };
     pub use crate::producer::{Claims, Overflow, Producer};
     pub use crate::publication::{Multi, Single};
+    pub use crate::replay::is_replayed;
     pub use crate::stage::guests::{Guests, Host, HostWork};
     pub use crate::stage::launch::{Collect, Launch, collected, collected_beside};
     pub use crate::stage::{

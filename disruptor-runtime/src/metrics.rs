@@ -7,6 +7,7 @@ use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, MetricEncod
 use prometheus_client::metrics::MetricType;
 
 use super::{Snapshot, StageSnapshot, StateSnapshot};
+use crate::latency::{Durations, StageLatency};
 use crate::monitor::{Monitor, Progress};
 use crate::sync::{Arc, Mutex, lock};
 
@@ -144,6 +145,16 @@ const COUNTERS_OF_STAGES: [Metric<StageSnapshot, u64>; 9] = [
     ("disruptor_stage_withheld", "Events withheld from downstream stages", |stage| stage.counters.withheld),
 ];
 
+/// A histogram of stages: its name, its help text, and the function that selects it.
+type Latency = (&'static str, &'static str, fn(&StageLatency) -> &Durations);
+
+const LATENCIES: [Latency; 2] = [
+    ("disruptor_stage_waiting_seconds", "Time from an event's claim until the stage gets it", |it| {
+        &it.waiting
+    }),
+    ("disruptor_stage_handling_seconds", "Time that the handler takes for an event", |it| &it.handling),
+];
+
 fn gauge(count: usize) -> i64 {
     count.try_into().unwrap_or(i64::MAX)
 }
@@ -183,6 +194,17 @@ impl Collector for Metrics {
             }
         }
         self.encode_cache_misses(&mut encoder)?;
+        let measured =
+            || stages().filter_map(|(pipeline, stage)| Some((pipeline, stage, stage.latency.as_ref()?)));
+        for (name, help, durations) in LATENCIES.into_iter().filter(|_| measured().next().is_some()) {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+            for (pipeline, stage, latency) in measured() {
+                let (events, (sum, buckets)) =
+                    (durations(latency).events(), durations(latency).sum_and_buckets());
+                let labels = of_stage(pipeline, stage);
+                metric.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum, events, &buckets, None)?;
+            }
+        }
         let sizes = "Events per finished batch";
         let mut metric =
             encoder.encode_descriptor("disruptor_stage_batch_size", sizes, None, MetricType::Histogram)?;

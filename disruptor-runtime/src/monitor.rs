@@ -14,6 +14,7 @@ use crate::memory::Ended;
 use crate::memory::{AnyMemory, StageWords};
 use crate::notes;
 use crate::progress::{self, END};
+use crate::replay;
 use crate::run_plan::RunPlan;
 use crate::snapshot::{FailureSnapshot, Snapshot, StageSnapshot, StateSnapshot};
 use crate::sync::{Arc, Ordering};
@@ -76,6 +77,15 @@ impl Monitor {
         self.memory.claimed()
     }
 
+    /// True if the event with this sequence comes from a replay, such as the journal's `replay_into`. It is
+    /// [`is_replayed`](crate::is_replayed) for pollers and other threads.
+    ///
+    /// If replayed and live events alternate, the pipeline may forget replayed events that have left the ring.
+    #[must_use]
+    pub fn is_replayed(&self, sequence: Sequence) -> bool {
+        replay::contains(&*self.memory, sequence)
+    }
+
     /// The progress of each stage, in the order of the declaration.
     #[must_use]
     pub fn stages(&self) -> Vec<Progress> {
@@ -129,7 +139,12 @@ impl Monitor {
                 let workers: Vec<_> = words.iter().map(|word| self.memory.words(*word)).collect();
                 let Progress { stage, cursor, backlog, skipped, ended } = progress;
                 let counters = StageCounters { skipped, ..Position::counters(&workers) };
-                StageSnapshot { stage: stage.to_owned(), cursor, backlog, ended, counters }
+                let latencies = words.iter().filter_map(|word| self.memory.local(*word).latency.read());
+                let latency = latencies.reduce(|mut sum, worker| {
+                    sum.add(&worker);
+                    sum
+                });
+                StageSnapshot { stage: stage.to_owned(), cursor, backlog, ended, counters, latency }
             })
             .collect();
         Snapshot {

@@ -2,11 +2,13 @@
 //! how the producer and each stage run, and which cores were chosen for them.
 //!
 //! This metadata is called the notes. They hold the number of dropped events and the producer's `Role`, plus
-//! a `Role` and a core for each progress word. Zero means that nothing is recorded. A process records roles
-//! and cores only while no other process has the segment open, so these operations need no memory ordering.
+//! a `Role` and a core for each progress word, and then the number of replayed events. Zero means that
+//! nothing is recorded. A process records roles and cores only while no other process has the segment open,
+//! so these operations need no memory ordering.
 
 use std::fmt;
 
+use crate::Sequence;
 use crate::memory::AnyMemory;
 use crate::sync::{Ordering, Tally};
 use crate::wait::Wake;
@@ -59,10 +61,10 @@ impl<'a> Notes<'a> {
     /// Returns how many words the notes take for this number of progress words.
     #[must_use]
     pub const fn words(stages: usize) -> usize {
-        2 + 2 * stages
+        3 + 2 * stages
     }
 
-    /// Wraps these words. The slice is empty, or has the length that [`words`](Self::words) returns.
+    /// Wraps these words. In a ring of an older format, there are fewer than [`words`](Self::words) returns.
     #[must_use]
     pub fn new(words: &'a [Tally]) -> Self {
         Self(words)
@@ -105,6 +107,19 @@ impl<'a> Notes<'a> {
         self.set(role_at(Some(word)) + 1, core.map_or(1, |core| core as u64 + 2));
     }
 
+    /// Returns how many of the first events are replayed ones, if the ring is shared and records that.
+    pub(crate) fn replayed(memory: &dyn AnyMemory) -> Option<Sequence> {
+        // Relaxed: an event is counted before it is published, and its readers have acquired the publication.
+        Some(replayed_word(memory)?.load(Ordering::Relaxed) as Sequence)
+    }
+
+    /// Only the owner of the next sequence may call this, or a process that takes the producer over.
+    pub(crate) fn set_replayed(memory: &dyn AnyMemory, count: Sequence) {
+        if let Some(word) = replayed_word(memory) {
+            word.store(count as u64, Ordering::Relaxed);
+        }
+    }
+
     fn get(self, index: usize) -> Option<u64> {
         // Relaxed: the locks of the ring's file order it after `set`.
         self.0.get(index).map(|word| word.load(Ordering::Relaxed))
@@ -116,6 +131,11 @@ impl<'a> Notes<'a> {
             word.store(value, Ordering::Relaxed);
         }
     }
+}
+
+fn replayed_word(memory: &dyn AnyMemory) -> Option<&Tally> {
+    // All other notes come in pairs.
+    memory.segment()?.notes().as_chunks::<2>().1.first()
 }
 
 fn role_at(word: Option<usize>) -> usize {

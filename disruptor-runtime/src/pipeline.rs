@@ -160,6 +160,15 @@ where
         self
     }
 
+    /// Measures each stage's [latency](crate::StageLatency) if `wanted` is true, for
+    /// [snapshots](crate::Monitor::snapshot) and Prometheus. About one event per 100 µs is sampled.
+    ///
+    /// The same as the setting `latency`.
+    pub fn latency(mut self, wanted: bool) -> Self {
+        self.settings.latency = wanted;
+        self
+    }
+
     /// Sets the stack size of the stages' threads, in bytes. The minimum is 64 KiB. Use it for handlers with
     /// large local values or deep recursion. The default is that of the standard library: 2 MiB, or
     /// `RUST_MIN_STACK`.
@@ -214,7 +223,7 @@ where
     where
         S: StageSet<RingMemory<E, P, N, COUNT>, W, Pollers: NoPollers>,
         // rustc shows this line if a handler borrows.
-        S: 'static, // To let handlers borrow, start the pipeline with `run`.
+        S: 'static, // To let handlers borrow, use `run`. Instead of `journal.stage()`, use `into_stage()`.
         E: 'static,
         P: 'static,
     {
@@ -235,7 +244,7 @@ where
     /// Like [`spawn`](Self::spawn).
     pub fn spawn_with_pollers(self) -> Result<WithPollers<S, RingMemory<E, P, N, COUNT>, W>, SpawnError>
     where
-        S: 'static, // To let handlers borrow, start the pipeline with `run_with_pollers`.
+        S: 'static, // To let handlers borrow, use `run_with_pollers`. For a journal, use `into_stage()`.
         E: 'static,
         P: 'static,
     {
@@ -353,6 +362,9 @@ where
     {
         let mut pages = HugePages::new(self.settings.huge_pages);
         let memory = RingMemory::new(self.ring, Self::TOPOLOGY, self.event, &mut pages);
+        if self.settings.latency {
+            memory.control().measure_latency();
+        }
         if self.first > 0 {
             begin_at(&*memory, self.first);
         }

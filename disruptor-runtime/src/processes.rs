@@ -121,6 +121,7 @@ pub unsafe fn snapshot(shared: *const u8, layout: &Layout, outline: Outline) -> 
             backlog: position.backlog(published),
             ended: position.ended,
             counters,
+            latency: None,
         })
         .collect();
     let slowest = stages.iter().map(|stage| stage.backlog).max().unwrap_or(0);

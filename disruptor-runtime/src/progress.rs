@@ -34,9 +34,15 @@ pub(crate) const fn count(word: i64) -> Sequence {
 /// and no flag is set.
 #[inline(always)]
 pub(crate) const fn plainly_beyond(word: i64, next: Sequence) -> bool {
+    plainly_within(word, next, FLAGS / 2)
+}
+
+/// Like [`plainly_beyond`], but false if there are more than `most` events.
+#[inline(always)]
+pub(crate) const fn plainly_within(word: i64, next: Sequence, most: i64) -> bool {
     // This needs only one subtraction and one comparison. If a flag is set, the difference is large. If there
     // are no events, the difference wraps around and is also large.
-    (word.wrapping_sub(next).wrapping_sub(1) as u64) < (FLAGS / 2) as u64
+    (word.wrapping_sub(next).wrapping_sub(1) as u64) < most as u64
 }
 
 /// Combines two words for a reader that waits for both. The result has the lower count and the flags of both

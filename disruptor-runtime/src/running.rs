@@ -143,8 +143,8 @@ impl<H> Running<H> {
 
     /// Closes the pipeline to all producers, handles every published event, and joins.
     ///
-    /// An event that is published concurrently may arrive too late to be handled. Its producer gets
-    /// [`Closed`](crate::Closed) from its next call.
+    /// If a producer is publishing at the same time, either its event is handled, or its call returns
+    /// [`Closed`](crate::Closed).
     ///
     /// # Errors
     /// Like [`join`](Self::join).

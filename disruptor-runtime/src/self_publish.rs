@@ -1,15 +1,70 @@
 //! Detects threads that publish into a full ring that only they can drain. It records which thread each stage
-//! runs on, and which thread drives each poller.
+//! runs on, which thread drives each poller, and whether a thread is writing an event.
 
+use std::ptr;
 use std::time::{Duration, Instant};
 
 use crate::Sequence;
-use crate::error::OwnRing;
+use crate::error::{NestedPublish, OwnRing};
 use crate::failure::{Cause, Failure};
 use crate::memory::end::stage_ended;
 use crate::memory::{AnyMemory, Memory, StageWords, fail};
-use crate::progress::{self, END};
-use crate::sync::{Ordering, thread_mark};
+use crate::progress::{self, END, HALT};
+use crate::publication::Publication;
+use crate::sync::{Ordering, of_thread, thread_mark};
+
+// The sum of the addresses of the rings whose slots this thread is writing. A list would be exact if calls
+// to different rings are nested, but a sum takes only two instructions per event.
+of_thread!(WRITING: usize = 0);
+
+/// A guard that records that this thread holds a claim for which other producers may have to wait.
+pub(crate) struct Writing<'a, M: Memory>(&'a M);
+
+impl<'a, M: Memory> Writing<'a, M> {
+    /// The threads of a model share their thread-local values.
+    const IS_TRACKED: bool = M::Head::MULTI_PRODUCER && !cfg!(any(disruptor_loom, disruptor_shuttle));
+
+    #[inline(always)]
+    pub(crate) fn begin(memory: &'a M) -> Self {
+        if Self::IS_TRACKED {
+            WRITING.with(|sum| sum.set(sum.get().wrapping_add(ptr::from_ref(memory).addr())));
+        }
+        Self(memory)
+    }
+}
+
+impl<M: Memory> Drop for Writing<'_, M> {
+    #[inline(always)]
+    fn drop(&mut self) {
+        if Self::IS_TRACKED {
+            WRITING.with(|sum| sum.set(sum.get().wrapping_sub(ptr::from_ref(self.0).addr())));
+        }
+    }
+}
+
+/// True if the calling thread is writing events of this ring.
+fn is_writing<M: Memory>(memory: &M) -> bool {
+    WRITING.get() != 0 && WRITING.get().is_multiple_of(ptr::from_ref(memory).addr())
+}
+
+/// Detects a deadlock of a thread that publishes while it writes an earlier event: the stages can't pass
+/// `must_pass` before that event is published. In that case this fails the pipeline and returns true.
+/// `gates` polls the producer's gates.
+#[cold]
+pub(crate) fn refuses_nested<M: Memory>(memory: &M, must_pass: i64, mut gates: impl FnMut() -> i64) -> bool {
+    if !is_writing(memory) {
+        return false;
+    }
+    let published = memory.head().poll(progress::count(gates()), memory.ring());
+    let open = progress::count(published);
+    // The search also stops at a slot that was reused in the meantime, but the gates have passed such a slot.
+    let is_stuck = published & HALT == 0 && open <= must_pass && progress::count(gates()) <= open;
+    if is_stuck {
+        let cause = Cause::Error(Box::new(NestedPublish { ring: memory.ring() }));
+        fail(memory, Failure::new("producer", open, cause));
+    }
+    is_stuck
+}
 
 /// A guard that marks the stages with these progress words as running on the current thread, until it is
 /// dropped.
@@ -68,9 +123,10 @@ pub(crate) fn is_own_thread<M: Memory>(memory: &M) -> bool {
     memory.stages().iter().any(|stage| stage.cold.thread.load(Ordering::Relaxed) == mark)
 }
 
-/// Returns true if the calling thread runs a stage of this pipeline, or drives one of its pollers.
-pub(crate) fn consumes<M: Memory>(memory: &M) -> bool {
-    is_own_thread(memory) || held_back_by(memory, !thread_mark(), i64::MAX).is_some()
+/// Returns true if the calling thread runs a stage of this pipeline, drives one of its pollers, or is writing
+/// one of its events.
+pub(crate) fn holds_back<M: Memory>(memory: &M) -> bool {
+    is_writing(memory) || is_own_thread(memory) || held_back_by(memory, !thread_mark(), i64::MAX).is_some()
 }
 
 /// Detects a deadlock of a thread that publishes into its own full ring. The thread needs all stages to pass

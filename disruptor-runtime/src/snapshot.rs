@@ -5,6 +5,7 @@ use std::fmt;
 use super::StageCounters;
 use crate::Sequence;
 use crate::failure::Failure;
+use crate::latency::{Durations, StageLatency};
 use crate::text_table::table;
 
 /// A snapshot of a pipeline: its stages, their counters, and the first failure. Print it with `{}`. With the
@@ -49,6 +50,10 @@ pub struct StageSnapshot {
     pub ended: bool,
     /// The stage's counters.
     pub counters: StageCounters,
+    /// The stage's latency, if the pipeline [measures](crate::Pipeline::latency) it and the stage runs in this
+    /// process.
+    #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
+    pub latency: Option<StageLatency>,
 }
 
 /// The state of a pipeline.
@@ -148,6 +153,15 @@ impl fmt::Display for Snapshot {
             "skipped", "withheld", "retries",
         ];
         table(f, heading, &rows)?;
+        for row in &self.stages {
+            if let Some(StageLatency { waiting, handling }) = &row.latency {
+                let show = |durations: &Durations| {
+                    let [median, high, max] = [0.5, 0.99, 1.0].map(|share| durations.quantile(share));
+                    format!("p50 {median:.1?}, p99 {high:.1?}, max {max:.1?}")
+                };
+                writeln!(f, "{}: waiting {}; handling {}", row.stage, show(waiting), show(handling))?;
+            }
+        }
         self.failure.iter().try_for_each(|failure| writeln!(f, "failure: {failure}"))
     }
 }
@@ -163,6 +177,7 @@ mod tests {
             cursor,
             backlog,
             ended,
+            latency: None,
             counters: StageCounters {
                 events,
                 batches: 12,

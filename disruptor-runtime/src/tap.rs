@@ -33,9 +33,48 @@ pub struct TapWords {
     /// seat.
     reach: AtomicI64,
     moved: Futex,
+    /// If this tap has replaced a dead one and numbers its events anew: the sequence after that tap's last
+    /// event. Otherwise 0.
+    replaced_end: AtomicI64,
 }
 
 impl TapWords {
+    /// Returns the sequence after the last copy.
+    fn end(&self) -> Sequence {
+        // Relaxed: the cursor is loaded first. A newer offset only makes the result higher.
+        self.cursor() + self.offset.load(Ordering::Relaxed)
+    }
+
+    /// Records that this tap replaces a dead one. Call this before observers can find the tap.
+    pub fn replace(&self, dead: &Self) {
+        // Relaxed: the dead tap writes nothing, and linking the file publishes the store.
+        let end = if dead.cursor() == 0 { dead.replaced_end.load(Ordering::Relaxed) } else { dead.end() };
+        self.replaced_end.store(end, Ordering::Relaxed);
+    }
+
+    /// Records that this tap continues the sequences of the one that it replaces. Call this before the first
+    /// copy.
+    pub fn continues(&self) {
+        // Relaxed: the first store of the cursor publishes it.
+        self.replaced_end.store(0, Ordering::Relaxed);
+    }
+
+    /// True if this tap numbers its events anew, as far as that is known. It is known once there is a copy.
+    #[must_use]
+    pub fn is_renumbered(&self) -> bool {
+        // Relaxed: see `replace` and `continues`.
+        self.replaced_end.load(Ordering::Relaxed) != 0
+    }
+
+    /// True if an observer must have this start from the replaced tap: it is where that tap ended, or only
+    /// that tap has come so far.
+    #[must_use]
+    pub fn is_of_replaced(&self, from: Sequence) -> bool {
+        // Relaxed: as in `is_renumbered`.
+        let replaced_end = self.replaced_end.load(Ordering::Relaxed);
+        replaced_end != 0 && (from == replaced_end || (self.end() < from && from < replaced_end))
+    }
+
     /// Returns how many copies the tap has written.
     #[inline]
     #[must_use]

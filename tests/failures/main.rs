@@ -7,6 +7,7 @@ mod common;
 
 mod defects;
 mod failure;
+mod hooks;
 mod mishaps;
 mod on_error;
 mod panics;

@@ -118,7 +118,7 @@ macro_rules! write_after_the_end {
                 drop(running.take());
                 batch.for_each(with_answers(&answer));
             });
-            assert_eq!((batch.expect("it was granted"), references(&answer)), (0..3, 0));
+            assert_eq!((batch.is_err(), references(&answer)), (true, 0));
         });
     };
 }

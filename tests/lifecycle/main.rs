@@ -10,6 +10,7 @@ mod dropped_events;
 mod ends;
 mod handle;
 mod idle;
+mod latency;
 mod lifecycle;
 mod observing;
 mod waits;

@@ -7,6 +7,7 @@ mod common;
 
 mod claims;
 mod clear;
+mod ends;
 mod gaps;
 mod limits;
 mod many;

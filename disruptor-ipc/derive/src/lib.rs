@@ -1,9 +1,10 @@
 //! The derive macro for `Shareable`. See `disruptor-ipc` for its documentation.
 
-use proc_macro2::{Ident, Span, TokenStream};
-use quote::{format_ident, quote};
+use proc_macro_crate::{FoundCrate, crate_name};
+use proc_macro2::{Delimiter, Group, Ident, Literal, Span, TokenStream, TokenTree};
+use quote::{ToTokens, quote};
 use syn::{
-    Attribute, Data, DataEnum, DeriveInput, Error, Fields, Index, Member, Result, Type, parse_macro_input,
+    Attribute, Data, DataEnum, DeriveInput, Error, Fields, Index, Member, Result, TypePath, parse_macro_input,
 };
 
 /// Checks that an event can be stored in shared memory, and describes its layout.
@@ -22,15 +23,16 @@ fn expand(input: &DeriveInput) -> Result<TokenStream> {
     if repr.iter().any(|word| word == "packed") {
         return Err(Error::new_spanned(name, "a shared type can't be `packed`: remove that from its `repr`"));
     }
+    let ipc = crate_path();
     let body = match &input.data {
-        Data::Struct(data) => of_struct(name, &data.fields),
-        Data::Enum(data) => of_enum(name, data, &repr)?,
+        Data::Struct(data) => of_struct(name, &data.fields, &ipc),
+        Data::Enum(data) => of_enum(name, data, &repr, &ipc)?,
         Data::Union(_) => return Err(Error::new_spanned(name, "a union can't be shared: write an enum")),
     };
     Ok(quote! {
         // SAFETY: all fields are shareable, and each field is validated at its offset.
         #[automatically_derived]
-        unsafe impl ::disruptor_ipc::Shareable for #name { #body }
+        unsafe impl #ipc::Shareable for #name { #body }
     })
 }
 
@@ -52,7 +54,7 @@ fn representation(attributes: &[Attribute]) -> Result<Vec<Ident>> {
 }
 
 /// Returns the name or number, the type and the displayed name of each field.
-fn parts(fields: &Fields) -> Vec<(Member, &Type, String)> {
+fn parts(fields: &Fields) -> Vec<(Member, TokenStream, String)> {
     let part = |(number, field): (usize, &'_ syn::Field)| match &field.ident {
         Some(name) => (Member::Named(name.clone()), name.to_string().trim_start_matches("r#").to_owned()),
         None => (Member::Unnamed(Index::from(number)), number.to_string()),
@@ -62,53 +64,53 @@ fn parts(fields: &Fields) -> Vec<(Member, &Type, String)> {
         .enumerate()
         .map(|(number, field)| {
             let (member, shown) = part((number, field));
-            (member, &field.ty, shown)
+            (member, grouped(field.ty.to_token_stream()), shown)
         })
         .collect()
 }
 
-fn of_struct(name: &Ident, fields: &Fields) -> TokenStream {
+fn of_struct(name: &Ident, fields: &Fields, ipc: &TokenStream) -> TokenStream {
     let (mut describe, mut valid, mut any_bits, mut repairs) = (vec![], vec![], vec![], vec![]);
     for (member, kind, shown) in parts(fields) {
         describe.push(quote! {
-            <#kind as ::disruptor_ipc::Shareable>::describe(
-                __shape,
-                &::disruptor_ipc::Shape::path(__name, #shown),
-                __at + ::core::mem::offset_of!(Self, #member),
+            <#kind as #ipc::Shareable>::describe(
+                __ipc_shape,
+                &#ipc::Shape::path(__ipc_name, #shown),
+                __ipc_at + ::core::mem::offset_of!(Self, #member),
             );
         });
-        valid.push(quote!(<#kind as ::disruptor_ipc::Shareable>::is_valid(&raw const (*__place).#member)));
+        valid.push(quote!(<#kind as #ipc::Shareable>::is_valid(&raw const (*__ipc_place).#member)));
         any_bits.push(quote! {
-            (__field.is_some_and(|__field| __field != #shown)
-                || <#kind as ::disruptor_ipc::Shareable>::takes_any_bits(::core::option::Option::None))
+            (__ipc_field.is_some_and(|__ipc_field| __ipc_field != #shown)
+                || <#kind as #ipc::Shareable>::takes_any_bits(::core::option::Option::None))
         });
         repairs.push(quote! {
-            if __field.is_none_or(|__field| __field == #shown) {
-                <#kind as ::disruptor_ipc::Shareable>::repair(
-                    &raw mut (*__place).#member,
+            if __ipc_field.is_none_or(|__ipc_field| __ipc_field == #shown) {
+                <#kind as #ipc::Shareable>::repair(
+                    &raw mut (*__ipc_place).#member,
                     ::core::option::Option::None,
-                    &raw const (*__fresh).#member,
+                    &raw const (*__ipc_fresh).#member,
                 );
             }
         });
     }
     let shown = name.to_string();
     quote! {
-        fn takes_any_bits(__field: ::core::option::Option<&str>) -> bool {
+        fn takes_any_bits(__ipc_field: ::core::option::Option<&str>) -> bool {
             true #(&& #any_bits)*
         }
-        fn describe(__shape: &mut ::disruptor_ipc::Shape, __name: &str, __at: usize) {
-            __shape.add::<Self>(__name, #shown, __at);
+        fn describe(__ipc_shape: &mut #ipc::Shape, __ipc_name: &str, __ipc_at: usize) {
+            __ipc_shape.add::<Self>(__ipc_name, #shown, __ipc_at);
             #(#describe)*
         }
-        unsafe fn is_valid(__place: *const Self) -> bool {
+        unsafe fn is_valid(__ipc_place: *const Self) -> bool {
             // SAFETY: the caller upholds the same contract for the whole value.
             unsafe { true #(&& #valid)* }
         }
         unsafe fn repair(
-            __place: *mut Self,
-            __field: ::core::option::Option<&str>,
-            __fresh: *const Self,
+            __ipc_place: *mut Self,
+            __ipc_field: ::core::option::Option<&str>,
+            __ipc_fresh: *const Self,
         ) {
             // SAFETY: the caller upholds the same contract for the whole value.
             unsafe { #(#repairs)* }
@@ -118,74 +120,99 @@ fn of_struct(name: &Ident, fields: &Fields) -> TokenStream {
 
 const INTEGERS: [&str; 10] = ["u8", "u16", "u32", "u64", "usize", "i8", "i16", "i32", "i64", "isize"];
 
-fn of_enum(name: &Ident, data: &DataEnum, repr: &[Ident]) -> Result<TokenStream> {
-    let [tag] = repr else { return Err(no_layout(name)) };
-    if !INTEGERS.iter().any(|integer| tag == integer) {
-        return Err(no_layout(name));
-    }
+fn of_enum(name: &Ident, data: &DataEnum, repr: &[Ident], ipc: &TokenStream) -> Result<TokenStream> {
+    let tag = repr.iter().find(|word| INTEGERS.iter().any(|integer| word == integer));
+    let tag = tag.map(|tag| quote!(::core::primitive::#tag)).ok_or_else(|| no_layout(name))?;
     if data.variants.is_empty() {
         return Err(Error::new_spanned(name, "an enum without variants has no value to share"));
     }
-    let (mut items, mut describe, mut arms) = (vec![], vec![], vec![]);
-    let (mut before, mut listed) = (None::<Ident>, vec![]);
-    for (number, variant) in data.variants.iter().enumerate() {
-        let constant = format_ident!("__TAG_{number}", span = Span::call_site());
-        let value = match (&variant.discriminant, &before) {
-            (Some((_, value)), _) => quote!(#value),
-            (None, Some(before)) => quote!(#before + 1),
-            (None, None) => quote!(0),
-        };
-        items.push(quote!(const #constant: #tag = #value;));
-        let parts = parts(&variant.fields);
-        let kinds: Vec<_> = parts.iter().map(|(_, kind, _)| *kind).collect();
-        // An enum with an integer `repr` is laid out like a union of these structs.
-        let layout = format_ident!("__Variant{number}", span = Span::call_site());
-        items.push(quote!(#[repr(C)] struct #layout(#tag #(, #kinds)*);));
-        let mut valid = vec![];
-        for (index, (_, kind, shown)) in parts.iter().enumerate() {
-            let member = Index::from(index + 1);
+    // With an integer `repr` alone, each variant is laid out like a C struct of the tag and its fields. With
+    // `C` as well, the fields of all variants begin at one offset, which suits each of them.
+    let mut after_tag = quote!(::core::mem::size_of::<#tag>());
+    if repr.iter().any(|word| word == "C") {
+        for (_, kind, _) in data.variants.iter().flat_map(|variant| parts(&variant.fields)) {
+            after_tag.extend(quote!(.next_multiple_of(::core::mem::align_of::<#kind>())));
+        }
+    }
+    // The code declares no items. In those, `Self` would be unknown, and their names could hide the user's.
+    let (mut names, mut tags, mut describe, mut valid) = (vec![], vec![], vec![], vec![]);
+    let (mut base, mut steps) = (quote!(0), 0);
+    for variant in &data.variants {
+        if let Some((_, value)) = &variant.discriminant {
+            (base, steps) = (grouped(value.to_token_stream()), 0);
+        }
+        // An `i8` has more variants than positive values, so the sum needs a wider type.
+        let step = Literal::i128_suffixed(steps);
+        let number =
+            quote!((const { ::core::convert::identity::<#tag>(#base) } as ::core::primitive::i128 + #step));
+        steps += 1;
+        let (mut end, mut fields) = (after_tag.clone(), vec![]);
+        for (_, kind, shown) in parts(&variant.fields) {
+            let offset = quote!((#end).next_multiple_of(::core::mem::align_of::<#kind>()));
             let shown = format!("{}.{shown}", variant.ident);
             describe.push(quote! {
-                <#kind as ::disruptor_ipc::Shareable>::describe(
-                    __shape,
-                    &::disruptor_ipc::Shape::path(__name, #shown),
-                    __at + ::core::mem::offset_of!(#layout, #member),
+                <#kind as #ipc::Shareable>::describe(
+                    __ipc_shape,
+                    &#ipc::Shape::path(__ipc_name, #shown),
+                    __ipc_at + #offset,
                 );
             });
-            valid.push(quote! {
-                <#kind as ::disruptor_ipc::Shareable>::is_valid(
-                    &raw const (*__place.cast::<#layout>()).#member,
-                )
-            });
+            fields.push(quote!(<#kind as #ipc::Shareable>::is_valid(__ipc_place.byte_add(#offset).cast())));
+            end = quote!(#offset + ::core::mem::size_of::<#kind>());
         }
-        arms.push(quote!(#constant => true #(&& #valid)*,));
-        listed.push((variant.ident.to_string(), constant.clone()));
-        before = Some(constant);
+        valid.push(quote!(__ipc_tag == #number #(&& #fields)*));
+        names.push(variant.ident.to_string());
+        tags.push(number);
     }
-    let (names, tags): (Vec<_>, Vec<_>) = listed.into_iter().unzip();
     let shown = name.to_string();
     Ok(quote! {
         fn takes_any_bits(_: ::core::option::Option<&str>) -> bool {
             false
         }
-        fn describe(__shape: &mut ::disruptor_ipc::Shape, __name: &str, __at: usize) {
-            #(#items)*
-            let __variants = [#((#names, #tags as i128)),*];
-            __shape.add_enum::<Self>(__name, #shown, &__variants, __at);
+        fn describe(__ipc_shape: &mut #ipc::Shape, __ipc_name: &str, __ipc_at: usize) {
+            __ipc_shape.add_enum::<Self>(__ipc_name, #shown, &[#((#names, #tags)),*], __ipc_at);
             #(#describe)*
         }
-        unsafe fn is_valid(__place: *const Self) -> bool {
-            #(#items)*
-            // SAFETY: the tag comes first and has this type, and what follows is laid out like the struct of
-            // its variant. The caller guarantees that the memory is readable.
+        unsafe fn is_valid(__ipc_place: *const Self) -> bool {
+            // SAFETY: the tag comes first and has this type, and the fields of its variant are at these
+            // offsets. The caller guarantees that the memory is readable.
             unsafe {
-                match __place.cast::<#tag>().read() {
-                    #(#arms)*
-                    _ => false,
-                }
+                let __ipc_tag = __ipc_place.cast::<#tag>().read() as ::core::primitive::i128;
+                #(if #valid { return true; })*
+                false
             }
         }
     })
+}
+
+/// Puts the fragments of `macro_rules!` macros into parentheses. rustc ignores their invisible groups once
+/// they have passed through a procedural macro, so `$rate * 2` would become `1 + 2 * 2`.
+fn grouped(tokens: TokenStream) -> TokenStream {
+    let regroup = |tree| {
+        let TokenTree::Group(group) = tree else { return tree };
+        let inside = grouped(group.stream());
+        // A path needs no parentheses, and can't have them in `$kind::LENGTH`.
+        let is_whole =
+            || inside.clone().into_iter().count() < 2 || syn::parse2::<TypePath>(inside.clone()).is_ok();
+        if group.delimiter() == Delimiter::None && !is_whole() {
+            // With the macro's span, rustc doesn't warn of parentheses that turn out to be needless.
+            return Group::new(Delimiter::Parenthesis, inside).into();
+        }
+        let mut same = Group::new(group.delimiter(), inside);
+        same.set_span(group.span());
+        same.into()
+    };
+    tokens.into_iter().map(regroup).collect()
+}
+
+/// Returns the path of `disruptor-ipc` in the user's crate, whose manifest may have renamed it.
+fn crate_path() -> TokenStream {
+    let name = match crate_name("disruptor-ipc") {
+        Ok(FoundCrate::Name(name)) => name,
+        Ok(FoundCrate::Itself) | Err(_) => "disruptor_ipc".to_owned(),
+    };
+    let name = Ident::new(&name, Span::call_site());
+    quote!(::#name)
 }
 
 fn no_layout(name: &Ident) -> Error {

@@ -34,6 +34,9 @@ impl Watch {
 
     /// Starts at this sequence instead of at the next event. If the tap's oldest event is newer than this
     /// sequence, the events in between count as missed.
+    ///
+    /// After [`Error::TapDied`], pass the sequence after the last event that you got. If the restarted tap
+    /// numbers its events from 0 again, the observer starts at its first event.
     pub fn starting_at(mut self, sequence: Sequence) -> Self {
         self.from = Some(sequence);
         self
@@ -74,6 +77,8 @@ pub struct Observer<E> {
     event: Box<[u64]>,
     /// The start sequence that the observer has requested, if any. Only used until the first event is read.
     from: Option<Sequence>,
+    /// True if `from` is a sequence of the dead tap that this tap has replaced.
+    is_of_replaced: bool,
     /// True once the observer has skipped at least one event that precedes its start sequence.
     has_passed: bool,
     /// When the observer last found the tap's process alive.
@@ -104,10 +109,20 @@ impl<E: Shareable> Observer<E> {
         segment.compare(&Shape::of::<E>().lines().join("\n"))?;
         let memory = Memory::of(&segment)?;
         let seat = holds.map(|limit| take_seat(&segment).map(|seat| (seat, limit))).transpose()?;
-        let reader = TapReader::join(memory.copies(), from, seat);
+        let is_of_replaced = from.is_some_and(|from| memory.copies().words.is_of_replaced(from));
+        let reader = TapReader::join(memory.copies(), if is_of_replaced { Some(0) } else { from }, seat);
         segment.keep_seats();
         let event = vec![0; Memory::<E>::WORDS].into();
-        Ok(Self { segment, memory, reader, event, from, has_passed: false, last_seen_alive: Instant::now() })
+        Ok(Self {
+            segment,
+            memory,
+            reader,
+            event,
+            from,
+            is_of_replaced,
+            has_passed: false,
+            last_seen_alive: Instant::now(),
+        })
     }
 
     /// True while the pipeline waits for this observer. Once the pipeline has stopped waiting for the
@@ -173,6 +188,8 @@ impl<E: Shareable> Observer<E> {
     /// Returns `None` for an event that precedes the observer's start sequence.
     fn wanted(&mut self, mut seen: Observed<E>) -> Option<Observed<E>> {
         let Some(from) = self.from else { return Some(seen) };
+        // Only with its first event does a tap know whether it continues the sequences.
+        let from = if self.is_of_replaced && self.memory.copies().words.is_renumbered() { 0 } else { from };
         let Ok(between) = u64::try_from(seen.sequence - from) else {
             self.has_passed = true;
             return None;

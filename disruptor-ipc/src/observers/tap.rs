@@ -5,7 +5,7 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_runtime::processes::{Held, News, Segment as _, TapWriter};
+use disruptor_runtime::processes::{Checkpoint, Held, News, Segment as _, TapWriter};
 use disruptor_runtime::{Handler, HandlerResult, Sequence};
 
 use super::copy::copy;
@@ -70,6 +70,10 @@ impl<E: Shareable> Tap<E> {
         let segment = Segment::create(&options, &parts)?;
         let memory = Memory::of(&segment)?;
         memory.copies().seats.iter().for_each(Held::free);
+        // If the events' size has changed, no observer of the old tap can open this one.
+        if let Some(old) = old.as_ref().and_then(|old| Memory::<E>::of(old).ok()) {
+            memory.copies().words.replace(old.copies().words);
+        }
         segment.take(PRODUCER)?;
         segment.link(old.as_ref())?;
         segment.keep_seats();
@@ -90,6 +94,13 @@ impl<E: Shareable> Tap<E> {
 }
 
 impl<E: Shareable> Handler<E> for Tap<E> {
+    fn on_start(&mut self) {
+        // Only a shared ring outlives a process, and with it the sequences.
+        if Checkpoint::current().is_some_and(|checkpoint| checkpoint.sequence > 0) {
+            self.memory.copies().words.continues();
+        }
+    }
+
     fn on_batch_start(&mut self, size: usize, _: usize) {
         self.writer.begin_batch(size);
     }

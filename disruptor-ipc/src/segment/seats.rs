@@ -119,8 +119,9 @@ impl Segment {
         let is_taken = || matches!(self.seat(seat).state(), SeatState::Taken | SeatState::Skipped);
         // An exclusive lock normally means that another process is cleaning up after the dead owner. In a
         // ring of an older format, however, live owners hold exclusive locks too.
-        let is_free =
-            |lock: Option<Lock>| lock != Some(Lock::Shared) && (lock.is_none() || self.front.is_current());
+        let is_free = |lock: Option<Lock>| {
+            lock != Some(Lock::Shared) && (lock.is_none() || self.front.has_shared_locks())
+        };
         // Read the state again after checking the lock, because the owner may have left cleanly between the
         // two checks.
         is_taken() && !self.has(seat) && locks::held(&self.file, seat).is_ok_and(is_free) && is_taken()

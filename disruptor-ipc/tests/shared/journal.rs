@@ -190,3 +190,28 @@ fn the_documented_recovery_books_each_deposit_once() {
     }
     assert_eq!(stored(folder.path()), [100, 20, 3]);
 }
+
+#[test]
+fn the_stages_of_other_processes_know_the_replayed_events() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let directory = folder.path().join("journal");
+    let mut journal =
+        disruptor_journal::Options::new().segment_size(1 << 20).open(&directory).expect("it opens");
+    (0..2_u64).for_each(|event| journal.append(&event, true).expect("written"));
+    let replay =
+        || disruptor_journal::Reader::open(&directory).and_then(|it| it.replay(0)).expect("two events");
+    let options = disruptor_ipc::Options::new("replayed").folder(folder.path());
+    let pipeline = Bank { journal: ignore, business: Elsewhere }.pipeline();
+    let (mut producer, running) = pipeline.create(&options).expect("created");
+    let (send, seen) = std::sync::mpsc::channel();
+    let business =
+        move |_: &u64, sequence: i64, _: bool| send.send(disruptor_pipeline::is_replayed(sequence));
+    let attached = Bank { journal: Elsewhere, business }.pipeline().attach(&options).expect("attached");
+    replay().replay_into(&mut producer).expect("replayed");
+    producer.publish(|_| {}).expect("open");
+    let again = replay().replay_into(&mut producer);
+    assert!(matches!(again, Err(Error::RingInUse)));
+    drop(producer);
+    running.join().map(drop).and(attached.join().map(drop)).expect("nothing fails");
+    assert_eq!(seen.try_iter().collect::<Vec<_>>(), [true, true, false]);
+}

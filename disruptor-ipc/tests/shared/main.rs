@@ -4,6 +4,7 @@
 
 mod common;
 mod dead_stages;
+mod derive;
 mod ends;
 mod files;
 mod journal;

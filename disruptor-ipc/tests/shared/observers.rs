@@ -297,3 +297,26 @@ fn observer_whose_process_dies_is_left_behind_before_its_limit() {
         assert_eq!((file.copied(), file.holders().len()), (100, 0));
     });
 }
+
+#[test]
+fn observer_that_resumes_gets_the_first_events_of_a_restarted_tap() {
+    let (_folder, options) = place();
+    let run = |events: i64| {
+        let mut tap = Tap::<u64>::create(&options, 64).expect("it is free");
+        tap.on_start();
+        (0..events).for_each(|sequence| tap.on_event(&0, sequence, true).expect("it never fails"));
+        tap
+    };
+    let first = |sequence| {
+        let mut observer =
+            Observer::<u64>::open(Watch::new(&options).starting_at(sequence)).expect("it opens");
+        observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed))
+    };
+    // These taps leave their files behind, as dead ones do.
+    drop(run(10));
+    drop(run(0));
+    let mut tap = run(3);
+    assert_eq!([10, 7, 2, 11].map(first), [Some((0, 0)), Some((0, 0)), Some((2, 0)), None]);
+    (3..20).for_each(|sequence| tap.on_event(&0, sequence, true).expect("it never fails"));
+    assert_eq!([10, 15].map(first), [Some((0, 0)), Some((15, 0))]);
+}

@@ -66,7 +66,9 @@ impl Journal {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn stage<T: Encode + ?Sized>(&mut self) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send {
+    pub fn stage<T: Encode + ?Sized>(
+        &mut self,
+    ) -> impl FnMut(&T, bool) -> Result<(), Fatal> + Send + use<'_, T> {
         self.start_closure();
         let mut own = Borrowed(self);
         move |event: &T, end_of_batch| own.journal().argument(end_of_batch, |into| event.encode(into))

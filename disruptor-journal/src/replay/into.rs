@@ -11,12 +11,15 @@ impl Replay {
     /// from [`resume`](crate::Journal::resume) waits until they have reached the journal's stage, or until
     /// that stage hasn't moved for a second.
     ///
+    /// The events are marked, so that [`is_replayed`](disruptor_runtime::is_replayed) is true for them, and
+    /// stages with the option `effect` don't get them.
+    ///
     /// # Errors
     /// [`Error::Closed`] if the pipeline has ended. [`Error::Decode`] if an event can't be decoded, in which
-    /// case it isn't published. [`Error::RingInUse`] if the replay comes from
-    /// [`resume`](crate::Journal::resume), and the ring is a shared ring that already had events. All errors
-    /// of [`next_event`](Self::next_event) are also possible. Events that were published before the error
-    /// stay published.
+    /// case it isn't published. [`Error::RingInUse`] if the ring is a shared ring that already had live
+    /// events, or any events if the replay comes from [`resume`](crate::Journal::resume). All errors of
+    /// [`next_event`](Self::next_event) are also possible. Events that were published before the error stay
+    /// published.
     pub fn replay_into<P>(&mut self, producer: &mut P) -> Result<u64, Error>
     where
         P: Publisher<Event: Decode>,
@@ -49,7 +52,7 @@ impl Replay {
         let mut published = 0;
         while let Some(event) = self.next_event()? {
             let sequence = event.sequence;
-            producer.publish_numbered(|into, slot| {
+            let write = |into: &mut P::Event, slot| {
                 let placed = handed.as_ref().filter(|handed| handed.belongs_at(sequence, slot));
                 if is_shared && handed.is_some() && placed.is_none() {
                     return Err(Error::RingInUse);
@@ -57,7 +60,8 @@ impl Replay {
                 decode(into, event.bytes).map_err(|source| Error::Decode { sequence, source })?;
                 placed.inspect(|handed| handed.place(sequence));
                 Ok(())
-            })??;
+            };
+            producer.publish_replayed(write, || Error::RingInUse)??;
             published += 1;
         }
         Ok(published)

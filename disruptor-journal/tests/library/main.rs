@@ -10,6 +10,7 @@ mod evolution;
 mod expiry;
 mod journal;
 mod property;
+mod replayed;
 mod sharing;
 mod stage;
 mod suspend;

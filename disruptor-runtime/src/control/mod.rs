@@ -2,15 +2,18 @@
 //! which stages are still running.
 
 mod end;
+mod replays;
 mod turns;
 
 use std::time::{Duration, Instant};
 
 pub(crate) use end::End;
+use replays::Replays;
 pub(crate) use turns::{Turn, Turns};
 
 use crate::error::{Closed, Why};
 use crate::failure::Failure;
+use crate::latency::Samples;
 use crate::panics::drop_quietly;
 use crate::reports::{Report, Reports, has_doubled};
 use crate::run_plan::RunPlan;
@@ -65,6 +68,9 @@ pub struct Control {
     pub(crate) reports: Reports,
     pub(crate) end: End,
     pub(crate) turns: Turns,
+    pub(crate) replays: Replays,
+    /// Set before anything starts, if the pipeline measures its latency.
+    pub(crate) samples: OnceLock<Arc<Samples>>,
     /// Set once this process has joined a multi-process pipeline.
     joined: OnceLock<()>,
 }
@@ -97,6 +103,8 @@ impl Control {
             dropped: Tally::new(0),
             end: End::default(),
             turns: Turns::default(),
+            replays: Replays::default(),
+            samples: OnceLock::new(),
             joined: OnceLock::new(),
         }
     }
@@ -104,6 +112,11 @@ impl Control {
     /// Records that this process has joined a multi-process pipeline.
     pub(crate) fn join(&self) {
         self.joined.get_or_init(|| ());
+    }
+
+    /// Turns the measurement of latencies on. Call this before there is a producer or a stage.
+    pub(crate) fn measure_latency(&self) {
+        self.samples.get_or_init(Arc::default);
     }
 
     pub(crate) fn has_joined(&self) -> bool {

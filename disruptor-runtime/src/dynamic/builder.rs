@@ -141,6 +141,12 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
         self
     }
 
+    /// Measures each stage's latency; see [`Pipeline::latency`](crate::Pipeline::latency).
+    pub fn latency(&mut self, wanted: bool) -> &mut Self {
+        self.settings.latency = wanted;
+        self
+    }
+
     /// Sets the stack size of the stages' threads, in bytes; see
     /// [`Pipeline::stack_size`](crate::Pipeline::stack_size).
     pub fn stack_size(&mut self, bytes: usize) -> &mut Self {

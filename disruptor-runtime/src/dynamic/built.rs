@@ -54,6 +54,9 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
         settings: SystemSettings,
         pages: RequestedPages,
     ) -> Self {
+        if settings.latency {
+            memory.cold().control.measure_latency();
+        }
         for (_, joined) in &stages {
             // Nothing is published yet, so all stages begin with the first event.
             memory.add_gates(&joined.words, if joined.gates { &joined.words } else { &[] });

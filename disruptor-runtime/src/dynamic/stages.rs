@@ -356,6 +356,7 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
             *lock(&removal.forward) = None;
             self.stage(word).reset();
             self.local(word).withheld.clear();
+            self.local(word).latency.clear();
         }
         registry.free(words);
     }

@@ -12,18 +12,14 @@
 use std::mem::needs_drop;
 use std::ops::Range;
 use std::ptr;
-use std::time::Duration;
 
 use super::{AnyMemory, Memory};
 use crate::Sequence;
+use crate::asymmetric::{STORE_VISIBILITY_DELAY, seen_in_time};
 use crate::control::End;
 use crate::panics::quietly;
 use crate::publication::Publication;
-use crate::sync::{Ordering, UnsafeCell, fence, lock, seen_in_time, thread};
-
-/// How long to wait for another CPU's store to become visible. This is very generous: in practice it takes
-/// nanoseconds.
-const STORE_VISIBILITY_DELAY: Duration = Duration::from_micros(100);
+use crate::sync::{Ordering, UnsafeCell, fence, lock, thread};
 
 /// Call this when a stage, worker or poller has ended and touches no event any more.
 pub(crate) fn leave<M: Memory>(memory: &M) {

@@ -22,6 +22,7 @@ use crate::cache_misses::CacheMisses;
 use crate::control::{Control, State};
 use crate::counters::Counters;
 use crate::failure::Failure;
+use crate::latency::Recorded;
 use crate::marks::Marks;
 use crate::panics::drop_quietly;
 use crate::placement::HugePages;
@@ -147,6 +148,7 @@ pub struct LocalWords {
     /// The events that the stage withholds from downstream stages.
     pub(crate) withheld: Marks,
     pub(crate) cache_misses: CacheMisses,
+    pub(crate) latency: Recorded,
 }
 
 impl ColdWords {
@@ -288,7 +290,7 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
                 local.add(stage).write(LocalWords {
                     advanced,
                     withheld: marks(stage),
-                    cache_misses: CacheMisses::default(),
+                    ..LocalWords::default()
                 });
             }
             (&raw mut (*place).cold).write(Cold {
@@ -462,6 +464,8 @@ impl<M: Memory> AnyMemory for M {
 
     fn close(&self) {
         self.head().close();
+        // A stage that sees the new state must also see each event whose producer has missed the close.
+        self.head().see_publications();
         let control = &self.cold().control;
         let news = control.advance(State::Closing);
         wake_all(self);

@@ -4,7 +4,7 @@
 //! Bounds: a ring of two slots, one stage or poller, one or two producers, and one thread that ends the
 //! pipeline. An event writes to its cell when it is dropped, so a drop concurrent with any other access is a
 //! data race. Where the real code waits for earlier stores to become visible, the models use a fence
-//! (`sync::seen_in_time`).
+//! (`asymmetric::seen_in_time`).
 
 use disruptor_topology::Topology;
 
@@ -16,6 +16,7 @@ use crate::memory::{AnyMemory, Memory, RingMemory};
 use crate::placement::HugePages;
 use crate::poller::{OnDrop, Poller, WholeEvent};
 use crate::producer::Producer;
+use crate::progress;
 use crate::publication::{Multi, Publication, Single};
 use crate::stage::{At, ByRef, Stage, event, given, ring, run};
 use crate::sync::{Arc, Ordering, Tally, thread};
@@ -93,11 +94,16 @@ fn events_of_a_single_producer_are_dropped_when_a_drain_ends_the_stage() {
         let ending = Ending::<Single>::new();
         let mut producer = ending.producer::<After<0>>();
         let (stage, closer) = (ending.stage(false), ending.closer());
-        let published =
-            (1..=2).take_while(|&value| producer.publish(|event| event.0.set(value)).is_ok()).count();
+        let mut written = 0;
+        for value in 1..=2 {
+            let _ = producer.publish(|event| {
+                written += 1;
+                event.0.set(value);
+            });
+        }
         closer.join().expect("no panic");
         stage.join().expect("no panic");
-        assert_eq!(ending.dropped(), published as u64);
+        assert_eq!(ending.dropped(), written);
         drop(producer);
         assert_eq!(ending.dropped(), RING as u64);
     });
@@ -141,9 +147,38 @@ fn events_are_not_dropped_while_a_poller_may_read_them() {
             let _ = poller.poll(|event, _, _| assert!(event.0.get() > 0));
         });
         let closer = ending.closer();
-        let late = producer.publish(|event| event.0.set(2)).is_ok();
+        let mut late = false;
+        let _ = producer.publish(|event| {
+            late = true;
+            event.0.set(2);
+        });
         closer.join().expect("no panic");
         polls.join().expect("no panic");
         assert_eq!(ending.dropped(), 1 + u64::from(late));
     });
+}
+
+/// Exactly the events for which `publish` returns `Ok` are handled, whenever the drain comes.
+fn accepted_events_are_handled<P: Publication + 'static>() {
+    check(2, || {
+        let ending = Ending::<P>::new();
+        let mut producer = ending.producer::<After<0>>();
+        let (stage, closer) = (ending.stage(false), ending.closer());
+        let accepted = (1..=2).take_while(|&value| producer.publish(|event| event.0.set(value)).is_ok());
+        let accepted = accepted.count() as i64;
+        closer.join().expect("no panic");
+        stage.join().expect("no panic");
+        let handled = progress::count(ending.memory.stage(0).word.load(Ordering::Relaxed));
+        assert_eq!(accepted, handled);
+    });
+}
+
+#[test]
+fn a_drain_handles_what_a_single_producer_was_promised() {
+    accepted_events_are_handled::<Single>();
+}
+
+#[test]
+fn a_drain_handles_what_one_of_several_producers_was_promised() {
+    accepted_events_are_handled::<Multi<RING>>();
 }

@@ -52,6 +52,9 @@ where
         const { assert!(!needs_drop::<E>() && !needs_drop::<P>(), "what processes share has no destructor") };
         // SAFETY: the caller upholds the same contract.
         let memory = unsafe { RingMemory::in_segment(self.ring, Self::TOPOLOGY, &mut self.event, segment)? };
+        if self.settings.latency {
+            memory.cold().control.measure_latency();
+        }
         wait::prepare::<W>();
         asymmetric::register_between_processes();
         let mut plan = Launch::with_places(Arc::clone(&memory), Places::new(wanted));
@@ -214,6 +217,10 @@ where
             // published. The event type has no destructor, so overwriting the old value is fine.
             unsafe { memory.slot(sequence as usize).write((self.event)()) };
         });
+        // The dead producer may have marked a sequence without publishing it. A live event may get it now.
+        if let Some(replayed) = Notes::replayed(memory) {
+            Notes::set_replayed(memory, replayed.min(memory.head().claimed()));
+        }
     }
 
     /// Starts the stages of this process, and returns the producer. If an earlier producer's process has

@@ -6,7 +6,7 @@ use super::{Allowed, Machine, PINS, choose, current_core, make_real_time, pin, s
 use crate::run_plan::{Scheduling, Warning};
 use crate::sync::Arc;
 
-/// The OS-level settings of a pipeline: cores, priority, pages and stacks.
+/// The OS-level settings of a pipeline: cores, priority, pages and stacks. Also whether to measure it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SystemSettings {
     pub(crate) cores: Cores,
@@ -16,6 +16,7 @@ pub(crate) struct SystemSettings {
     pub(crate) huge_pages: bool,
     /// The stack size of each thread in bytes, if one is set.
     pub(crate) stack_size: Option<usize>,
+    pub(crate) latency: bool,
 }
 
 /// The cores for threads whose stages have no `core` of their own.

@@ -13,6 +13,7 @@ mod without_async;
 
 use std::fmt;
 use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 pub use config::{
@@ -97,7 +98,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         // Relaxed: no other thread writes to the word now, and all earlier writes happened before this poller
         // took ownership of it.
         let next = progress::count(memory.stage(word).word.load(Ordering::Relaxed));
-        let place = Place::begin(&*memory, next, memory.cold().control.stage_list.before(word));
+        let place = Place::begin(&*memory, word, next, memory.cold().control.stage_list.before(word));
         Self { memory, word, barrier, place, wait, wake, view, on_drop, ended: None }
     }
 
@@ -200,20 +201,47 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
             // halt.
             if progress::plainly_beyond(word, next) && memory.cold().control.state() != State::Halted {
                 let end = word.min(next.saturating_add(most as i64));
-                return self.handle(end, false, handle).map(Poll::Handled);
+                if !self.place.has_sample(end) {
+                    return self.handle(end, false, handle).map(Poll::Handled);
+                }
             }
         }
         self.poll_rare_cases(most, &mut |part, sequence, last| handle(part, sequence, last).into_flow())
     }
 
-    /// Handles the rare cases: no events are available, the events contain gaps, or the stream has ended.
+    /// Handles the rare cases: no events are available, they contain gaps or samples, or the stream has ended.
     #[inline(never)]
     fn poll_rare_cases(&mut self, most: usize, handle: &mut Handle<'_, V::Part>) -> Result<Poll, PollError> {
         match self.available(most)? {
+            Some((end, gaps)) if self.place.has_sample(end) => self.handle_sampled(end, gaps, handle),
             Some((end, gaps)) => self.handle(end, gaps, handle).map(Poll::Handled),
             None if self.memory.head().claimed() > self.place.next => Ok(Poll::Gated),
             None => Ok(Poll::Idle),
         }
+    }
+
+    /// Handles the events up to `end`, and times the sampled ones.
+    fn handle_sampled(
+        &mut self,
+        end: Sequence,
+        gaps: bool,
+        handle: &mut Handle<'_, V::Part>,
+    ) -> Result<Poll, PollError> {
+        let mut sampler = self.place.sampler.take().expect("it has found a sample");
+        let mut sampled = sampler.first_in(self.place.next..end);
+        let timed: &mut Handle<'_, V::Part> = &mut |part, sequence, last| {
+            if sampled.is_some_and(|sampled| sampled < sequence) {
+                sampled = sampler.first_in(sequence..end);
+            }
+            let timing = if sampled == Some(sequence) { sampler.begin(sequence) } else { None };
+            let flow = handle(part, sequence, last)?;
+            timing.into_iter().for_each(|timing| sampler.end(timing));
+            Ok(flow)
+        };
+        // The poller stays usable after a panic, so it must get its sampler back.
+        let handled = catch_unwind(AssertUnwindSafe(|| self.handle(end, gaps, timed)));
+        self.place.sampler = Some(sampler);
+        handled.unwrap_or_else(|payload| resume_unwind(payload)).map(Poll::Handled)
     }
 
     fn poll_most_within<R: Polled>(

@@ -6,7 +6,7 @@ use super::each::LocalClaimant;
 use super::prefetch::prefetch_batch;
 use super::{Batch, Producer, ProducerTypes};
 use crate::error::BatchError;
-use crate::memory::{AnyMemory, Memory};
+use crate::memory::{AnyMemory, Memory, end};
 use crate::publication::Publication;
 
 /// A single producer checks for room, and for a close, once per this many batches. In measurements, the
@@ -39,9 +39,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// # Errors
     /// [`BatchError::TooLarge`] if a batch is larger than the ring, in which case `write` is never called.
     /// [`BatchError::Closed`] once the pipeline accepts no more events, in which case `write` isn't called
-    /// for the remaining batches. A single producer may detect a close up to sixteen batches late. The
-    /// batches that it publishes in the meantime may never be handled. If they were the last batches, this
-    /// method returns `Ok`. A `count` of 0 always succeeds.
+    /// for the remaining batches. A single producer may detect a close up to sixteen batches late. After
+    /// an error, the last batches that it has written may never be handled.
+    /// A `count` of 0 always succeeds.
     ///
     /// # Panics
     /// If `size` is 0, or if `write` panics. After a panic in `write`, the current batch isn't published,
@@ -80,6 +80,9 @@ impl<Types: ProducerTypes> Producer<Types> {
                 first += self.publish_several::<BATCHES_PER_CHECK>(ahead, size, |batch, ahead| {
                     write(batch, first + ahead)
                 });
+                if first == count {
+                    return Ok(self.confirm(0)?);
+                }
                 if count - first < size {
                     break;
                 }
@@ -122,6 +125,7 @@ impl<Types: ProducerTypes> Producer<Types> {
                 // committed yet, so only this thread touches its slots.
                 write(unsafe { Batch::new(&mut *slots, &mut []) }, done + ahead);
                 Self::make_visible(memory, &mut local.claimant, first + ahead as i64, size);
+                end::published(memory, first + ahead as i64, size);
             }
             done += BATCHES_PER_CHECK * size;
         }

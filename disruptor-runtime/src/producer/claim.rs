@@ -11,7 +11,7 @@ use super::cold::Open;
 use super::wait_for_space::granted;
 use super::{Batch, Producer, ProducerTypes};
 use crate::Sequence;
-use crate::error::{BatchError, TimedBatchError, TryBatchError};
+use crate::error::{BatchError, Closed, TimedBatchError, TryBatchError};
 use crate::memory::Memory;
 
 /// Claimed slots that are not published yet: `count` events, to be written in place and in any order.
@@ -61,7 +61,7 @@ pub unsafe trait Claims {
     /// # Safety
     /// With several producers, this must be the open claim.
     #[doc(hidden)]
-    unsafe fn publish_claim(&mut self, first: Sequence, count: usize);
+    unsafe fn publish_claim(&mut self, first: Sequence, count: usize) -> Result<(), Closed>;
 
     /// Aborts the open claim, if there is one.
     #[doc(hidden)]
@@ -149,13 +149,13 @@ unsafe impl<Types: ProducerTypes> Claims for Producer<Types> {
     }
 
     #[inline]
-    unsafe fn publish_claim(&mut self, first: Sequence, count: usize) {
+    unsafe fn publish_claim(&mut self, first: Sequence, count: usize) -> Result<(), Closed> {
         if Types::MULTI_PRODUCER
             && let Some(open) = self.cold.open.take()
         {
             self.claimant.limit = open.limit;
         }
-        self.commit(first, count);
+        self.commit(first, count)
     }
 
     #[inline]
@@ -235,18 +235,29 @@ impl<'a, P: Claims> Claim<'a, P> {
 
     /// Publishes all events of the claim and returns their sequences.
     ///
-    /// If the pipeline was closed in the meantime, the events may never be handled. The producer's next call
-    /// then reports the close.
+    /// A drain doesn't wait for the claim of a single producer. If the stages have begun to end without its
+    /// events, the range is empty. [`try_publish`](Self::try_publish) returns an error instead.
+    #[inline]
     pub fn publish(self) -> Range<Sequence> {
+        let first = self.first;
+        self.try_publish().unwrap_or(first..first)
+    }
+
+    /// Like [`publish`](Self::publish), but says why the events came too late.
+    ///
+    /// # Errors
+    /// [`Closed`] if the stages have begun to end without the events.
+    #[inline]
+    pub fn try_publish(self) -> Result<Range<Sequence>, Closed> {
         let sequences = self.sequences();
         let mut claim = ManuallyDrop::new(self);
         if claim.count > 0 {
             let Self { first, count, .. } = *claim;
             // SAFETY: the guard borrows the producer, so nobody else ends this claim, and the guard itself
             // isn't dropped.
-            unsafe { claim.producer.publish_claim(first, count) };
+            unsafe { claim.producer.publish_claim(first, count) }?;
         }
-        sequences
+        Ok(sequences)
     }
 
     /// Aborts the claim: none of its events is published. Dropping the claim has the same effect.

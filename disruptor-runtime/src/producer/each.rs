@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::prefetch::{events_per_line, prefetch_slot};
 use super::{Producer, ProducerTypes};
 use crate::error::Closed;
-use crate::memory::{AnyMemory, Memory};
+use crate::memory::{AnyMemory, Memory, end};
 use crate::publication::{Claimant, Publication};
 use crate::sync::black_box;
 
@@ -39,9 +39,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// # Errors
     /// [`Closed`] once the pipeline accepts no more events, in which case `write` isn't called for the
-    /// remaining events. A single producer may detect a close up to thirty-two events late. The events that
-    /// it publishes in the meantime may never be handled. If they were the last events, this method returns
-    /// `Ok`. (`publish` has the same race, but only for one event.) A `count` of 0 always succeeds.
+    /// remaining events. A single producer may detect a close up to thirty-two events late. After an error,
+    /// the last events that it has written may never be handled. A `count` of 0 always succeeds.
     ///
     /// # Panics
     /// Only if `write` panics. In that case the current event isn't published, earlier events remain
@@ -71,7 +70,7 @@ impl<Types: ProducerTypes> Producer<Types> {
             if !Types::MULTI_PRODUCER {
                 index = self.publish_stretches::<STRETCH>(index..count, &mut write);
                 if index == count {
-                    break;
+                    return self.confirm(0);
                 }
             }
             self.publish(|event| write(event, index))?;
@@ -112,6 +111,7 @@ impl<Types: ProducerTypes> Producer<Types> {
                     write(unsafe { &mut *slots.add(ahead) }, index + ahead);
                     let next = local.claimant.next;
                     Self::make_visible(memory, &mut local.claimant, next, one);
+                    end::published(memory, next, one);
                 }
             }
             index += STRETCH;

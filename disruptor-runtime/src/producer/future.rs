@@ -110,11 +110,8 @@ where
         assert!(self.write.is_some(), "{POLLED_AGAIN}");
         let Poll::Ready(claim) = self.room.poll(context) else { return Poll::Pending };
         let write = self.write.take().expect(POLLED_AGAIN);
-        if let Ok(claim) = claim {
-            // SAFETY: the claim was just granted.
-            unsafe { self.room.producer.write_one(claim, write) };
-        }
-        Poll::Ready(claim)
+        // SAFETY: the claim was just granted.
+        Poll::Ready(unsafe { self.room.producer.write_one(claim?, write) })
     }
 }
 
@@ -136,7 +133,7 @@ where
         let Poll::Ready(claim) = self.room.poll(context) else { return Poll::Pending };
         let write = self.write.take().expect(POLLED_AGAIN);
         // SAFETY: the claim was just granted.
-        Poll::Ready(Ok(unsafe { self.room.producer.write_batch(claim?, count, write) }))
+        Poll::Ready(Ok(unsafe { self.room.producer.write_batch(claim?, count, write) }?))
     }
 }
 

@@ -46,8 +46,8 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
         let turns = &memory.cold().control.turns;
         self.claimant.next = head.claimed();
         let (ticket, mut polls, mut stall) = (turns.next_ticket(), 0, None);
-        // A thread that handles this ring's events may be the one that has to make room.
-        while turns.has_earlier(ticket) && !self_publish::consumes(memory) {
+        // A thread that handles or writes this ring's events may be the one that has to make room.
+        while turns.has_earlier(ticket) && !self_publish::holds_back(memory) {
             let spared = turns.slots().min(ring - count);
             let must_pass = self.must_pass(self.claimant.next, count + spared);
             let word = self.cold.gates.poll(memory, must_pass, ring);

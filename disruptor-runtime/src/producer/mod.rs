@@ -87,7 +87,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Once `gates` has passed a sequence, no stage may access that sequence's slot any more. Unless the head
     /// supports several producers, no other producer may exist.
     pub(crate) unsafe fn new(memory: Arc<Types::Memory>, gates: Types::Gates, wait: Types::Wait) -> Self {
-        let mut claimant = memory.head().join();
+        let mut claimant = join(&*memory);
         claimant.lap = Lap::new(memory.slot(claimant.next as usize), claimant.next);
         // SAFETY: the caller guarantees the requirements of `over`, and the claimant is new, so no other
         // producer uses it.
@@ -165,12 +165,16 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// both cases, [`try_publish`](Self::try_publish) returns [`Full`](TryPublishError::Full) instead, and
     /// the pipeline doesn't fail.
     ///
-    /// Don't publish through a clone of the producer from within `write`. That call deadlocks if the ring is
-    /// full.
+    /// Don't publish through a clone of the producer from within `write`. If that call finds the ring full
+    /// behind the event that is being written, it returns [`Closed`], and the pipeline fails with
+    /// [`NestedPublish`](crate::NestedPublish).
     ///
     /// # Errors
     /// [`Closed`] once the pipeline accepts no more events, because a stage failed or the pipeline was shut
-    /// down; `write` isn't called. An event that is published while a stage fails may not reach every stage.
+    /// down; `write` isn't called. A single producer also gets `Closed` if a drain ends a stage during the
+    /// call. `write` has then run, and only a stage that runs beside the ended one may get the event.
+    ///
+    /// After `Ok`, only a failure or a halt can keep the event from a stage. A drain handles it.
     ///
     /// # Panics
     /// Only if `write` panics: the event isn't published, no stage ever sees it, and the producer stays
@@ -179,14 +183,14 @@ impl<Types: ProducerTypes> Producer<Types> {
     pub fn publish(&mut self, write: impl FnOnce(&mut Types::Event)) -> Result<Sequence, Closed> {
         let claim = granted!(self.claim(1), |slow, pending| slow.wait_for_room(pending, 1));
         // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, write) };
-        Ok(claim)
+        unsafe { self.write_one(claim, write) }
     }
 
     /// Like [`publish`](Self::publish), but returns [`Full`](TryPublishError::Full) instead of waiting.
     ///
     /// # Errors
-    /// [`TryPublishError::Full`] or [`TryPublishError::Closed`]; `write` isn't called in that case.
+    /// [`TryPublishError::Full`] or [`TryPublishError::Closed`].
+    /// `write` isn't called, unless the close comes during the call.
     ///
     /// # Panics
     /// The same as `publish`.
@@ -197,8 +201,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> Result<Sequence, TryPublishError> {
         let claim = granted!(self.try_claim(1), |slow, refused| slow.retry_claim(refused, 1));
         // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, write) };
-        Ok(claim)
+        Ok(unsafe { self.write_one(claim, write) }?)
     }
 
     /// Claims `count` slots together, lets `write` fill them, and publishes them at once. Returns their
@@ -209,7 +212,8 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// # Errors
     /// [`BatchError::TooLarge`] if `count` exceeds the size of the ring, [`BatchError::Closed`] once the
-    /// pipeline accepts no more events; `write` isn't called in that case.
+    /// pipeline accepts no more events.
+    /// `write` isn't called, unless the close comes during the call.
     ///
     /// # Panics
     /// Only if `write` panics, in which case none of the batch is published.
@@ -225,14 +229,15 @@ impl<Types: ProducerTypes> Producer<Types> {
         }
         let claim = granted!(self.claim(count), |slow, pending| slow.wait_for_room(pending, count));
         // SAFETY: the claim was just granted.
-        Ok(unsafe { self.write_batch(claim, count, write) })
+        Ok(unsafe { self.write_batch(claim, count, write) }?)
     }
 
     /// Like [`publish_batch`](Self::publish_batch), but returns [`Full`](TryBatchError::Full) instead of
     /// waiting.
     ///
     /// # Errors
-    /// [`TryBatchError`]; `write` isn't called in that case.
+    /// [`TryBatchError`].
+    /// `write` isn't called, unless the close comes during the call.
     ///
     /// # Panics
     /// The same as `publish_batch`.
@@ -248,7 +253,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         }
         let claim = granted!(self.try_claim(count), |slow, refused| slow.retry_claim(refused, count));
         // SAFETY: the claim was just granted.
-        Ok(unsafe { self.write_batch(claim, count, write) })
+        Ok(unsafe { self.write_batch(claim, count, write) }?)
     }
 
     /// Returns a handle that monitors the pipeline and can stop it from another thread. This also works for a
@@ -299,7 +304,7 @@ where
         // afterwards, the producer would stay registered forever.
         let mut cold = ColdState::new(self.cold.gates.clone(), self.cold.wait.clone());
         cold.overflow = self.cold.overflow;
-        let mut claimant = self.memory.head().join();
+        let mut claimant = join(&**self.memory);
         if self.memory.cold().control.turns.slots() > 0 {
             claimant.divert();
         }
@@ -320,6 +325,17 @@ impl<Types: ProducerTypes> Drop for Producer<Types> {
             unsafe { (ManuallyDrop::take(&mut self.memory), ManuallyDrop::take(&mut self.cold)) };
         leave::<Types>(memory, self.claimant, cold);
     }
+}
+
+/// Registers a producer.
+fn join<M: Memory>(memory: &M) -> Claimant {
+    let mut claimant = memory.head().join();
+    if memory.cold().control.samples.get().is_some() {
+        // Only the slow path takes samples.
+        claimant.limit = 0;
+        memory.head().refuse_next_claim();
+    }
+    claimant
 }
 
 /// Unregisters the claimant of a dropped producer.

@@ -43,7 +43,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     ///
     /// # Errors
     /// [`TryPublishError::Full`] under [`Overflow::Error`]; [`TryPublishError::Closed`] under every rule.
-    /// `write` isn't called in that case.
+    /// `write` isn't called, unless the close comes during the call.
     ///
     /// # Panics
     /// The same as `publish`.
@@ -57,15 +57,14 @@ impl<Types: ProducerTypes> Producer<Types> {
             },
         };
         // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, write) };
-        Ok(Offered::Published(claim))
+        Ok(Offered::Published(unsafe { self.write_one(claim, write) }?))
     }
 
     /// Like [`offer`](Self::offer), for `count` events that are published or dropped together.
     ///
     /// # Errors
-    /// [`TryBatchError`]; [`Full`](TryBatchError::Full) only under [`Overflow::Error`]. `write` isn't called
-    /// in that case.
+    /// [`TryBatchError`]; [`Full`](TryBatchError::Full) only under [`Overflow::Error`]. `write` isn't called,
+    /// unless the close comes during the call.
     ///
     /// # Panics
     /// The same as [`publish_batch`](Self::publish_batch).
@@ -87,7 +86,7 @@ impl<Types: ProducerTypes> Producer<Types> {
             },
         };
         // SAFETY: the claim was just granted.
-        Ok(Offered::Published(unsafe { self.write_batch(claim, count, write) }))
+        Ok(Offered::Published(unsafe { self.write_batch(claim, count, write) }?))
     }
 }
 

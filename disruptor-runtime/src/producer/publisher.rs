@@ -6,6 +6,8 @@ use super::{Batch, Producer, ProducerTypes};
 use crate::Sequence;
 use crate::error::{BatchError, Closed};
 use crate::memory::Memory;
+use crate::replay;
+use crate::self_publish::Writing;
 
 /// A producer of any pipeline: declared or built, with one producer or several.
 ///
@@ -77,11 +79,13 @@ pub trait Publisher: sealed::Sealed {
     /// The same as [`Producer::ring_size`].
     fn ring_size(&self) -> usize;
 
-    /// Like [`publish_if`](Self::publish_if), but `write` also receives the event's sequence.
+    /// Like [`publish_if`](Self::publish_if), for a replayed event. `write` also receives its sequence.
+    /// `unmarkable` makes the error for a shared ring that already has live events.
     #[doc(hidden)]
-    fn publish_numbered<X>(
+    fn publish_replayed<X>(
         &mut self,
         write: impl FnOnce(&mut Self::Event, Sequence) -> Result<(), X>,
+        unmarkable: impl FnOnce() -> X,
     ) -> Result<Result<Sequence, X>, Closed>;
 
     /// Whether other processes can share the ring.
@@ -117,7 +121,7 @@ impl<Types: ProducerTypes> Publisher for Producer<Types> {
         &mut self,
         write: impl FnOnce(&mut Types::Event) -> Result<(), X>,
     ) -> Result<Result<Sequence, X>, Closed> {
-        self.publish_numbered(|event, _| write(event))
+        self.publish_numbered(|event, _, _| write(event))
     }
 
     fn is_shared(&self) -> bool {
@@ -125,22 +129,15 @@ impl<Types: ProducerTypes> Publisher for Producer<Types> {
     }
 
     #[inline]
-    fn publish_numbered<X>(
+    fn publish_replayed<X>(
         &mut self,
         write: impl FnOnce(&mut Types::Event, Sequence) -> Result<(), X>,
+        unmarkable: impl FnOnce() -> X,
     ) -> Result<Result<Sequence, X>, Closed> {
-        let mut claim = match self.claim(1) {
-            Ok(claim) => claim,
-            Err(BatchError::Closed(closed)) => return Err(closed),
-            Err(BatchError::TooLarge(_)) => unreachable!("every ring has a slot"),
-        };
-        let sequence = claim.sequences().start;
-        Ok(match write(&mut claim[0], sequence) {
-            Ok(()) => {
-                claim.publish();
-                Ok(sequence)
-            }
-            Err(error) => Err(error),
+        self.publish_numbered(|event, sequence, memory| {
+            // Mark only what was written. After an error, a live event may get the sequence.
+            write(event, sequence)?;
+            if replay::mark(memory, sequence) { Ok(()) } else { Err(unmarkable()) }
         })
     }
 
@@ -165,5 +162,31 @@ impl<Types: ProducerTypes> Publisher for Producer<Types> {
 
     fn ring_size(&self) -> usize {
         Producer::ring_size(self)
+    }
+}
+
+impl<Types: ProducerTypes> Producer<Types> {
+    /// Publishes an event unless `write` fails.
+    #[inline]
+    fn publish_numbered<X>(
+        &mut self,
+        write: impl FnOnce(&mut Types::Event, Sequence, &Types::Memory) -> Result<(), X>,
+    ) -> Result<Result<Sequence, X>, Closed> {
+        let memory: *const Types::Memory = self.memory();
+        let mut claim = match self.claim(1) {
+            Ok(claim) => claim,
+            Err(BatchError::Closed(closed)) => return Err(closed),
+            Err(BatchError::TooLarge(_)) => unreachable!("every ring has a slot"),
+        };
+        let sequence = claim.sequences().start;
+        // SAFETY: the claim borrows the producer, which keeps the memory alive.
+        let memory = unsafe { &*memory };
+        let writing = Writing::begin(memory);
+        let written = write(&mut claim[0], sequence, memory);
+        drop(writing);
+        match written {
+            Ok(()) => claim.try_publish().map(|_| Ok(sequence)),
+            Err(error) => Ok(Err(error)),
+        }
     }
 }

@@ -34,8 +34,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> Result<Sequence, TimedPublishError> {
         let claim = granted!(self.try_claim(1), |slow, _refused| slow.wait_within(limit, 1));
         // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, write) };
-        Ok(claim)
+        Ok(unsafe { self.write_one(claim, write) }?)
     }
 
     /// Like [`publish_batch`](Self::publish_batch), but waits no longer than `limit`; see
@@ -59,7 +58,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         }
         let claim = granted!(self.try_claim(count), |slow, _refused| slow.wait_within(limit, count));
         // SAFETY: the claim was just granted.
-        Ok(unsafe { self.write_batch(claim, count, write) })
+        Ok(unsafe { self.write_batch(claim, count, write) }?)
     }
 }
 

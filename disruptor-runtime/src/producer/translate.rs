@@ -107,8 +107,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> Result<Sequence, Closed> {
         let claim = granted!(self.claim(1), |slow, pending| slow.wait_for_room(pending, 1));
         // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, |event| translate.translate(event, claim, args)) };
-        Ok(claim)
+        unsafe { self.write_one(claim, |event| translate.translate(event, claim, args)) }
     }
 
     /// Like [`try_publish`](Self::try_publish), with a translator; see [`publish_with`](Self::publish_with).
@@ -126,8 +125,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> Result<Sequence, TryPublishError> {
         let claim = granted!(self.try_claim(1), |slow, refused| slow.retry_claim(refused, 1));
         // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, |event| translate.translate(event, claim, args)) };
-        Ok(claim)
+        Ok(unsafe { self.write_one(claim, |event| translate.translate(event, claim, args)) }?)
     }
 
     /// Like [`publish_within`](Self::publish_within), with a translator; see
@@ -147,8 +145,7 @@ impl<Types: ProducerTypes> Producer<Types> {
     ) -> Result<Sequence, TimedPublishError> {
         let claim = granted!(self.try_claim(1), |slow, _refused| slow.wait_within(limit, 1));
         // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, |event| translate.translate(event, claim, args)) };
-        Ok(claim)
+        Ok(unsafe { self.write_one(claim, |event| translate.translate(event, claim, args)) }?)
     }
 
     /// Like [`publish_batch`](Self::publish_batch), with a translator that is called once for each item of
@@ -174,7 +171,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         }
         let claim = granted!(self.claim(count), |slow, pending| slow.wait_for_room(pending, count));
         // SAFETY: the claim was just granted.
-        Ok(unsafe { self.write_batch(claim, count, |batch| each(batch, claim, translate, args)) })
+        Ok(unsafe { self.write_batch(claim, count, |batch| each(batch, claim, translate, args)) }?)
     }
 
     /// Like [`try_publish_batch`](Self::try_publish_batch), with a translator; see
@@ -199,7 +196,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         }
         let claim = granted!(self.try_claim(count), |slow, refused| slow.retry_claim(refused, count));
         // SAFETY: the claim was just granted.
-        Ok(unsafe { self.write_batch(claim, count, |batch| each(batch, claim, translate, args)) })
+        Ok(unsafe { self.write_batch(claim, count, |batch| each(batch, claim, translate, args)) }?)
     }
 
     /// Like [`publish_batch_within`](Self::publish_batch_within), with a translator; see
@@ -225,7 +222,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         }
         let claim = granted!(self.try_claim(count), |slow, _refused| slow.wait_within(limit, count));
         // SAFETY: the claim was just granted.
-        Ok(unsafe { self.write_batch(claim, count, |batch| each(batch, claim, translate, args)) })
+        Ok(unsafe { self.write_batch(claim, count, |batch| each(batch, claim, translate, args)) }?)
     }
 }
 

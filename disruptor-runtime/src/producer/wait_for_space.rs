@@ -3,19 +3,18 @@
 use std::mem::needs_drop;
 use std::time::Duration;
 
-use super::write::abort;
+use super::write::{abort, closed};
 use super::{Producer, ProducerTypes, SlowPath};
 use crate::Sequence;
 use crate::barrier::Barrier;
 use crate::control::State;
 use crate::error::{Closed, TooLarge, TryPublishError};
 use crate::lap::Lap;
-use crate::memory::shared_failure;
 use crate::memory::{AnyMemory, Memory};
 use crate::progress::{self, END, HALT, LAST};
 use crate::publication::{Claimant, Publication, Refused};
 use crate::self_publish::{self, PollerTimeout};
-use crate::sync::{Ordering, fence, thread};
+use crate::sync::thread;
 use crate::wait::{self, Idle, UNDECLARED_PARK, Wait, next_poll};
 
 /// Claims the next slots. If that fails, `$otherwise` runs on the slow path, and returns either the claim or
@@ -86,7 +85,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
             // the close found no room.
             let closed = head.is_closed();
             let (word, room) = pending.poll();
-            if room && grant(self.memory, self.claimant, claim, word) {
+            if room && grant(self.memory, self.claimant, (claim, count), word) {
                 std::mem::forget(pending);
                 self.note_turns();
                 return Ok(claim);
@@ -104,6 +103,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
             let timeout = timeout.get_or_insert_with(|| PollerTimeout::new(self.memory, must_pass));
             let left = timeout.left();
             if (polls == 0 && self_publish::refuses(self.memory, must_pass))
+                || (polls == 0 && self_publish::refuses_nested(self.memory, must_pass, || pending.poll().0))
                 || (left == Some(Duration::ZERO) && timeout.refuses(self.memory, must_pass))
             {
                 pending.give_up();
@@ -157,7 +157,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
                 wake_if_parked(self.memory);
                 return Err(if word & END != 0 { Refused::Closed } else { Refused::Full });
             }
-            if !grant(self.memory, self.claimant, self.claimant.next, word) {
+            if !grant(self.memory, self.claimant, (self.claimant.next, count), word) {
                 return Err(Refused::Closed);
             }
             if !Types::MULTI_PRODUCER {
@@ -187,16 +187,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
     }
 
     pub(super) fn closed(&self) -> Closed {
-        // Pairs with the Release store that closed the stream, which the caller has seen. The pipeline state
-        // that was set before the close is therefore visible, too.
-        fence(Ordering::Acquire);
-        let control = &self.memory.cold().control;
-        if control.failure().is_none()
-            && let Some(failure) = shared_failure(self.memory)
-        {
-            control.record(failure);
-        }
-        control.closed()
+        closed(self.memory)
     }
 }
 
@@ -207,14 +198,30 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
 /// never extends past the current lap. A batch that wraps around the ring therefore always calls this
 /// function, and so does the claim after it. The new lap and the new limit must take effect together, so the
 /// caller must not run code that may panic before it returns to the producer.
-fn grant<M: Memory>(memory: &M, claimant: &mut Claimant, claim: Sequence, word: i64) -> bool {
+fn grant<M: Memory>(
+    memory: &M,
+    claimant: &mut Claimant,
+    (claim, count): (Sequence, usize),
+    word: i64,
+) -> bool {
     let ring = memory.ring() as i64;
     let mut limit = (progress::count(word) + ring).min(LAST);
+    let mut is_sampled = false;
+    if let Some(samples) = memory.cold().control.samples.get() {
+        let due;
+        (due, is_sampled) =
+            samples.claimed(claim..claim + count as i64, memory.ring(), !M::Head::MULTI_PRODUCER);
+        limit = limit.min(due);
+    }
     if !M::Head::MULTI_PRODUCER {
         claimant.lap = Lap::new(memory.slot(claim as usize), claim);
         limit = limit.min((claim | (ring - 1)) + 1);
     }
     let granted = memory.head().grant(claimant, limit);
+    if is_sampled {
+        // If a single producer aborts this claim, its next one must replace the sample.
+        memory.head().refuse_next_claim();
+    }
     // A stage that parks sets a flag in the limit to force the next claim onto this path. `grant` has just
     // cleared that flag, so wake the stage now.
     memory.published().notify_dozing();

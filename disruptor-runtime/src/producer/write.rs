@@ -6,19 +6,28 @@ use std::ptr;
 use super::prefetch::{events_per_line, prefetch_batch, prefetch_in_lap, prefetch_slot};
 use super::{Batch, Producer, ProducerTypes};
 use crate::Sequence;
+use crate::asymmetric::seen_in_time;
+use crate::control::State;
 use crate::error::Closed;
 use crate::memory::end;
-use crate::memory::{AnyMemory, Memory};
+use crate::memory::{AnyMemory, Memory, shared_failure};
+use crate::progress;
 use crate::publication::{Claimant, Publication};
+use crate::self_publish::Writing;
+use crate::sync::{Ordering, fence};
 use crate::wait::{self};
 
 impl<Types: ProducerTypes> Producer<Types> {
-    /// Writes and publishes a slot.
+    /// Writes and publishes a slot. Returns its sequence.
     ///
     /// # Safety
     /// `claim` is granted, and neither committed nor aborted.
     #[inline(always)]
-    pub(super) unsafe fn write_one(&mut self, claim: Sequence, write: impl FnOnce(&mut Types::Event)) {
+    pub(super) unsafe fn write_one(
+        &mut self,
+        claim: Sequence,
+        write: impl FnOnce(&mut Types::Event),
+    ) -> Result<Sequence, Closed> {
         let begins_line = (claim as usize).is_multiple_of(events_per_line::<Types::Event>());
         let slot = if Types::MULTI_PRODUCER {
             if begins_line {
@@ -34,11 +43,14 @@ impl<Types: ProducerTypes> Producer<Types> {
         };
         debug_assert_eq!(slot, self.memory.slot(claim as usize), "sequence {claim} is not of this lap");
         let abort = Abort::<Types::Memory> { memory: &**self.memory, claim, count: 1 };
+        let writing = Writing::begin(&**self.memory);
         // SAFETY: the slot is claimed, so only this thread accesses it until the commit. A single producer's
         // claim lies within its current lap, so the address is valid.
         write(unsafe { &mut *slot });
+        drop(writing);
         std::mem::forget(abort);
-        self.commit(claim, 1);
+        self.commit(claim, 1)?;
+        Ok(claim)
     }
 
     /// Writes and publishes a batch. Returns its sequences.
@@ -51,9 +63,10 @@ impl<Types: ProducerTypes> Producer<Types> {
         claim: Sequence,
         count: usize,
         write: impl FnOnce(Batch<'_, Types::Event>),
-    ) -> Range<Sequence> {
+    ) -> Result<Range<Sequence>, Closed> {
         prefetch_batch(&**self.memory, claim as usize, count);
         let abort = Abort::<Types::Memory> { memory: &**self.memory, claim, count };
+        let writing = Writing::begin(&**self.memory);
         let index = claim as usize & (self.memory.ring() - 1);
         // Use a single slice if the batch doesn't wrap around the ring. Zero-sized events never need two
         // slices.
@@ -69,9 +82,10 @@ impl<Types: ProducerTypes> Producer<Types> {
             // SAFETY: as above. The two slices don't overlap.
             write(unsafe { Batch::new(&mut *before_wrap, &mut *after_wrap) });
         }
+        drop(writing);
         std::mem::forget(abort);
-        self.commit(claim, count);
-        claim..claim + count as i64
+        self.commit(claim, count)?;
+        Ok(claim..claim + count as i64)
     }
 
     /// Writes an empty batch, which takes no slot and waits for nothing.
@@ -99,14 +113,30 @@ impl<Types: ProducerTypes> Producer<Types> {
         })
     }
 
-    /// Makes written slots visible.
+    /// Makes written slots visible. Fails if the stages may have ended without them.
     #[inline(always)]
-    pub(super) fn commit(&mut self, claim: Sequence, count: usize) {
+    pub(super) fn commit(&mut self, claim: Sequence, count: usize) -> Result<(), Closed> {
         Self::make_visible(&self.memory, &mut self.claimant, claim, count);
+        if Types::MULTI_PRODUCER {
+            end::published(&**self.memory, claim, count);
+            return Ok(());
+        }
+        self.confirm(count)
     }
 
-    /// Like `commit`, but takes the claimant as an argument, so that a publishing loop can pass its local
-    /// copy.
+    /// Checks that the stages will handle all that a single producer has committed, last of all `count` slots.
+    /// If the stream still seems open, the thread that closes it will see the commits.
+    #[inline(always)]
+    pub(super) fn confirm(&self, count: usize) -> Result<(), Closed> {
+        seen_in_time();
+        if self.memory.head().refuses_claims() {
+            confirm_late(&**self.memory, count)?;
+        }
+        Ok(())
+    }
+
+    /// The first half of `commit`. It takes the claimant as an argument, so that a publishing loop can pass
+    /// its local copy.
     #[inline(always)]
     pub(super) fn make_visible(
         memory: &Types::Memory,
@@ -120,8 +150,20 @@ impl<Types: ProducerTypes> Producer<Types> {
         if Types::MULTI_PRODUCER || (wait::some_block::<Types::FirstStages>() && memory.wakes()) {
             wait::wake::<Types::FirstStages>(memory.waiting(), memory.wakes(), || memory.published().wake());
         }
-        end::published(memory, claim, count);
     }
+}
+
+#[cold]
+#[inline(never)]
+fn confirm_late<M: Memory>(memory: &M, count: usize) -> Result<(), Closed> {
+    // An argument would cost the publishing loop a register.
+    let claim = memory.head().claimed() - count as i64;
+    // A halt promises nothing for any event, and its stages may still get this one.
+    let is_in_time = memory.head().is_in_time()
+        || has_passed_first_stages(memory, claim + count as i64)
+        || memory.control().state() == State::Halted;
+    end::settled(memory, claim, count);
+    if is_in_time { Ok(()) } else { Err(closed(memory)) }
 }
 
 impl<Types: ProducerTypes> Producer<Types> {
@@ -167,4 +209,29 @@ pub(super) fn abort<M: Memory>(memory: &M, claim: Sequence, count: usize) {
     memory.head().abort(claim, count);
     memory.published().notify();
     end::settled(memory, claim, count);
+}
+
+/// True if all stages that wait for the producer have handled the events below `end`. A stage that has sealed
+/// the stream may have done so after the last commit.
+fn has_passed_first_stages(memory: &dyn AnyMemory, end: Sequence) -> bool {
+    // Pairs with the seal, before which the stage has stored its progress.
+    fence(Ordering::Acquire);
+    let stages = &memory.control().stage_list;
+    let words = stages.rows().into_iter().flat_map(|row| row.words);
+    let mut first = words.filter(|word| stages.before(*word).is_empty());
+    first.all(|word| progress::count(memory.words(word).word.load(Ordering::Relaxed)) >= end)
+}
+
+/// Returns why the stream is closed.
+pub(super) fn closed<M: Memory>(memory: &M) -> Closed {
+    // Pairs with the Release store that closed the stream, which the caller has seen. The pipeline state
+    // that was set before the close is therefore visible, too.
+    fence(Ordering::Acquire);
+    let control = &memory.cold().control;
+    if control.failure().is_none()
+        && let Some(failure) = shared_failure(memory)
+    {
+        control.record(failure);
+    }
+    control.closed()
 }

@@ -14,6 +14,7 @@ use disruptor_topology::Producers;
 
 use crate::Sequence;
 use crate::lap::Lap;
+use crate::progress::{END, HOLES};
 
 /// A producer's private state, which isn't part of the shared words.
 #[derive(Clone, Copy, Debug)]
@@ -44,8 +45,9 @@ impl Claimant {
     }
 }
 
-/// Stands for the sequence of a claim that [`Claimant::divert`] has prevented. It has the `END` flag.
-const DIVERTED: Sequence = -1;
+/// Stands for the sequence of a claim that [`Claimant::divert`] has prevented. Like a refused claim, it has
+/// the `END` flag and lies beyond every limit. The claim counter never has the other flag.
+const DIVERTED: Sequence = END | HOLES;
 
 /// Why a claim isn't granted at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,6 +147,16 @@ pub unsafe trait Publication: Send + Sync {
 
     /// Makes all later claims fail.
     fn close(&self);
+
+    /// Call this after [`close`](Self::close). Afterwards, this thread sees each publication after which a
+    /// single producer found the stream open. Several producers need nothing: stages wait for their claims.
+    fn see_publications(&self) {}
+
+    /// Whether no stage has begun to end without what this producer has committed. Call this after a commit, if the
+    /// stream [refuses claims](Self::refuses_claims).
+    fn is_in_time(&self) -> bool {
+        true
+    }
 
     /// Makes all later claims fail, and tells readers to stop.
     fn halt(&self);

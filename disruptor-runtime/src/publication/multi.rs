@@ -127,10 +127,11 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
         // Relaxed: the counter only hands out numbers. The limit and the stamps order the data.
         let mut claimed = self.claimed.load(Ordering::Relaxed);
         loop {
-            if claimed & END != 0 {
-                return Err(Refused::Closed);
-            }
+            // The `END` flag puts a claim beyond every limit, so the fast path needs no test for it.
             if claimed + count as i64 > claimant.limit {
+                if claimed & END != 0 {
+                    return Err(Refused::Closed);
+                }
                 claimant.next = claimed;
                 return Err(Refused::Full);
             }
@@ -162,14 +163,23 @@ unsafe impl<S: Stamps> Publication for Stamped<S> {
         } else {
             add()
         };
+        let (end, limit) = (claim + count as i64, claimant.limit);
+        let mut advance = || {
+            claimant.next = end;
+            if claim % BACK_OFF_EVERY == 0 && claim != expected {
+                claimant.backs_off = true;
+            }
+        };
+        // As in `try_claim`, the fast path needs no test for the `END` flag.
+        if end <= limit {
+            advance();
+            return Ok(claim);
+        }
         if claim & END != 0 {
             return Err(self.refuse(claim, count));
         }
-        claimant.next = claim + count as i64;
-        if claim % BACK_OFF_EVERY == 0 && claim != expected {
-            claimant.backs_off = true;
-        }
-        if claim + count as i64 <= claimant.limit { Ok(claim) } else { Err(Some(claim)) }
+        advance();
+        Err(Some(claim))
     }
 
     fn grant(&self, claimant: &mut Claimant, limit: Sequence) -> bool {

@@ -7,9 +7,10 @@ use disruptor_topology::Producers;
 
 use super::{Claimant, Publication, Refused};
 use crate::Sequence;
+use crate::asymmetric::see_all_stores;
 use crate::lap::Lap;
 use crate::progress::{self, END, HALT};
-use crate::sync::{AtomicI64, Ordering};
+use crate::sync::{AtomicI64, Ordering, is_below};
 
 /// The sign bit of `limit`. Setting it makes the limit negative, so the producer's next claim takes the slow
 /// path. The lower bits keep the old limit, which is an upper bound for the claims that were already granted.
@@ -17,6 +18,10 @@ const REFUSE: i64 = i64::MIN;
 /// The flags of `limit` once the stream is closed. If only `REFUSE` is set, a stage has parked. The slow path
 /// of the next claim then clears the flag and wakes that stage.
 const CLOSED: i64 = REFUSE | 1 << 62;
+/// The flags of `limit` once a reader may have ended at the cursor. Later commits are too late.
+const SEALED: i64 = CLOSED | 1 << 61;
+/// A flag of a closed `limit`: the producer has made its last commit before any seal.
+const IN_TIME: i64 = 1 << 60;
 
 /// Whether the stream is closed, according to its limit.
 const fn is_closed(limit: i64) -> bool {
@@ -45,7 +50,7 @@ impl Single {
         let last = claimant.next + (count as i64 - 1);
         // Relaxed: this thread set the limit itself, after it had acquired the stages' progress. Other
         // threads only set flags in this word.
-        last < self.limit.load(Ordering::Relaxed)
+        is_below(last, &self.limit)
     }
 
     /// Returns why a claim was refused. This loads the limit again instead of taking it as an argument, which
@@ -90,8 +95,9 @@ unsafe impl Publication for Single {
 
     fn leave(&self, claimant: &Claimant) {
         // The producer is gone, so no slot is being written. Release: pairs with `claimable`. A thread that
-        // sees this value may drop the event in a slot that was written but never published.
-        self.limit.swap(claimant.next | CLOSED, Ordering::Release);
+        // sees this value may drop the event in a slot that was written but never published. `IN_TIME` may have
+        // been set, and must stay.
+        self.limit.swap(claimant.next | CLOSED | IN_TIME, Ordering::Release);
         // Release: pairs with `poll`: readers that see the end see everything published before it.
         self.cursor.fetch_or(END, Ordering::Release);
     }
@@ -154,10 +160,16 @@ unsafe impl Publication for Single {
     #[inline]
     fn poll_slow(&self, next: Sequence, most: usize, closing: bool) -> i64 {
         let word = Self::poll(self, next, most);
-        // End the stream if another thread has closed it and every published event is handled. Don't wait for
-        // the producer to set the end flag, because it may stay idle forever. An event that the producer is
-        // publishing at this moment may never be handled.
-        if closing && progress::count(word) == next { word | END } else { word }
+        if !closing || word & END != 0 || progress::count(word) != next {
+            return word;
+        }
+        // End the stream, because another thread has closed it and every published event is handled. Don't
+        // wait for the producer to set the end flag, because it may stay idle forever.
+        // Acquire: pairs with `is_in_time` and `leave`. Release: pairs with the fence in `has_passed_first_stages`.
+        let before = self.limit.fetch_or(SEALED, Ordering::AcqRel);
+        // Without the flag, a newer commit is too late, and its producer will say so.
+        let word = if before & IN_TIME != 0 { Self::poll(self, next, most) } else { word };
+        if progress::count(word) == next { word | END } else { word }
     }
 
     fn is_hole(&self, _: Sequence) -> bool {
@@ -168,6 +180,20 @@ unsafe impl Publication for Single {
         // Release: pairs with the fence that a refused producer executes before it reads the reason. This is
         // a read-modify-write, so that it and a concurrent `grant` can't overwrite each other.
         self.limit.fetch_or(CLOSED, Ordering::Release);
+    }
+
+    fn see_publications(&self) {
+        // Acquire: pairs with `leave`. A producer that has left publishes nothing.
+        if self.cursor.load(Ordering::Acquire) & END == 0 {
+            see_all_stores();
+        }
+    }
+
+    fn is_in_time(&self) -> bool {
+        // Release: pairs with `poll_slow`. Both modify the word, so either this sees the seal, or every reader
+        // that seals sees the flag and the commit.
+        let mark = |limit: i64| (limit & SEALED != SEALED).then_some(limit | IN_TIME);
+        !self.is_closed() || self.limit.fetch_update(Ordering::Release, Ordering::Relaxed, mark).is_ok()
     }
 
     fn halt(&self) {
@@ -193,8 +219,8 @@ unsafe impl Publication for Single {
 
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
-        // Relaxed: the fences in `seen_in_time` and `end::check` order it.
-        self.limit.load(Ordering::Relaxed) < 0
+        // Relaxed: `seen_in_time` orders it.
+        !is_below(-1, &self.limit)
     }
 
     fn claimable(&self) -> Sequence {

@@ -3,8 +3,8 @@
 //!
 //! A gap is a sequence whose event the stage must not see, because a producer has aborted its claim or an
 //! upstream stage has withheld the event. Most batches have no gaps. A flag in the progress word marks the
-//! batches that may have gaps, and those batches take a slower code path. Error recovery reuses the slower
-//! path, so that the handler's code is inlined in only two places.
+//! batches that may have gaps, and those batches take a slower code path. Error recovery and latency samples
+//! reuse the slower path, so that the handler's code is inlined in only two places.
 //!
 //! Debug builds don't inline the large functions of a stage's loop. Each copy would be compiled for every
 //! stage of a user's pipeline, and nothing would optimise it.
@@ -16,10 +16,12 @@ use super::recovery::{Recovery, Resume};
 use super::stopped::Stopped;
 use super::{Apply, At, Failed, OnError, Release, Stage};
 use crate::Sequence;
+use crate::latency::Sampler;
 use crate::marks::{MIN_MARKS, Marks};
 use crate::memory::{Memory, StageWords};
 use crate::progress::{self, HOLES};
 use crate::publication::Publication;
+use crate::sync::Arc;
 
 /// A stage's position, and its state for tracking gaps.
 #[derive(Default)]
@@ -39,6 +41,8 @@ pub(crate) struct Place {
     gap_free_from: Sequence,
     /// The number of events that the stage has withheld since it last stored its word.
     withheld: usize,
+    /// Set if the pipeline measures its latency.
+    pub(crate) sampler: Option<Box<Sampler>>,
 }
 
 impl Place {
@@ -48,14 +52,17 @@ impl Place {
         Self { next, before, ..Self::default() }
     }
 
-    /// Like `new`, for the start of a stage's thread.
+    /// Like `new`, for the start of the stage with this word.
     ///
     /// If the stage previously ran in another process, it no longer knows where the gaps are, and must assume
     /// that the next lap has some. Its marks for withheld events may also be stale, left from the previous
     /// lap or from a batch that it never finished.
-    pub(crate) fn begin<M: Memory>(memory: &M, next: Sequence, before: Vec<usize>) -> Self {
+    pub(crate) fn begin<M: Memory>(memory: &M, word: usize, next: Sequence, before: Vec<usize>) -> Self {
         let mut place = Self::new(next, before);
-        if memory.cold().segment.as_ref().is_some_and(|segment| !segment.is_new()) {
+        let cold = memory.cold();
+        let samples = cold.control.samples.get();
+        place.sampler = samples.map(|samples| memory.local(word).latency.begin(Arc::clone(samples)));
+        if cold.segment.as_ref().is_some_and(|segment| !segment.is_new()) {
             place.note_gaps(memory, next, false);
             place.gap_free_from = next + memory.ring().max(MIN_MARKS) as i64;
         }
@@ -80,6 +87,12 @@ impl Place {
         if first {
             self.gap_free_from = self.gap_free_from.max(progress::count(word) + memory.ring() as i64);
         }
+    }
+
+    /// Returns true if the stage must time one of the events from `next` up to `end`.
+    #[inline(always)]
+    pub(crate) fn has_sample(&mut self, end: Sequence) -> bool {
+        self.sampler.as_mut().is_some_and(|sampler| sampler.first_in(self.next..end).is_some())
     }
 
     /// Returns true if the stage must not see this event, which every upstream stage has passed.
@@ -196,7 +209,7 @@ where
     }
 }
 
-/// Like [`batch`], for a batch that may have gaps. It also continues a batch in which the handler has
+/// Like [`batch`], for a batch that may have gaps or samples. It also continues a batch in which the handler has
 /// `failed`, following the stage's policy, until the batch is finished or the stage stops.
 ///
 /// One function serves both cases, because each copy of the handler's code adds compile time.
@@ -268,7 +281,7 @@ where
     M: Memory,
     A: Apply<M::Event>,
 {
-    let size = if A::FILTERS || gaps {
+    let size = if A::FILTERS || gaps && place.gaps {
         // SAFETY: the caller upholds the same contract.
         unsafe { count(memory, apply, place, extent.end, gaps) }
     } else {
@@ -346,12 +359,25 @@ unsafe fn in_spans<M: Memory, A: Apply<M::Event>>(
             end -= 1;
         }
         while start < end {
-            let mut after = start;
+            let mut after = if A::FILTERS || place.gaps { start } else { end };
             while after < end && has(memory, apply, place, after, gaps) {
                 after += 1;
             }
-            if start < after {
-                span(memory, apply, place, start..after, (after == end, gaps), word, released)?;
+            while start < after {
+                // A sampled event gets a slice of its own.
+                let (mut cut, mut timing) = (after, None);
+                if gaps
+                    && let Some(sampler) = &mut place.sampler
+                    && let Some(sampled) = sampler.first_in(start..after)
+                {
+                    cut = sampled.max(start + 1);
+                    timing = if sampled == start { sampler.begin(sampled) } else { None };
+                }
+                span(memory, apply, place, start..cut, (cut == end, gaps), word, released)?;
+                if let (Some(timing), Some(sampler)) = (timing, &mut place.sampler) {
+                    sampler.end(timing);
+                }
+                start = cut;
             }
             start = after + 1;
         }

@@ -2,6 +2,7 @@
 
 use super::apply::Bound;
 use super::diagnostics::{Hook, HookReturns};
+use super::effect::Effect;
 use super::hooks::{Hooked, Timed};
 use super::{Apply, HandlerSlot, OnError, Stop};
 use crate::memory::{AnyMemory, Memory};
@@ -98,6 +99,13 @@ impl<A, W, X> Stage<A, W, X> {
         Output: HookReturns<Moved, Checked, OutputCheck>,
     {
         let apply = Timed::new(self.apply, Output::pass(Timeout::pass(timeout)));
+        Stage { apply, wait: self.wait, on_error: self.on_error, options: self.options }
+    }
+
+    /// Keeps [replayed](crate::is_replayed) events from the handler. They pass on to downstream stages.
+    #[must_use]
+    pub fn effect(self) -> Stage<Effect<A>, W, X> {
+        let apply = Effect::new(self.apply);
         Stage { apply, wait: self.wait, on_error: self.on_error, options: self.options }
     }
 

@@ -6,7 +6,7 @@
 
 use std::hash::Hash;
 
-use super::outcome::Returns;
+use super::hooks::HookOutcome;
 use super::shard_key::ShardKey;
 use super::{HandleMut, Handler, OnError, Outcome};
 use crate::type_tokens::Ring;
@@ -51,7 +51,9 @@ check! {
                 for `Box<dyn Error>` write `Box<dyn Error + Send + Sync>`, as the error goes to another \
                 thread",
         note = "to change events, or to be called with some of their fields, give the stage an argument \
-                list: `name(&mut *) = …;` (which takes a `HandlerMut`, too), `name(&mut field) = …;`"
+                list: `name(&mut *) = …;` (which takes a `HandlerMut`, too), `name(&mut field) = …;`",
+        note = "a `Journal` needs events that implement `Encode`, and its `stage()` needs a list: \
+                `journal(&*, end_of_batch)`"
     )]
     Handles<E,>: Handler<E>
 }
@@ -251,17 +253,13 @@ check! {
 check! {
     /// The return value of a `start`, `stop` or `timeout` hook.
     #[diagnostic::on_unimplemented(
-        message = "`start`, `stop` and `timeout` return nothing, and this returns `{Self}`",
+        message = "`start`, `stop` and `timeout` cannot return `{Self}`",
         label = "this returns `{Self}`",
-        note = "put it in braces, with a `;` after its last expression"
+        note = "they return `()`, or `Result<(), E>` where `E` is an error, a `String` or a `&str`; to drop \
+                a value, put it in braces, with a `;` after its last expression"
     )]
-    HookReturns<>: NoValue
+    HookReturns<>: HookOutcome
 }
-
-/// The types that a hook may return: `()` or `!`.
-pub trait NoValue {}
-impl NoValue for () {}
-impl NoValue for <fn() -> ! as Returns>::Value {}
 
 /// A type that can be copied for other threads.
 pub trait SendClone: Send + Clone {}

@@ -4,6 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use super::batch::{Extent, Place, batch, batch_with_gaps};
+use super::hooks;
 use super::run::{advancing, caught, end, stop};
 use super::silence::Silence;
 use super::stopped::Stopped;
@@ -77,15 +78,15 @@ where
         // Relaxed: the parent thread stored this word before it started this thread.
         let first = memory.stage(self.at.word).word.load(Ordering::Relaxed);
         let before = std::mem::take(&mut self.stage.options.before);
-        self.place = Place::begin(memory, progress::count(first), before);
+        self.place = Place::begin(memory, self.at.word, progress::count(first), before);
         let started = caught(&mut || {
             // SAFETY: the caller upholds the same contract.
             unsafe { self.stage.apply.handler_slot().make() };
             self.stage.may_withhold(memory, self.at.word);
             self.stage.apply.start();
         });
-        if let Err(payload) = started {
-            self.finish(memory, Err(payload));
+        if started.is_err() || hooks::has_failed() {
+            self.finish(memory, started.map(|()| Stopped::Halted));
         }
         // SAFETY: the caller upholds the same contract.
         unsafe { self.tail.start(memory) };
@@ -106,8 +107,10 @@ where
                 // still holds `place.next`.
                 unsafe {
                     let mut advance = advancing::<M, F, T>(memory, words, tail, may_withhold);
-                    if gaps {
-                        place.note_gaps(memory, to, false);
+                    if gaps || place.has_sample(to) {
+                        if gaps {
+                            place.note_gaps(memory, to, false);
+                        }
                         batch_with_gaps(memory, stage, place, extent, at, None, &mut advance)?;
                     } else {
                         batch(memory, stage, place, extent, at, advance)?;
@@ -131,8 +134,8 @@ where
         if !self.over && self.silence.is_due(memory.stage(self.at.word), limit) {
             let next = self.place.next;
             let result = caught(&mut || self.stage.apply.timeout(next));
-            if let Err(payload) = result {
-                self.finish(memory, Err(payload));
+            if result.is_err() || hooks::has_failed() {
+                self.finish(memory, result.map(|()| Stopped::Halted));
             }
         }
         let later = self.tail.timeouts(memory, limit);

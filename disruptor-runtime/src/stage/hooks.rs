@@ -1,10 +1,52 @@
 //! The options `start`, `stop` and `timeout` of a stage.
 
 use super::apply::{Bound, inside};
-use super::outcome::Verdict;
+use super::outcome::{Returns, Verdict};
 use super::{Apply, Failed, HandlerSlot};
 use crate::Sequence;
+use crate::failure::BoxError;
+use crate::fatal::unwrap_fatal;
 use crate::panics::drop_quietly;
+use crate::sync::of_thread;
+
+// The error of the hook that this thread has just called. It waits here for the stage's loop, so that no
+// wrapper of a handler has to pass it on.
+of_thread!(ERROR: Option<BoxError> = None);
+
+/// What a hook may return: `()`, `!`, or a `Result` without a value.
+pub trait HookOutcome {
+    /// Keeps the error, if there is one, for [`take_error`].
+    fn report(self);
+}
+
+impl HookOutcome for () {
+    fn report(self) {}
+}
+
+impl HookOutcome for <fn() -> ! as Returns>::Value {
+    fn report(self) {}
+}
+
+impl<X: Into<BoxError>> HookOutcome for Result<(), X> {
+    fn report(self) {
+        ERROR.set(self.err().map(|error| unwrap_fatal(error.into())));
+    }
+}
+
+/// Takes the error that a hook has returned. Call this after `start`, `stop` and `timeout`, before another
+/// stage runs on this thread.
+pub(super) fn take_error() -> Option<BoxError> {
+    ERROR.take()
+}
+
+/// True if [`take_error`] would return an error.
+#[inline(never)]
+pub(super) fn has_failed() -> bool {
+    let error = ERROR.take();
+    let has_failed = error.is_some();
+    ERROR.set(error);
+    has_failed
+}
 
 /// A handler with functions that are called before the first event and after the last.
 #[derive(Clone)]
@@ -43,6 +85,8 @@ where
     A: Apply<E>,
     F: FnOnce(&mut <A::HandlerSlot as HandlerSlot>::Handler) -> R + Send,
     G: FnOnce(&mut <A::HandlerSlot as HandlerSlot>::Handler) -> S + Send,
+    R: HookOutcome,
+    S: HookOutcome,
 {
     const ATOMIC_BATCHES: bool = A::ATOMIC_BATCHES;
     const FILTERS: bool = A::FILTERS;
@@ -50,7 +94,7 @@ where
     fn start(&mut self) {
         self.apply.start();
         if let Some(start) = self.start.take() {
-            start(self.apply.handler_slot().handler());
+            start(self.apply.handler_slot().handler()).report();
         }
     }
 
@@ -64,7 +108,7 @@ where
 
     fn stop(&mut self) {
         if let Some(stop) = self.stop.take() {
-            stop(self.apply.handler_slot().handler());
+            stop(self.apply.handler_slot().handler()).report();
         }
         self.apply.stop();
     }
@@ -102,6 +146,7 @@ unsafe impl<E, A, F, R> Apply<E> for Timed<A, F>
 where
     A: Apply<E>,
     F: FnMut(&mut <A::HandlerSlot as HandlerSlot>::Handler) -> R + Send,
+    R: HookOutcome,
 {
     const ATOMIC_BATCHES: bool = A::ATOMIC_BATCHES;
     const FILTERS: bool = A::FILTERS;
@@ -144,7 +189,7 @@ where
 
     fn timeout(&mut self, next: Sequence) {
         self.apply.timeout(next);
-        (self.timeout)(self.apply.handler_slot().handler());
+        (self.timeout)(self.apply.handler_slot().handler()).report();
     }
 
     fn stop(&mut self) {

@@ -11,6 +11,7 @@ use crate::notes::{Notes, Role};
 use crate::panics::drop_quietly;
 use crate::placement::{self, Cores, PRIORITIES, Placed, Placement, STACK_SIZES, SystemSettings};
 use crate::progress::END;
+use crate::replay::Entered;
 use crate::run_plan::{RunPlan, Scheduling, ThreadPlan, Warning};
 use crate::self_publish::OwnThread;
 use crate::stage::guests::{self, Driven, Guest, Host};
@@ -372,7 +373,10 @@ impl<'a> Task<'a> {
             // full ring. The mark must stay as long as user code runs here, including the handlers'
             // destructors.
             let own = OwnThread::mark(&*memory, words);
+            // SAFETY: the guard is dropped below, or by a panic.
+            let entered = unsafe { Entered::new(&*memory) };
             work(start.ready(stage, number, &placement) && !has_ended);
+            drop(entered);
             // Whoever sees the end may start another pipeline, which should find the core free.
             drop(placement);
             own.end();

@@ -5,7 +5,7 @@
 //! | files | contents |
 //! |---|---|
 //! | `outcome`, `handler`, `all`, `elsewhere`, `answer`, `on_error` | handlers and error policies |
-//! | `handler_slot`, `indirect`, `apply`, `hooks` | how a stage holds and calls its handler |
+//! | `handler_slot`, `indirect`, `apply`, `hooks`, `effect` | how a stage holds and calls its handler |
 //! | `shard_key`, `diagnostics`, `config` | a stage as declared, and its type checks |
 //! | `per_event`, `per_batch`, `placeholder`, `choose`, `share` | binding each kind of handler to a stage |
 //! | `at`, `stopped`, `recovery`, `batch` | one batch |
@@ -22,6 +22,7 @@ mod batch;
 mod choose;
 mod config;
 mod diagnostics;
+mod effect;
 mod elsewhere;
 mod fused;
 mod give_back;

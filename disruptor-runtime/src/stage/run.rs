@@ -6,16 +6,17 @@ use std::time::{Duration, Instant};
 
 use super::adaptive_pause::{AdaptivePause, Source};
 use super::batch::{Extent, Place, batch, batch_with_gaps};
+use super::hooks;
 use super::silence::Silence;
 use super::stopped::Stopped;
 use super::waiting::wait_for_more;
-use super::{Apply, At, HandlerSlot, OnError, Stage, Tail};
+use super::{Apply, At, Failed, HandlerSlot, OnError, Stage, Tail};
 use crate::Sequence;
 use crate::barrier::Barrier;
 use crate::control::State;
 use crate::failure::{Cause, Failure};
 use crate::memory::{AnyMemory, Memory, StageWords, fail};
-use crate::progress::{self, HALT, HOLES};
+use crate::progress::{self, FLAGS, HALT, HOLES};
 use crate::publication::Publication;
 use crate::sync::Ordering;
 use crate::wait;
@@ -46,7 +47,7 @@ pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
     T: Tail<M>,
 {
     let next = progress::count(memory.stage(at.word).word.load(Ordering::Relaxed));
-    let mut place = Place::begin(memory, next, std::mem::take(&mut stage.options.before));
+    let mut place = Place::begin(memory, at.word, next, std::mem::take(&mut stage.options.before));
     // SAFETY: the fused stages stay on this thread, too.
     unsafe { tail.start(memory) };
     if memory.cold().segment.is_some() {
@@ -58,6 +59,9 @@ pub(crate) unsafe fn run<M, B, F, A, W, X, T>(
         // SAFETY: the stage stays on this thread from now on.
         unsafe { stage.apply.handler_slot().make() };
         stage.apply.start();
+        if hooks::has_failed() {
+            return Stopped::Halted;
+        }
         // SAFETY: the caller upholds the same contract.
         unsafe { events::<M, B, F, A, W, X, T>(memory, at, stage, tail, barrier, &mut place) }
     }));
@@ -90,7 +94,9 @@ pub(super) fn end(
     at: At,
 ) -> bool {
     let name = at.name;
-    let (halted, failure) = match outcome {
+    // A stage whose hook has failed leaves its loop as if it were halted.
+    let failed = |error| Ok(Stopped::Failed(Failed { sequence: place.next, count: 0, error }));
+    let (halted, failure) = match hooks::take_error().map_or(outcome, failed) {
         Ok(Stopped::Drained) => (0, None),
         Ok(Stopped::Halted) => (HALT, None),
         Ok(Stopped::Failed(failed)) => {
@@ -116,10 +122,15 @@ pub(super) fn end(
 
 /// Notifies the handler that no more events will arrive.
 pub(super) fn stop<E, A: Apply<E>>(memory: &dyn AnyMemory, apply: &mut A, place: &Place, at: At) {
-    if apply.handler_slot().is_there()
-        && let Err(payload) = caught(&mut || apply.stop())
-    {
-        fail(memory, Failure::new(at.name, place.next, Cause::panic(payload)));
+    if apply.handler_slot().is_there() {
+        call_stop(memory, &mut || apply.stop(), place, at);
+    }
+}
+
+fn call_stop(memory: &dyn AnyMemory, stop: &mut dyn FnMut(), place: &Place, at: At) {
+    let panic = caught(stop).err().map(Cause::panic);
+    for cause in hooks::take_error().map(Cause::Error).into_iter().chain(panic) {
+        fail(memory, Failure::new(at.name, place.next, cause));
     }
 }
 
@@ -157,15 +168,20 @@ where
     let may_report_gaps = B::FIRST && M::Head::MULTI_PRODUCER || may_withhold;
     let (limit, mut silence) =
         (if W::TIMES_OUT { stage.wait.timeout_limit() } else { None }, Silence::default());
+    // A stage that measures its latency never takes the shortest path, which so needs no test for that.
+    let plain = if place.sampler.is_some() { 0 } else { FLAGS / 2 };
     loop {
         let next = place.next;
         if W::TIMES_OUT && limit.is_some() {
             timeouts(memory, (words, next), &mut stage.apply, tail, (&mut silence, limit));
+            if hooks::has_failed() {
+                return Stopped::Halted;
+            }
         }
         let mut word = barrier.poll(memory, next, most);
-        let mut at_once = progress::plainly_beyond(word, next);
+        let mut at_once = progress::plainly_within(word, next, plain);
         if !at_once {
-            at_once = progress::plainly_beyond(word ^ HOLES, next);
+            at_once = progress::plainly_beyond(word & !HOLES, next);
             if !at_once {
                 let Stage { apply, wait, .. } = &mut *stage;
                 word = wait_for_more(memory, words, &mut barrier, wait, next, most, |timed_out| {
@@ -174,7 +190,9 @@ where
                     }
                     if timed_out {
                         apply.timeout(next);
-                        tail.timeouts(memory, None);
+                        if !hooks::has_failed() {
+                            tail.timeouts(memory, None);
+                        }
                     }
                     None
                 });
@@ -185,8 +203,11 @@ where
                     return Stopped::Drained;
                 }
             }
-            if word & HOLES != 0 {
-                place.note_gaps(memory, word, B::FIRST);
+            let gaps = word & HOLES != 0;
+            if gaps || place.has_sample(progress::count(word)) {
+                if gaps {
+                    place.note_gaps(memory, word, B::FIRST);
+                }
                 let extent = Extent::of(progress::count(word), next, most);
                 place.unmark(memory, at.word, extent.end);
                 let mut advance = advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps);
@@ -197,7 +218,7 @@ where
                     return stopped;
                 }
                 place.next = extent.end;
-                advance(place, true);
+                advance(place, gaps);
                 if extent.backlog == 0 {
                     let more = extent.end - next < most as i64;
                     pause.after_batch(source, (next, extent.end), at_once && more, &words.counters);
@@ -251,6 +272,9 @@ fn timeouts<M: Memory, A: Apply<M::Event>, T: Tail<M>>(
 ) -> Option<Instant> {
     if silence.is_due(words, limit) {
         apply.timeout(next);
+        if hooks::has_failed() {
+            return None;
+        }
     }
     silence.earliest(tail.timeouts(memory, limit))
 }

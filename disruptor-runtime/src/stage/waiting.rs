@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::hooks;
 use crate::Sequence;
 use crate::barrier::{Barrier, has_progress};
 use crate::control::State;
@@ -27,7 +28,7 @@ const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_IN
 /// word that ended the wait.
 ///
 /// Calls `timeouts` with true if the strategy reports a timeout, and with false at the start and before each
-/// park. The park ends no later than at the time that it returns.
+/// park. The park ends no later than at the time that it returns. If a hook fails, the wait ends as in a halt.
 #[cfg_attr(not(debug_assertions), inline(always))]
 pub(super) fn wait_for_more<M, B, W>(
     memory: &M,
@@ -46,6 +47,9 @@ where
     words.counters.wait();
     if W::TIMES_OUT {
         timeouts(false);
+        if hooks::has_failed() {
+            return HALT;
+        }
     }
     let mut polls: u32 = 0;
     // The number of short polls before the next full one.
@@ -66,6 +70,9 @@ where
                 {
                     limit = Some(shortened(limit, due));
                 }
+                if W::TIMES_OUT && hooks::has_failed() {
+                    return HALT;
+                }
                 if park(memory, words, wait, barrier, next, limit) {
                     words.counters.waited(polls);
                     polls = 0;
@@ -74,6 +81,9 @@ where
             }
             Idle::Timeout => {
                 timeouts(true);
+                if hooks::has_failed() {
+                    return HALT;
+                }
                 until_full_poll = 0;
             }
         }

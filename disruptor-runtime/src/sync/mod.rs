@@ -116,15 +116,43 @@ macro_rules! of_thread {
 
 pub(crate) use of_thread;
 
-/// Call this between a store and a load if the code assumes that the store becomes visible to other threads
-/// within a short delay. A model checker has no notion of time, so in models this is a fence. In normal
-/// builds it does nothing.
+/// Compares `value` with a `Relaxed` load of `word`.
 #[inline(always)]
-pub(crate) fn seen_in_time() {
-    // Pairs with the fence in `end::check`.
-    if cfg!(any(disruptor_loom, disruptor_shuttle)) {
-        fence(Ordering::SeqCst);
+pub(crate) fn is_below(value: i64, word: &AtomicI64) -> bool {
+    // LLVM never folds an atomic load into a comparison, and a producer makes two of these per event.
+    #[cfg(all(target_arch = "x86_64", not(any(miri, disruptor_loom, disruptor_shuttle))))]
+    {
+        // SAFETY: the word is valid and aligned, so the instruction's load is atomic, and it writes nothing.
+        unsafe {
+            std::arch::asm!(
+                "cmp {value}, qword ptr [{word}]",
+                "jge {no}",
+                value = in(reg) value,
+                word = in(reg) word.as_ptr(),
+                no = label { return false },
+                options(nostack, readonly),
+            );
+        }
+        true
     }
+    #[cfg(not(all(target_arch = "x86_64", not(any(miri, disruptor_loom, disruptor_shuttle)))))]
+    {
+        value < word.load(Ordering::Relaxed)
+    }
+}
+
+/// Keeps the compiler from moving accesses to shared memory across this call.
+#[inline(always)]
+pub(crate) fn compiler_barrier() {
+    // After `compiler_fence`, LLVM would also reload what no other thread can reach, such as a producer.
+    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+    // SAFETY: there is no instruction.
+    unsafe {
+        std::arch::asm!("", options(nostack, preserves_flags));
+    }
+    // SeqCst: stands for the fence that the caller's counterpart has the kernel execute.
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    std::sync::atomic::compiler_fence(Ordering::SeqCst);
 }
 
 /// Spins for this time. In models, where no time passes, it yields once.

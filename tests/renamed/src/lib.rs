@@ -1,4 +1,4 @@
-//! `disruptor!` from a renamed dependency and inside other macros.
+//! `disruptor!` and `Shareable` from renamed dependencies, and `disruptor!` inside other macros.
 
 /// Declares one stage that counts events and one that adds up a field, for crates that don't depend on
 /// `disruptor-pipeline`.
@@ -39,7 +39,7 @@ macro_rules! relay {
 pub use pipelines as __pipelines;
 
 /// A tick of a price.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, ipc::Shareable)]
 pub struct Tick {
     /// The price.
     pub price: u64,

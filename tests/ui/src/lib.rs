@@ -3,7 +3,7 @@
 //!
 //! The errors are in files beside the cases and are those of the pinned toolchain.
 //! `TRYBUILD=overwrite cargo test -p ui -- --include-ignored` writes them again, and so does the same with
-//! `--all-features` for the cases of tasks, processes and services.
+//! `--all-features` for the cases of tasks, journals, processes and services.
 #![cfg(any(test, doctest))]
 
 /// `cargo test` checks that these cases don't compile, and the gate compares their errors.
@@ -38,7 +38,9 @@ mod extras {}
 fn refused_code_has_the_expected_errors() {
     let cases = trybuild::TestCases::new();
     let plain = ["access", "parse", "soundness", "topology", "types", "without_async"];
-    for kind in if cfg!(feature = "extras") { &["processes", "services", "tasks"][..] } else { &plain } {
+    for kind in
+        if cfg!(feature = "extras") { &["journal", "processes", "services", "tasks"][..] } else { &plain }
+    {
         cases.compile_fail(format!("{kind}/*.rs"));
     }
 }
