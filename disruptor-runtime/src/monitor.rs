@@ -80,7 +80,8 @@ impl Monitor {
     /// True if the event with this sequence comes from a replay, such as the journal's `replay_into`. It is
     /// [`is_replayed`](crate::is_replayed) for pollers and other threads.
     ///
-    /// If replayed and live events alternate, the pipeline may forget replayed events that have left the ring.
+    /// If replayed and live events alternate, the pipeline may forget replayed events that have left the
+    /// ring.
     #[must_use]
     pub fn is_replayed(&self, sequence: Sequence) -> bool {
         replay::contains(&*self.memory, sequence)

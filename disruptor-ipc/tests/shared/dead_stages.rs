@@ -182,7 +182,7 @@ fn a_poller_takes_over_in_the_middle_only_if_told_to() {
         let polled = || Polled { check: Elsewhere, book: Elsewhere }.pipeline();
         let refused = polled().attach_with_pollers(&options).map(drop);
         assert!(matches!(refused, Err(Error::StateLost { .. })), "{refused:?}");
-        polled().attach_with_pollers(options.resume()).expect("it attaches");
+        drop(polled().attach_with_pollers(options.resume()).expect("it attaches"));
     });
 }
 

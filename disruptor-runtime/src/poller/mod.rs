@@ -209,7 +209,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         self.poll_rare_cases(most, &mut |part, sequence, last| handle(part, sequence, last).into_flow())
     }
 
-    /// Handles the rare cases: no events are available, they contain gaps or samples, or the stream has ended.
+    /// Handles the rare cases: no events are available, they contain gaps or samples, or the stream has
+    /// ended.
     #[inline(never)]
     fn poll_rare_cases(&mut self, most: usize, handle: &mut Handle<'_, V::Part>) -> Result<Poll, PollError> {
         match self.available(most)? {

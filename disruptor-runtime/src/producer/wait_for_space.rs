@@ -102,8 +102,11 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
             // can't advance while the thread waits here.
             let timeout = timeout.get_or_insert_with(|| PollerTimeout::new(self.memory, must_pass));
             let left = timeout.left();
-            if (polls == 0 && self_publish::refuses(self.memory, must_pass))
-                || (polls == 0 && self_publish::refuses_nested(self.memory, must_pass, || pending.poll().0))
+            let mut waits_for_itself = || {
+                self_publish::refuses(self.memory, must_pass)
+                    || self_publish::refuses_nested(self.memory, must_pass, || pending.poll().0)
+            };
+            if (polls == 0 && waits_for_itself())
                 || (left == Some(Duration::ZERO) && timeout.refuses(self.memory, must_pass))
             {
                 pending.give_up();

@@ -124,8 +124,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         self.confirm(count)
     }
 
-    /// Checks that the stages will handle all that a single producer has committed, last of all `count` slots.
-    /// If the stream still seems open, the thread that closes it will see the commits.
+    /// Checks that the stages will handle all that a single producer has committed, last of all `count`
+    /// slots. If the stream still seems open, the thread that closes it will see the commits.
     #[inline(always)]
     pub(super) fn confirm(&self, count: usize) -> Result<(), Closed> {
         seen_in_time();

@@ -152,8 +152,8 @@ pub unsafe trait Publication: Send + Sync {
     /// single producer found the stream open. Several producers need nothing: stages wait for their claims.
     fn see_publications(&self) {}
 
-    /// Whether no stage has begun to end without what this producer has committed. Call this after a commit, if the
-    /// stream [refuses claims](Self::refuses_claims).
+    /// Whether no stage has begun to end without what this producer has committed. Call this after a commit,
+    /// if the stream [refuses claims](Self::refuses_claims).
     fn is_in_time(&self) -> bool {
         true
     }

@@ -95,8 +95,8 @@ unsafe impl Publication for Single {
 
     fn leave(&self, claimant: &Claimant) {
         // The producer is gone, so no slot is being written. Release: pairs with `claimable`. A thread that
-        // sees this value may drop the event in a slot that was written but never published. `IN_TIME` may have
-        // been set, and must stay.
+        // sees this value may drop the event in a slot that was written but never published. `IN_TIME` may
+        // have been set, and must stay.
         self.limit.swap(claimant.next | CLOSED | IN_TIME, Ordering::Release);
         // Release: pairs with `poll`: readers that see the end see everything published before it.
         self.cursor.fetch_or(END, Ordering::Release);
@@ -165,7 +165,8 @@ unsafe impl Publication for Single {
         }
         // End the stream, because another thread has closed it and every published event is handled. Don't
         // wait for the producer to set the end flag, because it may stay idle forever.
-        // Acquire: pairs with `is_in_time` and `leave`. Release: pairs with the fence in `has_passed_first_stages`.
+        // Acquire: pairs with `is_in_time` and `leave`. Release: pairs with the fence in
+        // `has_passed_first_stages`.
         let before = self.limit.fetch_or(SEALED, Ordering::AcqRel);
         // Without the flag, a newer commit is too late, and its producer will say so.
         let word = if before & IN_TIME != 0 { Self::poll(self, next, most) } else { word };
@@ -190,8 +191,8 @@ unsafe impl Publication for Single {
     }
 
     fn is_in_time(&self) -> bool {
-        // Release: pairs with `poll_slow`. Both modify the word, so either this sees the seal, or every reader
-        // that seals sees the flag and the commit.
+        // Release: pairs with `poll_slow`. Both modify the word, so either this sees the seal, or every
+        // reader that seals sees the flag and the commit.
         let mark = |limit: i64| (limit & SEALED != SEALED).then_some(limit | IN_TIME);
         !self.is_closed() || self.limit.fetch_update(Ordering::Release, Ordering::Relaxed, mark).is_ok()
     }

@@ -209,8 +209,8 @@ where
     }
 }
 
-/// Like [`batch`], for a batch that may have gaps or samples. It also continues a batch in which the handler has
-/// `failed`, following the stage's policy, until the batch is finished or the stage stops.
+/// Like [`batch`], for a batch that may have gaps or samples. It also continues a batch in which the handler
+/// has `failed`, following the stage's policy, until the batch is finished or the stage stops.
 ///
 /// One function serves both cases, because each copy of the handler's code adds compile time.
 ///

@@ -28,7 +28,8 @@ const FIRST_SHORT_POLLS: u32 = if cfg!(disruptor_loom) { 0 } else { FULL_POLL_IN
 /// word that ended the wait.
 ///
 /// Calls `timeouts` with true if the strategy reports a timeout, and with false at the start and before each
-/// park. The park ends no later than at the time that it returns. If a hook fails, the wait ends as in a halt.
+/// park. The park ends no later than at the time that it returns. If a hook fails, the wait ends as in a
+/// halt.
 #[cfg_attr(not(debug_assertions), inline(always))]
 pub(super) fn wait_for_more<M, B, W>(
     memory: &M,
