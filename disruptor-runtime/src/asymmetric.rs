@@ -17,7 +17,7 @@
 
 use std::time::Duration;
 
-use crate::sync::{Ordering, compiler_barrier, fence, thread};
+use crate::sync::{Ordering, fence, thread};
 
 /// How long to wait for another CPU's store to become visible. This is very generous: in practice it takes
 /// nanoseconds.
@@ -30,7 +30,18 @@ const IS_SIMULATED: bool = cfg!(any(miri, disruptor_loom, disruptor_shuttle));
 #[inline(always)]
 pub(crate) fn seen_in_time() {
     // Pairs with `see_all_stores`, and with the fence in `end::check`.
-    if IS_SIMULATED { fence(Ordering::SeqCst) } else { compiler_barrier() }
+    if IS_SIMULATED {
+        return fence(Ordering::SeqCst);
+    }
+    // After `compiler_fence`, LLVM would also reload what no other thread can reach, such as a producer.
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: there is no instruction.
+    unsafe {
+        std::arch::asm!("", options(nostack, preserves_flags));
+    }
+    // SeqCst: stands for the fence that `see_all_stores` has the kernel execute.
+    #[cfg(not(target_arch = "x86_64"))]
+    crate::sync::compiler_fence(Ordering::SeqCst);
 }
 
 /// Afterwards, for each [`seen_in_time`] of another thread: either this thread sees the stores before it, or
@@ -89,7 +100,8 @@ mod symmetric {
 
 #[cfg(all(target_os = "linux", not(any(miri, disruptor_loom, disruptor_shuttle))))]
 mod membarrier {
-    use crate::sync::process::{AtomicBool, LazyLock, compiler_fence};
+    use crate::sync::compiler_fence;
+    use crate::sync::process::{AtomicBool, LazyLock};
     use crate::sync::{Ordering, fence};
 
     /// Whether the kernel fences on behalf of publishers, so that they don't need to. Set once, before the

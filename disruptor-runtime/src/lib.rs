@@ -169,10 +169,10 @@ pub mod __private {
         Accesses, Apply, Bound, ByEvent, Copied, Elsewhere, EventKey, Events, GivenHandlerMut, GivenState,
         HandleMut, Handler, HandlerSlot, InTurn, KeyFunction, Kind, Known, Lazy, Listed, Movable,
         MovableFactory, Outcome, ReadTogether, Reads, Ready, Retry, Returned, Ring, SeenByAll, Share, Skip,
-        Stage, StageConfig, Stop, Unlisted, Withhold, answer, by_event, by_fields, by_mut, by_mut_made,
-        by_ref, by_ref_fn, by_ref_fn_made, by_ref_made, each, each_committing, event, for_each_worker,
-        for_writers, given, handler, initial, kind, made, on_error, policy, project, retry, ring, shard,
-        shared, slices, slots, state, unknown, unlisted, wait,
+        Stage, StageConfig, Stop, Stores, Unlisted, Withhold, answer, by_event, by_fields, by_mut,
+        by_mut_made, by_ref, by_ref_fn, by_ref_fn_made, by_ref_made, each, each_committing, event,
+        for_each_worker, for_writers, given, handler, initial, kind, made, on_error, policy, project, retry,
+        ring, shard, shared, slices, slots, state, unknown, unlisted, wait,
     };
     pub use crate::wait::{
         Blocking, BusySpin, LiteBlocking, PhasedBackoff, Sleeping, SpinHint, TimeoutBlocking, Wait, Waiters,

@@ -198,6 +198,8 @@ impl Journal {
 }
 
 /// Journals whole events with their own [`Encode`].
+impl disruptor_runtime::__private::Stores for Journal {}
+
 impl<E: Encode> Handler<E> for Journal {
     fn on_start(&mut self) {
         self.start();

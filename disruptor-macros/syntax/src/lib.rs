@@ -31,7 +31,7 @@ pub use number::integer;
 pub use plan::{Declaration, ExpansionPlan, PlannedStage, Race, Workers};
 pub use report::{Location, Report};
 pub use tokens::{
-    bars, field_name, find, is_joint, is_punct, normalize_spacing, position, without_whitespace,
+    bars, field_name, find, is_joint, is_punct, normalize_spacing, option_end, position, without_whitespace,
 };
 pub use tree::{
     Arg, Body, Clauses, EventSetting, KeyField, NamedPipeline, Options, Settings, ShardKey, StageClause,

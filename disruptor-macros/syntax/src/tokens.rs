@@ -57,6 +57,31 @@ pub fn bars(tokens: &[TokenTree]) -> Option<(usize, usize)> {
     Some((open, find(open + 1..tokens.len(), &is_bar)?))
 }
 
+/// Returns where the first of some options ends: at a comma that isn't between a closure's parameters or
+/// between generic arguments.
+#[must_use]
+pub fn option_end(tokens: &[TokenTree]) -> usize {
+    let value = tokens.get(2..).unwrap_or_default();
+    let first = position(value, &|token| !matches!(token, TokenTree::Ident(word) if *word == "move"));
+    let from = match (first, bars(value)) {
+        (Some(first), Some((open, close))) if first == open => 2 + close,
+        _ => 0,
+    };
+    // The value of `state` is a type. In an expression, only `::<` opens generic arguments.
+    let (is_type, mut depth) = (matches!(&tokens[0], TokenTree::Ident(name) if *name == "state"), 0);
+    for (at, token) in tokens.iter().enumerate().skip(from) {
+        if is_punct(token, ';') || depth == 0 && is_punct(token, ',') {
+            return at;
+        }
+        if is_punct(token, '<') && (is_type || depth > 0 || at > 1 && is_joint(&tokens[at - 2], ":")) {
+            depth += 1;
+        } else if is_punct(token, '>') && depth > 0 && !is_punct(&tokens[at - 1], '-') {
+            depth -= 1;
+        }
+    }
+    tokens.len()
+}
+
 /// Returns a field's name without `r#`.
 #[must_use]
 pub fn field_name(field: &TokenTree) -> String {

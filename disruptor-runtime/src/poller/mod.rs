@@ -62,6 +62,8 @@ pub struct Poller<M: Memory, B: Barrier<M>, W, V> {
     view: V,
     on_drop: OnDrop,
     ended: Option<Closed>,
+    /// The most events for which the shortest path needn't look for samples: none if there are samples.
+    plain: i64,
 }
 
 /// The type-erased closure of a poll.
@@ -99,7 +101,8 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         // took ownership of it.
         let next = progress::count(memory.stage(word).word.load(Ordering::Relaxed));
         let place = Place::begin(&*memory, word, next, memory.cold().control.stage_list.before(word));
-        Self { memory, word, barrier, place, wait, wake, view, on_drop, ended: None }
+        let plain = if place.sampler.is_some() { 0 } else { progress::FLAGS / 2 };
+        Self { memory, word, barrier, place, wait, wake, view, on_drop, ended: None, plain }
     }
 
     /// Creates a poller that this process can't use. `why` is called with the poller's name.
@@ -112,7 +115,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         (on_drop, why): (OnDrop, fn(&'static str) -> Why),
     ) -> Self {
         let ended = Some(Closed::new(why(memory.cold().control.stage_list.name_of(word))));
-        Self { memory, word, barrier, place: Place::default(), wait, wake, view, on_drop, ended }
+        Self { memory, word, barrier, place: Place::default(), wait, wake, view, on_drop, ended, plain: 0 }
     }
 
     /// Handles the available events as one batch, without waiting. Calls `handle` with each event, its
@@ -197,13 +200,13 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
         if most > 0 && self.ended.is_none() {
             let (memory, next) = (&*self.memory, self.place.next);
             let word = self.barrier.poll(memory, next, most);
+            let is_plain = progress::plainly_within(word, next, self.plain)
+                || progress::plainly_beyond(word, next) && !self.place.has_sample(word);
             // Check for a halt separately. The barrier may have returned a word that it cached before the
             // halt.
-            if progress::plainly_beyond(word, next) && memory.cold().control.state() != State::Halted {
+            if is_plain && memory.cold().control.state() != State::Halted {
                 let end = word.min(next.saturating_add(most as i64));
-                if !self.place.has_sample(end) {
-                    return self.handle(end, false, handle).map(Poll::Handled);
-                }
+                return self.handle(end, false, handle).map(Poll::Handled);
             }
         }
         self.poll_rare_cases(most, &mut |part, sequence, last| handle(part, sequence, last).into_flow())

@@ -239,8 +239,14 @@ impl<'a, P: Claims> Claim<'a, P> {
     /// events, the range is empty. [`try_publish`](Self::try_publish) returns an error instead.
     #[inline]
     pub fn publish(self) -> Range<Sequence> {
-        let first = self.first;
-        self.try_publish().unwrap_or(first..first)
+        // The destructor's fence would make a publishing loop reload the producer.
+        #[cold]
+        #[inline(never)]
+        fn none(_: Closed, end: Sequence) -> Range<Sequence> {
+            end..end
+        }
+        let end = self.sequences().end;
+        self.try_publish().unwrap_or_else(|closed| none(closed, end))
     }
 
     /// Like [`publish`](Self::publish), but says why the events came too late.

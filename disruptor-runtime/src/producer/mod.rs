@@ -181,9 +181,9 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// usable.
     #[inline]
     pub fn publish(&mut self, write: impl FnOnce(&mut Types::Event)) -> Result<Sequence, Closed> {
-        let claim = granted!(self.claim(1), |slow, pending| slow.wait_for_room(pending, 1));
-        // SAFETY: the claim was just granted.
-        unsafe { self.write_one(claim, write) }
+        let (claim, lap) = granted!(with lap self.claim(1), |slow, pending| slow.wait_for_room(pending, 1));
+        // SAFETY: the claim was just granted, in this lap.
+        unsafe { self.write_in_lap(claim, lap, write) }
     }
 
     /// Like [`publish`](Self::publish), but returns [`Full`](TryPublishError::Full) instead of waiting.
@@ -199,9 +199,9 @@ impl<Types: ProducerTypes> Producer<Types> {
         &mut self,
         write: impl FnOnce(&mut Types::Event),
     ) -> Result<Sequence, TryPublishError> {
-        let claim = granted!(self.try_claim(1), |slow, refused| slow.retry_claim(refused, 1));
-        // SAFETY: the claim was just granted.
-        Ok(unsafe { self.write_one(claim, write) }?)
+        let (claim, lap) = granted!(with lap self.try_claim(1), |slow, refused| slow.retry_claim(refused, 1));
+        // SAFETY: the claim was just granted, in this lap.
+        Ok(unsafe { self.write_in_lap(claim, lap, write) }?)
     }
 
     /// Claims `count` slots together, lets `write` fill them, and publishes them at once. Returns their

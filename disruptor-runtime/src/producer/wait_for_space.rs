@@ -24,6 +24,18 @@ use crate::wait::{self, Idle, UNDECLARED_PARK, Wait, next_poll};
 /// function, the compiler would merge the fast and slow paths at its return, and then test the `Result` again
 /// for every event.
 macro_rules! granted {
+    // The lap is loaded before the claim, so that a loop can keep it in a register.
+    (with lap $producer:ident.$claim:ident($count:expr), |$slow:ident, $refused:ident| $otherwise:expr) => {{
+        let lap = $producer.claimant.lap;
+        match $crate::publication::Publication::$claim(
+            $producer.memory.head(),
+            &mut $producer.claimant,
+            $count,
+        ) {
+            Ok(claim) => (claim, lap),
+            Err($refused) => ($producer.on_slow_path(|$slow| $otherwise)?, $producer.claimant.lap),
+        }
+    }};
     ($producer:ident.$claim:ident($count:expr), |$slow:ident, $refused:ident| $otherwise:expr) => {
         match $crate::publication::Publication::$claim(
             $producer.memory.head(),

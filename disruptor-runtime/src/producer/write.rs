@@ -6,9 +6,9 @@ use std::ptr;
 use super::prefetch::{events_per_line, prefetch_batch, prefetch_in_lap, prefetch_slot};
 use super::{Batch, Producer, ProducerTypes};
 use crate::Sequence;
-use crate::asymmetric::seen_in_time;
 use crate::control::State;
 use crate::error::Closed;
+use crate::lap::Lap;
 use crate::memory::end;
 use crate::memory::{AnyMemory, Memory, shared_failure};
 use crate::progress;
@@ -28,6 +28,21 @@ impl<Types: ProducerTypes> Producer<Types> {
         claim: Sequence,
         write: impl FnOnce(&mut Types::Event),
     ) -> Result<Sequence, Closed> {
+        // SAFETY: the caller upholds the same contract, and a granted claim is in the claimant's lap.
+        unsafe { self.write_in_lap(claim, self.claimant.lap, write) }
+    }
+
+    /// Like `write_one`.
+    ///
+    /// # Safety
+    /// The same, and `lap` is the claimant's.
+    #[inline(always)]
+    pub(super) unsafe fn write_in_lap(
+        &mut self,
+        claim: Sequence,
+        lap: Lap,
+        write: impl FnOnce(&mut Types::Event),
+    ) -> Result<Sequence, Closed> {
         let begins_line = (claim as usize).is_multiple_of(events_per_line::<Types::Event>());
         let slot = if Types::MULTI_PRODUCER {
             if begins_line {
@@ -35,7 +50,6 @@ impl<Types: ProducerTypes> Producer<Types> {
             }
             self.memory.slot(claim as usize)
         } else {
-            let lap = self.claimant.lap;
             if begins_line {
                 prefetch_in_lap::<Types::Event>(lap, claim, self.memory.ring());
             }
@@ -116,11 +130,16 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// Makes written slots visible. Fails if the stages may have ended without them.
     #[inline(always)]
     pub(super) fn commit(&mut self, claim: Sequence, count: usize) -> Result<(), Closed> {
-        Self::make_visible(&self.memory, &mut self.claimant, claim, count);
+        let memory = &**self.memory;
         if Types::MULTI_PRODUCER {
-            end::published(&**self.memory, claim, count);
+            Self::make_visible(memory, &mut self.claimant, claim, count);
+            end::published(memory, claim, count);
             return Ok(());
         }
+        // The position is stored last, so that the next claim of a loop needn't load it.
+        let mut claimant = self.claimant;
+        Self::make_visible(memory, &mut claimant, claim, count);
+        self.claimant.next = claimant.next;
         self.confirm(count)
     }
 
@@ -128,7 +147,6 @@ impl<Types: ProducerTypes> Producer<Types> {
     /// slots. If the stream still seems open, the thread that closes it will see the commits.
     #[inline(always)]
     pub(super) fn confirm(&self, count: usize) -> Result<(), Closed> {
-        seen_in_time();
         if self.memory.head().refuses_claims() {
             confirm_late(&**self.memory, count)?;
         }
@@ -174,8 +192,10 @@ impl<Types: ProducerTypes> Producer<Types> {
         let ring = self.memory.ring();
         let index = first as usize & (ring - 1);
         let before_wrap = count.min(ring - index);
+        let start =
+            if Types::MULTI_PRODUCER { self.memory.slot(index) } else { self.claimant.lap.slot(first) };
         (
-            ptr::slice_from_raw_parts_mut(self.memory.slot(index), before_wrap),
+            ptr::slice_from_raw_parts_mut(start, before_wrap),
             ptr::slice_from_raw_parts_mut(self.memory.slot(0), count - before_wrap),
         )
     }

@@ -169,7 +169,7 @@ pub unsafe trait Publication: Send + Sync {
 
     /// True if the next claim will be refused even if there is room, because the stream is closed or a stage
     /// has parked. This is cheaper than [`is_closed`](Self::is_closed), because it avoids the contended claim
-    /// counter, but it may report a close slightly later.
+    /// counter, but it may report a close slightly later. With a single producer, it follows `seen_in_time`.
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
         self.is_closed()

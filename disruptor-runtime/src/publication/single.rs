@@ -10,7 +10,7 @@ use crate::Sequence;
 use crate::asymmetric::see_all_stores;
 use crate::lap::Lap;
 use crate::progress::{self, END, HALT};
-use crate::sync::{AtomicI64, Ordering, is_below};
+use crate::sync::{AtomicI64, Ordering};
 
 /// The sign bit of `limit`. Setting it makes the limit negative, so the producer's next claim takes the slow
 /// path. The lower bits keep the old limit, which is an upper bound for the claims that were already granted.
@@ -42,6 +42,33 @@ pub struct Single {
     ahead: CachePadded<AtomicI64>,
 }
 
+/// Compares the limit in one instruction, and is false if that jumps; `$portable` means the same. LLVM folds no
+/// atomic load into a comparison, and a producer makes two per event. The compiler moves no store past the
+/// instruction, so it also serves as `seen_in_time`.
+macro_rules! compare_limit {
+    ($single:ident, $operand:literal, $jump:literal, $($name:ident = in(reg) $value:expr)?; $portable:expr) => {{
+        #[cfg(all(target_arch = "x86_64", not(any(miri, disruptor_loom, disruptor_shuttle))))]
+        let holds = 'compared: {
+            // SAFETY: the word is valid and aligned, so the load is atomic. Nothing is written.
+            unsafe {
+                std::arch::asm!(
+                    concat!("cmp qword ptr [{single} + {limit}], ", $operand),
+                    concat!($jump, " {no}"),
+                    single = in(reg) $single,
+                    limit = const std::mem::offset_of!(Single, limit),
+                    $($name = in(reg) $value,)?
+                    no = label { break 'compared false },
+                    options(nostack, readonly),
+                );
+            }
+            true
+        };
+        #[cfg(not(all(target_arch = "x86_64", not(any(miri, disruptor_loom, disruptor_shuttle)))))]
+        let holds = $portable;
+        holds
+    }};
+}
+
 impl Single {
     /// Whether the next slots may be claimed, as far as the producer knows.
     #[inline(always)]
@@ -50,7 +77,7 @@ impl Single {
         let last = claimant.next + (count as i64 - 1);
         // Relaxed: this thread set the limit itself, after it had acquired the stages' progress. Other
         // threads only set flags in this word.
-        is_below(last, &self.limit)
+        compare_limit!(self, "{last}", "jle", last = in(reg) last; last < self.limit.load(Ordering::Relaxed))
     }
 
     /// Returns why a claim was refused. This loads the limit again instead of taking it as an argument, which
@@ -220,8 +247,11 @@ unsafe impl Publication for Single {
 
     #[inline(always)]
     fn refuses_claims(&self) -> bool {
-        // Relaxed: `seen_in_time` orders it.
-        !is_below(-1, &self.limit)
+        !compare_limit!(self, "0", "jl", ; {
+            crate::asymmetric::seen_in_time();
+            // Relaxed: `seen_in_time` orders it.
+            self.limit.load(Ordering::Relaxed) >= 0
+        })
     }
 
     fn claimable(&self) -> Sequence {

@@ -194,6 +194,7 @@ struct Progress<'a> {
 }
 
 impl Drop for Progress<'_> {
+    #[inline(always)]
     fn drop(&mut self) {
         *self.at = self.first + self.done as i64;
     }

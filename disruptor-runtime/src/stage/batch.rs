@@ -187,10 +187,11 @@ where
     X: OnError,
 {
     let (next, words) = (place.next, memory.stage(at.word));
+    debug_assert!(next < extent.end, "a batch has an event");
     // SAFETY: the caller upholds the same contract.
     unsafe {
         let size = begin(memory, &mut stage.apply, place, extent, false);
-        if size == 0 {
+        if A::FILTERS && size == 0 {
             return Ok(());
         }
         let handled = if A::FILTERS {

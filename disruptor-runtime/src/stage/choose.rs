@@ -4,7 +4,7 @@
 //! and a pointer to a handler. Two implementations would apply to it, which the compiler rejects as
 //! ambiguous. This module uses method resolution instead, which has a fixed order: the compiler tries a type
 //! and then its `Deref` target, and picks the first method whose bounds hold. [`handler`] returns a value
-//! with a `Deref` chain of three types.
+//! with a `Deref` chain of four types.
 
 use crate::sync::Cell;
 use std::ops::{Deref, DerefMut};
@@ -18,7 +18,21 @@ use super::{ByMut, ByRef, Handler, HandlerMut, Ready, Ring, Stage, Unlisted};
 pub struct Direct<E, H, const N: usize, const STAGES: usize>(Pointer<E, H, N, STAGES>);
 
 /// The second step: the value points to a handler.
-pub struct Pointer<E, H, const N: usize, const STAGES: usize>(Other<E, H, N, STAGES>);
+pub struct Pointer<E, H, const N: usize, const STAGES: usize>(Storing<E, H, N, STAGES>);
+
+/// The third step: the value is a journal, but can't store these events. The compiler reports that here.
+pub struct Storing<E, H, const N: usize, const STAGES: usize>(Other<E, H, N, STAGES>);
+
+/// A handler of all events that implement the journal's `Encode`.
+pub trait Stores {}
+impl<H: Stores> Stores for &mut H {}
+
+/// No type implements this.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be journaled",
+    note = "implement `Encode` for it, or journal one field: `journal(&field, end_of_batch) = journal.stage();`"
+)]
+pub trait Stored {}
 
 /// The last step: the value is a function, or not a handler at all. In the second case the compiler reports
 /// the error here.
@@ -30,7 +44,7 @@ pub fn handler<E, H, const N: usize, const STAGES: usize>(
     ring: Ring<E, N, STAGES>,
     handler: H,
 ) -> Direct<E, H, N, STAGES> {
-    Direct(Pointer(Other(Cell::new(Some((ring, handler))))))
+    Direct(Pointer(Storing(Other(Cell::new(Some((ring, handler)))))))
 }
 
 impl<E, H, const N: usize, const STAGES: usize> Deref for Direct<E, H, N, STAGES> {
@@ -42,6 +56,14 @@ impl<E, H, const N: usize, const STAGES: usize> Deref for Direct<E, H, N, STAGES
 }
 
 impl<E, H, const N: usize, const STAGES: usize> Deref for Pointer<E, H, N, STAGES> {
+    type Target = Storing<E, H, N, STAGES>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<E, H, const N: usize, const STAGES: usize> Deref for Storing<E, H, N, STAGES> {
     type Target = Other<E, H, N, STAGES>;
 
     fn deref(&self) -> &Self::Target {
@@ -69,6 +91,16 @@ impl<E, P: DerefMut<Target: Handler<E>>, const N: usize, const STAGES: usize> Po
         P: Movable<P, Moving, MovingCheck>,
     {
         Stage::new(ByRef::new(pointed(P::pass(self.take().1))))
+    }
+}
+
+impl<E, H: Stores, const N: usize, const STAGES: usize> Storing<E, H, N, STAGES> {
+    /// Doesn't compile.
+    pub fn disruptor_by_ref<A>(&self) -> Stage<A>
+    where
+        E: Stored,
+    {
+        unreachable!("no event is `Stored`")
     }
 }
 

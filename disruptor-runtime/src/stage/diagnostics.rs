@@ -49,9 +49,7 @@ check! {
                 for `Box<dyn Error>` write `Box<dyn Error + Send + Sync>`, as the error goes to another \
                 thread",
         note = "to change events, or to be called with some of their fields, give the stage an argument \
-                list: `name(&mut *) = …;` (which takes a `HandlerMut`, too), `name(&mut field) = …;`",
-        note = "a `Journal` needs events that implement `Encode`, and its `stage()` needs a list: \
-                `journal(&*, end_of_batch)`"
+                list: `name(&mut *) = …;` (which takes a `HandlerMut`, too), `name(&mut field) = …;`"
     )]
     Handles<E,>: Handler<E>
 }

@@ -63,7 +63,7 @@ pub use apply::{Apply, Bound};
 pub(crate) use apply::{Failed, inside};
 pub(crate) use at::At;
 pub(crate) use batch::Place;
-pub use choose::handler;
+pub use choose::{Stores, handler};
 pub(crate) use config::Options;
 pub use config::Stage;
 pub use diagnostics::{

@@ -16,7 +16,7 @@ use crate::barrier::Barrier;
 use crate::control::State;
 use crate::failure::{Cause, Failure};
 use crate::memory::{AnyMemory, Memory, StageWords, fail};
-use crate::progress::{self, FLAGS, HALT, HOLES};
+use crate::progress::{self, HALT, HOLES};
 use crate::publication::Publication;
 use crate::sync::Ordering;
 use crate::wait;
@@ -168,96 +168,102 @@ where
     let may_report_gaps = B::FIRST && M::Head::MULTI_PRODUCER || may_withhold;
     let (limit, mut silence) =
         (if W::TIMES_OUT { stage.wait.timeout_limit() } else { None }, Silence::default());
-    // A stage that measures its latency never takes the shortest path, which so needs no test for that.
-    let plain = if place.sampler.is_some() { 0 } else { FLAGS / 2 };
+    // The word at which the inner loop has stopped.
+    let mut polled = None;
     loop {
-        let next = place.next;
+        let mut next = place.next;
         if W::TIMES_OUT && limit.is_some() {
             timeouts(memory, (words, next), &mut stage.apply, tail, (&mut silence, limit));
             if hooks::has_failed() {
                 return Stopped::Halted;
             }
         }
-        let mut word = barrier.poll(memory, next, most);
-        let mut at_once = progress::plainly_within(word, next, plain);
-        if !at_once {
-            at_once = progress::plainly_beyond(word & !HOLES, next);
-            if !at_once {
-                let Stage { apply, wait, .. } = &mut *stage;
-                word = wait_for_more(memory, words, &mut barrier, wait, next, most, |timed_out| {
-                    if W::TIMES_OUT && limit.is_some() {
-                        return timeouts(memory, (words, next), apply, tail, (&mut silence, limit));
-                    }
-                    if timed_out {
-                        apply.timeout(next);
-                        if !hooks::has_failed() {
-                            tail.timeouts(memory, None);
-                        }
-                    }
-                    None
-                });
-                if word & HALT != 0 {
-                    return Stopped::Halted;
-                }
-                if progress::count(word) <= next {
-                    return Stopped::Drained;
-                }
-            }
-            let gaps = word & HOLES != 0;
-            if gaps || place.has_sample(progress::count(word)) {
-                if gaps {
-                    place.note_gaps(memory, word, B::FIRST);
-                }
-                let extent = Extent::of(progress::count(word), next, most);
-                place.unmark(memory, at.word, extent.end);
-                let mut advance = advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps);
-                // SAFETY: the same as for `batch` below.
-                let handled =
-                    unsafe { batch_with_gaps(memory, stage, place, extent, at, None, &mut advance) };
-                if let Err(stopped) = handled {
-                    return stopped;
-                }
-                place.next = extent.end;
-                advance(place, gaps);
-                if extent.backlog == 0 {
-                    let more = extent.end - next < most as i64;
-                    pause.after_batch(source, (next, extent.end), at_once && more, &words.counters);
-                } else if memory.cold().control.state() == State::Halted {
-                    return Stopped::Halted;
-                }
-                continue;
-            }
-            word = progress::count(word);
-        }
-        // `word` has no flags here: it is a plain sequence.
-        let extent = Extent::of(word, next, most);
-        if may_withhold {
-            place.unmark(memory, at.word, extent.end);
-        }
-        // SAFETY: the barrier has let everything below the extent's end through, and the stage's own word
-        // still holds `next`.
-        let handled = unsafe {
-            let advance = advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps);
-            batch(memory, stage, place, extent, at, advance)
+        let mut word = match polled.take() {
+            Some(word) => word,
+            None => barrier.poll(memory, next, most),
         };
-        if let Err(stopped) = handled {
-            return stopped;
+        let mut at_once = progress::plainly_beyond(word & !HOLES, next);
+        if !at_once {
+            let Stage { apply, wait, .. } = &mut *stage;
+            word = wait_for_more(memory, words, &mut barrier, wait, next, most, |timed_out| {
+                if W::TIMES_OUT && limit.is_some() {
+                    return timeouts(memory, (words, next), apply, tail, (&mut silence, limit));
+                }
+                if timed_out {
+                    apply.timeout(next);
+                    if !hooks::has_failed() {
+                        tail.timeouts(memory, None);
+                    }
+                }
+                None
+            });
+            if word & HALT != 0 {
+                return Stopped::Halted;
+            }
+            if progress::count(word) <= next {
+                return Stopped::Drained;
+            }
         }
-        place.next = extent.end;
-        advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps)(place, false);
-        if extent.backlog == 0 {
-            // Don't pause after a batch of the maximum size. With several producers, the barrier stops
-            // scanning at that size, so more events may be waiting even though `backlog` is 0.
-            pause.after_batch(
-                source,
-                (next, extent.end),
-                at_once && extent.end - next < most as i64,
-                &words.counters,
-            );
-        } else if memory.cold().control.state() == State::Halted {
-            // Check for a halt before handling the backlog. The barrier returns its cached word until the
-            // backlog is done, so the stage could otherwise handle a whole ring of events after the halt.
-            return Stopped::Halted;
+        let gaps = word & HOLES != 0;
+        if gaps || place.sampler.is_some() {
+            if gaps {
+                place.note_gaps(memory, word, B::FIRST);
+            }
+            let extent = Extent::of(progress::count(word), next, most);
+            place.unmark(memory, at.word, extent.end);
+            let mut advance = advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps);
+            // SAFETY: the same as for `batch` below.
+            let handled = unsafe { batch_with_gaps(memory, stage, place, extent, at, None, &mut advance) };
+            if let Err(stopped) = handled {
+                return stopped;
+            }
+            place.next = extent.end;
+            advance(place, gaps);
+            if extent.backlog == 0 {
+                let more = extent.end - next < most as i64;
+                pause.after_batch(source, (next, extent.end), at_once && more, &words.counters);
+            } else if memory.cold().control.state() == State::Halted {
+                return Stopped::Halted;
+            }
+            continue;
+        }
+        word = progress::count(word);
+        // Batches without gaps or samples have a loop of their own, which tests for neither.
+        loop {
+            let extent = Extent::of(word, next, most);
+            if may_withhold {
+                place.unmark(memory, at.word, extent.end);
+            }
+            // SAFETY: the barrier has let everything below the extent's end through, and the stage's own word
+            // still holds `next`.
+            let handled = unsafe {
+                let advance = advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps);
+                batch(memory, stage, place, extent, at, advance)
+            };
+            if let Err(stopped) = handled {
+                return stopped;
+            }
+            place.next = extent.end;
+            advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps)(place, false);
+            if extent.backlog == 0 {
+                // Don't pause after a batch of the maximum size. With several producers, the barrier stops
+                // scanning at that size, so more events may be waiting even though `backlog` is 0.
+                let more = extent.end - next < most as i64;
+                pause.after_batch(source, (next, extent.end), at_once && more, &words.counters);
+            } else if memory.cold().control.state() == State::Halted {
+                // Check for a halt before handling the backlog. The barrier returns its cached word until the
+                // backlog is done, so the stage could otherwise handle a whole ring of events after the halt.
+                return Stopped::Halted;
+            }
+            if W::TIMES_OUT && limit.is_some() {
+                break;
+            }
+            (next, at_once) = (extent.end, true);
+            word = barrier.poll(memory, next, most);
+            if !progress::plainly_beyond(word, next) {
+                polled = Some(word);
+                break;
+            }
         }
     }
 }

@@ -32,7 +32,7 @@ impl<K> Accesses for ByRef<K> {
     message = "this handler cannot take events of type `{E}`",
     label = "expected a function of `&{E}` or `&mut {E}`, or a `Handler`",
     note = "it may also take `sequence: i64, end_of_batch: bool`, and return a `Result<(), E>` whose error is \
-            `Send` and `Sync`; anything else needs a list, such as `name(&field, sequence);`",
+            `Send` and `Sync`; anything else needs a list, such as `name(&field, end_of_batch);`",
     note = "a `HandlerMut` needs the list `(&mut *)`, and a closure in a variable or a field needs its types"
 )]
 pub trait Unlisted<E, Access, Form>: Sized {

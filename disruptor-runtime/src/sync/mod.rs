@@ -48,6 +48,8 @@ pub(crate) use std::hint::black_box;
 /// For values that are set once, before the threads that read them start.
 pub(crate) use std::sync::OnceLock;
 pub(crate) use std::sync::atomic::Ordering;
+#[allow(unused_imports, reason = "only some platforms need it")]
+pub(crate) use std::sync::atomic::compiler_fence;
 pub(crate) use std::sync::{Arc, PoisonError, Weak};
 
 /// A counter for monitoring, timeouts or fairness. It guards no data, so the models don't track it.
@@ -116,45 +118,6 @@ macro_rules! of_thread {
 
 pub(crate) use of_thread;
 
-/// Compares `value` with a `Relaxed` load of `word`.
-#[inline(always)]
-pub(crate) fn is_below(value: i64, word: &AtomicI64) -> bool {
-    // LLVM never folds an atomic load into a comparison, and a producer makes two of these per event.
-    #[cfg(all(target_arch = "x86_64", not(any(miri, disruptor_loom, disruptor_shuttle))))]
-    {
-        // SAFETY: the word is valid and aligned, so the instruction's load is atomic, and it writes nothing.
-        unsafe {
-            std::arch::asm!(
-                "cmp {value}, qword ptr [{word}]",
-                "jge {no}",
-                value = in(reg) value,
-                word = in(reg) word.as_ptr(),
-                no = label { return false },
-                options(nostack, readonly),
-            );
-        }
-        true
-    }
-    #[cfg(not(all(target_arch = "x86_64", not(any(miri, disruptor_loom, disruptor_shuttle)))))]
-    {
-        value < word.load(Ordering::Relaxed)
-    }
-}
-
-/// Keeps the compiler from moving accesses to shared memory across this call.
-#[inline(always)]
-pub(crate) fn compiler_barrier() {
-    // After `compiler_fence`, LLVM would also reload what no other thread can reach, such as a producer.
-    #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
-    // SAFETY: there is no instruction.
-    unsafe {
-        std::arch::asm!("", options(nostack, preserves_flags));
-    }
-    // SeqCst: stands for the fence that the caller's counterpart has the kernel execute.
-    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
-    std::sync::atomic::compiler_fence(Ordering::SeqCst);
-}
-
 /// Spins for this time. In models, where no time passes, it yields once.
 pub(crate) fn spin_for(time: Duration) {
     let begun = Instant::now();
@@ -174,10 +137,7 @@ pub(crate) mod process {
     #[cfg(feature = "async")]
     pub(crate) use std::sync::atomic::AtomicU64;
     #[cfg(all(target_os = "linux", not(any(miri, disruptor_loom, disruptor_shuttle))))]
-    pub(crate) use std::sync::{
-        LazyLock,
-        atomic::{AtomicBool, compiler_fence},
-    };
+    pub(crate) use std::sync::{LazyLock, atomic::AtomicBool};
     pub(crate) use std::sync::{Mutex, MutexGuard, mpsc};
     pub(crate) use std::thread;
 }

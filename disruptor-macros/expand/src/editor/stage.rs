@@ -2,7 +2,7 @@
 
 use disruptor_syntax::service::split_returned;
 use disruptor_syntax::settings::{self, OPTIONS};
-use disruptor_syntax::{Expr, bars, clauses, is_joint, is_punct, normalize_spacing, position};
+use disruptor_syntax::{Expr, clauses, is_joint, is_punct, normalize_spacing, option_end, position};
 use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
 
 use super::code::{code, variable};
@@ -197,15 +197,7 @@ fn options(list: &Group, handler: &str) -> TokenStream {
     let tokens = normalize_spacing(list.stream());
     let (mut entries, mut rest) = (TokenStream::new(), &tokens[..]);
     while !rest.is_empty() {
-        // Commas between the parameters of a closure don't end an option.
-        let bars = bars(rest);
-        let is_end = |at: &usize| {
-            (is_punct(&rest[*at], ',') || is_punct(&rest[*at], ';'))
-                && bars.is_none_or(|(open, close)| *at < open || *at > close)
-        };
-        let is_type = matches!(&rest[0], TokenTree::Ident(name) if *name == "state");
-        let end = if is_type { end(rest) } else { (0..rest.len()).find(is_end).unwrap_or(rest.len()) };
-        let (option, after) = rest.split_at(end);
+        let (option, after) = rest.split_at(option_end(rest));
         rest = after.get(1..).unwrap_or_default();
         entries.extend(self::option(option, handler));
     }

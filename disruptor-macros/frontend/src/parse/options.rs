@@ -2,8 +2,8 @@
 
 use disruptor_syntax::settings::{Key, OPTIONS, POLL_WORDS};
 use disruptor_syntax::{
-    Expr, KeyField, Location, Options, Report, ShardKey, bars, field_name, integer, is_punct,
-    normalize_spacing, position, suggest,
+    Expr, KeyField, Location, Options, Report, ShardKey, field_name, integer, is_punct, normalize_spacing,
+    option_end, position, suggest,
 };
 use proc_macro2::{Delimiter, Group, Ident, TokenTree};
 
@@ -23,29 +23,12 @@ pub(super) fn parse(list: &Group, options: &mut Options, unused_exprs: &mut Vec<
     }
     let mut rest = &tokens[..];
     while !rest.is_empty() {
-        let (written_option, after) = rest.split_at(end(rest));
+        let (written_option, after) = rest.split_at(option_end(rest));
         rest = after.get(1..).unwrap_or_default();
         if !written_option.is_empty() {
             option(written_option, &written_names, options, unused_exprs, report);
         }
     }
-}
-
-/// Returns where the first option ends. A comma between the parameters of a closure doesn't end it.
-pub(super) fn end(tokens: &[TokenTree]) -> usize {
-    let value = tokens.get(2..).unwrap_or_default();
-    let is_end = |token: &TokenTree| is_punct(token, ',') || is_punct(token, ';');
-    // The value of `state` is a type, which can have commas between angle brackets.
-    if matches!(&tokens[0], TokenTree::Ident(name) if *name == "state") {
-        let option = args::split(tokens)[0];
-        return position(option, &|token| is_punct(token, ';')).unwrap_or(option.len());
-    }
-    let first = position(value, &|token| !matches!(token, TokenTree::Ident(word) if *word == "move"));
-    let from = match (first, bars(value)) {
-        (Some(first), Some((open, close))) if first == open => 2 + close,
-        _ => 0,
-    };
-    position(&tokens[from..], &is_end).map_or(tokens.len(), |at| from + at)
 }
 
 /// Reads an option: `name: value`.

@@ -8,7 +8,7 @@ use proc_macro2::{Delimiter, Group, TokenTree};
 
 use super::attributes::Attribute;
 use super::punctuation::is_path;
-use super::{args, named, options};
+use super::{args, named};
 
 /// Where attributes are written.
 #[derive(Clone, Copy, PartialEq)]
@@ -146,7 +146,7 @@ impl Writer<'_> {
     }
 
     fn options(&mut self, tokens: &[TokenTree]) {
-        self.list(Place::Entry, tokens, options::end, Self::option);
+        self.list(Place::Entry, tokens, disruptor_syntax::option_end, Self::option);
     }
 
     fn option(&mut self, tokens: &[TokenTree]) {
