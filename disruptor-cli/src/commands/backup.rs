@@ -144,7 +144,9 @@ impl Take {
         let shown = show(shared.output, &report.pipelines.iter().map(row).collect(), COLUMNS);
         let (number, bytes) = (report.number, report.written_bytes);
         if !report.failures.is_empty() {
-            let text = format!("backup {number} has no new copy of {}", count(report.failures.len()));
+            let names = Vec::from_iter(report.failures.iter().map(|(name, _)| format!("`{}`", plain(name))));
+            let text =
+                format!("backup {number} has no new copy of {}: {}", count(names.len()), names.join(", "));
             return Err(
                 CommandError::new(Code::Failed, text).help("fix the errors above, and take the backup again")
             );
@@ -188,6 +190,11 @@ fn warn_if_behind_backup(client: &Client, skipped: &BackedUpPipeline) {
         Err(error) => format!("can't be compared with its backup: {}", plain(&error.text())),
     };
     anstream::eprintln!("warning: the skipped pipeline `{}` {problem}", plain(skipped.name()));
+}
+
+fn note_stopped(pipeline: &str) {
+    let name = plain(pipeline);
+    anstream::eprintln!("note: the stages of `{name}` wait for `disruptor pipeline start {name}`");
 }
 
 impl Restore {
@@ -234,11 +241,7 @@ impl Restore {
         match request.skip_existing(self.skip_existing).run() {
             Ok(restored) => {
                 let stopped = restored.iter().filter(|it| it.status.state == PipelineState::Stopped);
-                for name in stopped.map(|it| plain(&it.status.name)) {
-                    anstream::eprintln!(
-                        "note: the stages of `{name}` wait for `disruptor pipeline start {name}`"
-                    );
-                }
+                stopped.for_each(|it| note_stopped(&it.status.name));
                 Ok(restored.into_iter().map(|details| details.status.name).collect())
             }
             Err(error @ Error::Unreachable { .. }) => Err(CommandError::from(error).help(
@@ -270,6 +273,9 @@ impl Restore {
         for pipeline in &new {
             let definition =
                 directory.restore(pipeline.name(), &mut backup.records(pipeline)).map_err(failed)?;
+            if directory.stops(&definition) {
+                note_stopped(&definition.name);
+            }
             if definition.is_replicated() && definition.service.is_none() && !self.local {
                 let name = definition.name;
                 anstream::eprintln!(

@@ -177,6 +177,7 @@ impl BackupRequest {
             http: &self.client.http,
             writer: Writer { directory, last_file: (number, 0), written_bytes: 0 },
             retries: Retries::default(),
+            has_waited_in_vain: false,
             report: BackupReport { number, ..BackupReport::default() },
         };
         let mut kept = if self.pipelines.is_empty() { BTreeMap::new() } else { known.clone() };
@@ -234,6 +235,8 @@ struct Run<'a> {
     writer: Writer<'a>,
     /// Shared by all pipelines, so that an outage delays the backup only once.
     retries: Retries,
+    /// Whether a pipeline has used up the retry period. No other pipeline is waited for then.
+    has_waited_in_vain: bool,
     report: BackupReport,
 }
 
@@ -282,11 +285,14 @@ impl Run<'_> {
             let lacks = |all: BackupSources| {
                 all.warnings.is_empty() && all.pipelines.iter().all(|it| it.name != name)
             };
+            let concerns_pipeline = error.status().is_some_and(|status| status != 401);
             if error.code() == Some(Code::PipelineNotFound) && lacks(list(self.http)?) {
                 self.report.warnings.push(format!("the pipeline `{name}` was deleted during the backup"));
                 set.remove(current);
+            } else if concerns_pipeline && self.has_waited_in_vain {
+                return Ok(Some((name, error)));
             } else if let Err(error) = self.retries.wait(&self.http.settings, error) {
-                let concerns_pipeline = error.status().is_some_and(|status| status != 401);
+                self.has_waited_in_vain |= error.is_temporary();
                 return if concerns_pipeline { Ok(Some((name, error))) } else { Err(error) };
             }
         }

@@ -294,7 +294,7 @@ fn retention_between_and_during_backups_leaves_no_gap() {
     let expire_and_publish = move |client: &Client, events: std::ops::Range<i64>| {
         let orders = client.pipeline("orders");
         orders.publish_all(events.start - 2..events.start).expect("published");
-        orders.change_to(definition("1 ms")).expect("changed");
+        orders.force().change_to(definition("1 ms")).expect("changed");
         until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
         orders.change_to(definition("all")).expect("changed");
         orders.publish_all(events).expect("published");
@@ -314,7 +314,7 @@ fn retention_between_and_during_backups_leaves_no_gap() {
 
     // Retention explains all missing events. The last definition is new, so it is no rollback either.
     let orders = site.client.pipeline("orders");
-    orders.change_to(definition("1 ms")).expect("changed");
+    orders.force().change_to(definition("1 ms")).expect("changed");
     until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
     site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
     assert_eq!(Backup::list(site.path("backups")).expect("listed"), [5]);
@@ -325,7 +325,7 @@ fn keep_spares_a_definition_that_was_rolled_back_and_segments_that_were_removed_
     let site = Site::new();
     let definition = |retention| json!({"name": "orders", "retention": retention});
     let change = |site: &Site, retention| {
-        site.client.pipeline("orders").change_to(definition(retention).to_string()).expect("changed");
+        site.client.pipeline("orders").force().change_to(definition(retention).to_string()).expect("changed");
     };
     let prune = |site: &Site| {
         site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
@@ -373,7 +373,7 @@ fn events_that_expired_before_the_retention_was_lifted_are_not_lost() {
     site.publish("orders", 0..8);
     site.back_up();
     let orders = site.client.pipeline("orders");
-    orders.change_to(definition("1 ms").to_string()).expect("changed");
+    orders.force().change_to(definition("1 ms").to_string()).expect("changed");
     until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
     orders.change_to(definition("all").to_string()).expect("changed");
     let report = site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
@@ -655,4 +655,23 @@ fn a_stray_directory_is_not_skipped_as_an_existing_pipeline() {
     fs::remove_dir_all(stray).expect("removed");
     restore().expect("restored");
     assert_eq!(other.data("orders"), numbers(0..3));
+}
+
+#[test]
+fn a_backup_waits_for_only_one_of_several_damaged_pipelines() {
+    let site = Site::new();
+    ["a", "b", "c", "d", "e"].into_iter().for_each(|name| site.create(json!({"name": name})));
+    site.server.stop(testkit::LONG).expect("stopped");
+    for name in ["a", "c", "e"] {
+        fs::remove_dir_all(site.scratch.path().join("data").join(name)).expect("removed");
+    }
+    let site = Site::with(site.scratch, json!({}));
+    let causes = Arc::new(Mutex::new(std::collections::BTreeSet::new()));
+    let seen = Arc::clone(&causes);
+    let client = Client::builder(site.client.url())
+        .retry_for(Duration::from_millis(200))
+        .on_wait(move |error| _ = seen.lock().expect("no panic").insert(error.to_string()));
+    let report = client.build().expect("an address").backup(site.path("backups")).run().expect("a backup");
+    assert_eq!(Vec::from_iter(report.failures.iter().map(|(name, _)| name)), ["a", "c", "e"]);
+    assert_eq!((report.pipelines.len(), causes.lock().expect("no panic").len()), (2, 1));
 }

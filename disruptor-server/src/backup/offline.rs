@@ -45,6 +45,12 @@ impl DataDirectory {
         has_pipeline(&self.path.join(pipeline))
     }
 
+    /// Whether a restore stops the stages of a pipeline with this definition, until an operator starts them.
+    #[must_use]
+    pub fn stops(&self, definition: &Definition) -> bool {
+        self.options.stops(definition)
+    }
+
     /// Restores a pipeline from its backup records, which `disruptor_client::Backup::records` returns.
     /// Returns the definition from the backup. A replicated pipeline is restored as a local pipeline.
     ///

@@ -27,6 +27,13 @@ pub(crate) struct Options {
     pub(crate) is_stopped: bool,
 }
 
+impl Options {
+    pub(super) fn stops(self, definition: &Definition) -> bool {
+        // A service's log has no stages that an operator could start.
+        (self.is_stopped || acts_outside(definition)) && !crate::services::is_log(definition)
+    }
+}
+
 /// Writes a pipeline to a temporary directory inside the data directory. Dropping this value removes the
 /// temporary directory, unless the directory has been renamed.
 #[derive(Debug)]
@@ -229,9 +236,8 @@ impl Unpacker {
         // the backup's end in a *note*, a small named value in the stream.
         let restored = restored_note(&bounds.instance, bounds.next, &self.earlier_restores);
         stream.save_note(RESTORED_NOTE, restored.as_bytes()).map_err(failed)?;
-        // This note keeps the stages stopped until an operator starts them. Leave it out for a service's log,
-        // which has no stages that an operator could start.
-        if (options.is_stopped || acts_outside(&definition)) && !crate::services::is_log(&definition) {
+        // This note keeps the stages stopped until an operator starts them.
+        if options.stops(&definition) {
             stream.save_note(STAGES_NOTE, STOPPED).map_err(failed)?;
         }
         stream.finish().map_err(failed)?;
