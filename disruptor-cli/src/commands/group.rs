@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::CommandError;
+use crate::failure::{Code, CommandError};
 use crate::output::{Format, confirm, show, write_data};
 
 const FIELDS: &[&str] =
@@ -150,7 +150,7 @@ impl Group {
         let details = |status: GroupStatus| {
             show(format, &json!(status), &[&FIELDS[..1], SETTINGS, &FIELDS[1..], &["skipped"]].concat())
         };
-        let accepted = |accepted: Accepted| show(format, &json!(accepted), &["accepted", "ignored"]);
+        let accepted = |accepted| show_accepted(format, &accepted);
         match self {
             Self::Create { names, ack_wait, attempts, start, after, max_pending } => {
                 let settings = build!(GroupSettings { ack_wait, attempts, start, after, max_pending });
@@ -186,6 +186,16 @@ impl Group {
             }
         }
     }
+}
+
+fn show_accepted(format: Format, report: &Accepted) -> Result<(), CommandError> {
+    let row = json!({"accepted": report.accepted, "ignored_sequences": report.ignored});
+    show(format, &if format.is_data() { json!(report) } else { row }, &["accepted", "ignored_sequences"])?;
+    if report.accepted > 0 {
+        return Ok(());
+    }
+    let text = "the group has ignored every event: it is finished already, or no longer has this lease";
+    Err(CommandError::new(Code::Failed, text))
 }
 
 fn pull(

@@ -19,6 +19,7 @@ fn a_shell_script_can_work_in_a_group() {
     let lease = pulled["lease"].to_string();
     assert_eq!((&pulled["events"][2]["data"], &pulled["events"][2]["attempt"]), (&json!(3), &json!(1)));
     assert_eq!(group("ack", &["0", "9", "--lease", &lease]), json!({"accepted": 1, "ignored": [9]}));
+    assert!(server.fail(&["group", "ack", "orders", "work", "9", "--lease", &lease], 1).contains("ignored"));
     for (command, more) in [("extend", &["1"][..]), ("nack", &["1", "--delay", "1h"]), ("reject", &["2"])] {
         assert_eq!(group(command, &[more, &["--lease", &lease]].concat())["accepted"], 1, "{command}");
     }
