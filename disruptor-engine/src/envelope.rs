@@ -460,6 +460,18 @@ impl<'a> Event<'a> {
         Fields(stored.get(PLAIN_BYTES..)?).text_bytes()
     }
 
+    /// The ids of resent dead letters begin with this. Such a copy keeps its key, so that consumers keep the
+    /// key's order, but it is no new event of that key.
+    #[doc(hidden)]
+    pub const RESENT_ID_PREFIX: &'static str = "dead/to:";
+
+    /// Whether a stored event has this key, and isn't a resent dead letter.
+    #[inline]
+    pub(crate) fn is_original_with_key(stored: &[u8], key: &str) -> bool {
+        Self::key_of(stored) == Some(key.as_bytes())
+            && !Self::request_of(stored).is_some_and(|id| id.starts_with(Self::RESENT_ID_PREFIX))
+    }
+
     /// Returns the idempotency key of a stored event, or else its id, without decoding its other fields.
     #[inline]
     pub(crate) fn request_of(stored: &[u8]) -> Option<&str> {

@@ -109,7 +109,7 @@ impl KeySearch<'_> {
     /// Moves the search backwards past this stored event, and counts the event if it has the key.
     fn move_past(&mut self, sequence: Sequence, event: &[u8]) {
         self.continues_below = sequence;
-        if Event::key_of(event) == Some(self.key.as_bytes()) {
+        if Event::is_original_with_key(event, self.key) {
             self.oldest_found = Some(sequence);
             self.still_wanted -= 1;
         }
@@ -529,7 +529,7 @@ fn count_key(
         && let Some(event) = events.next_event()?
         && event.sequence < range.end
     {
-        if Event::key_of(event.bytes) == Some(key.as_bytes()) {
+        if Event::is_original_with_key(event.bytes, key) {
             counted.events += 1;
             counted.last = Some(event.sequence);
         }

@@ -355,6 +355,7 @@ impl RequestedLetter {
                 "`{stage}` hasn't handled the event yet, and a later stage needs both"
             )),
         })?;
+        recipients.iter().try_for_each(|it| self.check_reaches(hosted, it, correction.as_deref()))?;
         let published = self.letters.get(self.number, |letter| {
             let message = match &correction {
                 Some(line) => letter.event.with_payload(line).message().json(),
@@ -376,10 +377,21 @@ impl RequestedLetter {
         Ok(build!(Published { sequence, events: 1, duplicate }))
     }
 
+    /// Fails if a filter or a map would keep the event from `recipient`, so that the letter stays open.
+    fn check_reaches(&self, hosted: &Hosted, recipient: &str, data: Option<&[u8]>) -> Result<(), ApiError> {
+        let found = self.letters.get(self.number, |letter| {
+            hosted.pipeline.blocker(recipient, &data.map_or(letter.event, |it| letter.event.with_payload(it)))
+        })?;
+        let Some(blocker) = found.flatten() else { return Ok(()) };
+        let detail = format!("`{blocker}` doesn't let dead letter {} pass to `{recipient}`", self.number);
+        let help = "change that stage, resend the dead letter with other data, or dismiss it";
+        Err(ApiError::new(StatusCode::CONFLICT, detail).help(help))
+    }
+
     /// Makes the consumer group that gave up on the event deliver it again, unless the event has been retried
     /// or resent already. The caller must record a new retry with `settle`.
-    fn retry_once(&self, stream: &Stream) -> Result<Published, ApiError> {
-        let number = self.number;
+    fn retry_once(&self, hosted: &Hosted) -> Result<Published, ApiError> {
+        let (number, stream) = (self.number, hosted.pipeline.stream());
         let Some(group) = self.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
             let detail =
                 format!("dead letter {number} belongs to the stage `{}`, not to a group", self.stage);
@@ -388,6 +400,7 @@ impl RequestedLetter {
         if let Some(sequence) = self.earlier_resend_or_retry(stream, self.settlement) {
             return Ok(duplicate_of(sequence));
         }
+        self.check_reaches(hosted, &self.stage, None)?;
         retry_in_group(stream, group, number)?;
         let sequence = self.event.sequence;
         Ok(build!(Published { sequence, events: 1, duplicate: false }))
@@ -551,7 +564,7 @@ pub(super) async fn retry(
     expect_empty(&body, "no body, or resend the dead letter to change its data")?;
     let retry_once = move |hosted: &Hosted| {
         let letter = RequestedLetter::find(hosted, number)?;
-        let response = letter.retry_once(hosted.pipeline.stream())?;
+        let response = letter.retry_once(hosted)?;
         Ok((letter, response))
     };
     // Replicate the retry before `settle` marks the dead letter as retried. In the opposite order, a failover

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use disruptor_engine::{GROUP_STAGE_PREFIX, Outcome};
+use disruptor_engine::{Event, GROUP_STAGE_PREFIX, Outcome};
 
 use super::Pipeline;
 use super::flow::{JOURNAL, REPLICATE};
 use crate::letters::EventId;
 use crate::stages::recipients::{Lineage, resend_id};
+use crate::stages::view::Passage;
 
 /// Why a dead letter can't be resent.
 pub(crate) enum Obstacle<'a> {
@@ -25,6 +26,17 @@ impl Pipeline {
             name: format!("{GROUP_STAGE_PREFIX}{group}"),
             upstream: upstream.map(str::to_owned).collect(),
         }
+    }
+
+    /// Returns the filter or map that keeps `event` from the stage or group `failed`, if there is one.
+    pub(crate) fn blocker(&self, failed: &str, event: &Event<'_>) -> Option<String> {
+        let mut view = match failed.strip_prefix(GROUP_STAGE_PREFIX) {
+            Some(group) => self.view_after(self.stream.group(group).ok()?.info().options.after.as_deref()),
+            None => self.plan.view_before(failed),
+        };
+        view.charge_to(self.stream.memory());
+        let (Passage::Dropped(index) | Passage::Failed(index, _)) = view.pass(event) else { return None };
+        Some(view.name(index).to_owned())
     }
 
     /// Returns the id under which `event` is resent for the stage or group `failed`, and all who get it.

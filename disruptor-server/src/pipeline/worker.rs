@@ -143,6 +143,9 @@ impl Stage {
                 }
                 self.call_handler(event)
             }
+            Passage::Dropped(index) if !is_replay && self.lineage.has_failed_on(&event) => {
+                Err(Failure::Event(format!("it was resent, but `{}` drops it", self.view.name(index))))
+            }
             Passage::Dropped(_) => Ok(Taken::Skipped),
             // This stage was told to stop while the filters and maps ran.
             Passage::Interrupted => Ok(Taken::Deferred),

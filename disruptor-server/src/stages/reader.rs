@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use disruptor_engine::{ConsumeError, Consumer, Error, Event, Sequence, Start};
 use disruptor_filter::StopCheck;
 
-use super::recipients::{Lineage, Role};
+use super::recipients::{Lineage, Role, is_resent};
 use super::view::{Passage, View};
 
 /// How long a reader runs filters before it yields. Yielding lets its task detect a disconnect, and lets
@@ -98,6 +98,10 @@ impl Reader {
         Self { consumer: self.consumer.with_key(key), ..self }
     }
 
+    fn gets_every_event(&self) -> bool {
+        self.after.is_none() && !self.hides_service_entries && !self.consumer.has_key()
+    }
+
     /// Whether a poll may block its thread. Filters may run for long, and a reader that is limited to one key
     /// may have to wait for the index of keys.
     pub(crate) fn may_block(&self) -> bool {
@@ -148,7 +152,7 @@ impl Reader {
     /// # Errors
     /// As [`Consumer::next`].
     pub fn try_next(&mut self) -> Result<Option<Event<'_>>, ConsumeError> {
-        if self.after.is_none() && !self.hides_service_entries {
+        if self.gets_every_event() {
             return self.consumer.try_next();
         }
         loop {
@@ -163,7 +167,7 @@ impl Reader {
 
     /// Like [`try_next`](Self::try_next), but never waits for memory, and returns after a time slice.
     pub(crate) fn poll(&mut self) -> Result<Polled<'_>, ConsumeError> {
-        if self.after.is_none() && !self.hides_service_entries {
+        if self.gets_every_event() {
             return Ok(self.consumer.try_next()?.map_or(Polled::Empty, Polled::Event));
         }
         let found = self.find_next_passing();
@@ -209,6 +213,7 @@ impl Reader {
     /// - The reader has used up its time slice, and must yield.
     /// - The filters couldn't finish with the current event. The next call tries that event again.
     fn find_next_passing(&mut self) -> Result<Found, ConsumeError> {
+        let has_key = self.consumer.has_key();
         loop {
             if !self.has_undecided_event {
                 let is_slice_over = self.count_and_check_slice();
@@ -217,7 +222,12 @@ impl Reader {
                 }
                 let Some(event) = self.consumer.try_next()? else { return Ok(Found::Nothing) };
                 let is_hidden = self.hides_service_entries && disruptor_service::is_internal(&event);
-                if is_hidden || self.after.as_ref().is_some_and(|it| it.role(&event) != Role::Recipient) {
+                let is_for_others = match &self.after {
+                    Some(stage) => stage.role(&event) != Role::Recipient,
+                    // The key's history already has the original of a resent dead letter.
+                    None => has_key && is_resent(&event),
+                };
+                if is_hidden || is_for_others {
                     continue;
                 }
                 self.has_undecided_event = true;

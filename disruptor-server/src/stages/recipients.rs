@@ -8,7 +8,11 @@ use disruptor_engine::Event;
 use crate::letters::EventId;
 
 /// A publisher's idempotency key can't begin with `dead/`, so no publisher gets past a stage.
-const PREFIX: &str = "dead/to:";
+const PREFIX: &str = Event::RESENT_ID_PREFIX;
+
+pub(crate) fn is_resent(event: &Event<'_>) -> bool {
+    event.id().is_some_and(|id| id.starts_with(PREFIX))
+}
 
 /// Returns the id of a resend of `event`. The stages in `refusing` have refused that event, and so withhold
 /// the new one, too.
@@ -41,6 +45,12 @@ pub(crate) struct Lineage {
 }
 
 impl Lineage {
+    /// Whether `event` is resent because this very stage or group has failed on it.
+    pub(crate) fn has_failed_on(&self, event: &Event<'_>) -> bool {
+        let lists = event.id().and_then(|id| id.strip_prefix(PREFIX)?.split_once("/not:"));
+        lists.is_some_and(|(failed, _)| failed.split(',').any(|stage| stage == self.name))
+    }
+
     #[inline]
     pub(crate) fn role(&self, event: &Event<'_>) -> Role {
         let Some(lists) = event.id().and_then(|id| id.strip_prefix(PREFIX)) else { return Role::Recipient };

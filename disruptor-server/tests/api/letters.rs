@@ -196,3 +196,51 @@ fn pages_of_letters_skip_settled_letters_and_end_at_a_size() {
         server.stop(LONG).expect("nobody is busy");
     });
 }
+
+#[test]
+fn a_resent_letter_is_no_new_event_of_its_key() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let request = |method: &str, path: &str, body: &str| {
+        call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+    };
+    request("PUT", "", r#"{"name": "orders", "stages": {"a": {"filter": ". > 5 or error"}}}"#).expect(200);
+    request("POST", "/events?key=k&until=a", "5").expect(200);
+    request("POST", "/dead/0", "6").expect(200);
+    let read = |query: &str| request("GET", &format!("/events?key=k&bare=true&{query}"), "").lines();
+    until("the stage to get the copy", || read("after=a") == [6]);
+    assert_eq!([read("from=0"), read("from=-1")], [[5], [5]]);
+    assert_eq!(request("POST", "/events?key=k&expect=1", "7").expect(412).json()["actual"], 0);
+    request("POST", "/events?key=k&expect=0", "7").expect(200);
+}
+
+#[test]
+fn a_letter_that_a_filter_now_drops_stays_open() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let request = |method: &str, path: &str, body: &str| {
+        call(server.address(), &format!("{method} /api/v1/disruptor/orders{path}"), &[], body.as_bytes())
+    };
+    let define = |rule: &str| {
+        let stages = json!({"f": {"filter": rule}, "n": {"filter": ". > 5 or error"}});
+        let definition = json!({"name": "orders", "flow": "< journal -> f -> n >", "stages": stages});
+        request("PUT", "?force=true", &definition.to_string()).expect(200);
+    };
+    let open = || request("GET", "/dead", "").lines();
+    define("true");
+    request("PUT", "/groups/work", r#"{"after": "f"}"#).expect(201);
+    request("POST", "/events?until=n", "1").expect(200);
+    let lease = request("POST", "/groups/work/pull?wait=30", "").json()["lease"].take();
+    request("POST", "/groups/work/reject", &json!({"sequences": [0], "lease": lease}).to_string())
+        .expect(200);
+    define(". > 5");
+    for path in ["/dead/0", "/dead/1", "/dead/1/retry"] {
+        assert!(request("POST", path, "").expect(409).text().contains("`f` doesn't let"), "{path}");
+    }
+    assert_eq!(open().len(), 2);
+
+    // This filter passes the letter, and drops only its copy.
+    define("$sequence == 0");
+    request("POST", "/dead/0", "").expect(200);
+    until("a new letter", || open().iter().any(|it| it["reason"] == "it was resent, but `f` drops it"));
+}

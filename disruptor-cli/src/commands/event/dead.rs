@@ -8,7 +8,7 @@ use serde_json::value::RawValue;
 
 use crate::client::Client;
 use crate::failure::CommandError;
-use crate::output::{Format, show, write_item};
+use crate::output::{Format, plain, show, write_item};
 
 /// List dead letters: events that a stage failed to handle, with the reasons
 #[derive(Debug, Args)]
@@ -93,16 +93,26 @@ fn send_each(
     format: Format,
     send: impl Fn(u64) -> Result<Published, disruptor_client::Error>,
 ) -> Result<(), CommandError> {
-    let mut sent = vec![];
+    let (mut sent, mut refusal) = (vec![], None);
     for number in numbers {
-        let published = send(number)?;
+        let published = match send(number) {
+            // A letter that stays open holds up no other. The last refusal becomes the command's error.
+            Err(error) if error.status() == Some(409) => {
+                refusal.replace(error).inspect(|it| anstream::eprintln!("error: {}", plain(&it.text())));
+                continue;
+            }
+            result => result?,
+        };
         let mut row = json!({"number": number, "sequence": published.sequence});
         if published.duplicate {
             row["duplicate"] = true.into();
         }
         sent.push(row);
     }
-    show(format, &sent.into(), &["number", "sequence", "duplicate"])
+    if !sent.is_empty() || refusal.is_none() {
+        show(format, &sent.into(), &["number", "sequence", "duplicate"])?;
+    }
+    refusal.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Republish dead letters

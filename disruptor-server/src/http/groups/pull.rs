@@ -257,6 +257,9 @@ fn pull(
         // The results of the filters and maps aren't stored, so run them again.
         match view.pass(event) {
             Passage::Passed => page.add(&view.mapped(*event), attempt),
+            Passage::Dropped(stage) if lineage.has_failed_on(event) => {
+                PullChoice::Fail(format!("it was resent, but `{}` drops it", view.name(stage)))
+            }
             Passage::Dropped(_) => PullChoice::Skip,
             // This event has passed the `stage` before, so the stage's definition must have changed. `Fail`
             // makes the event a dead letter.
