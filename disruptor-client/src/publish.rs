@@ -14,6 +14,7 @@ use serde::Serialize;
 use crate::client::Client;
 use crate::error::Error;
 use crate::http::{Call, ESCAPED};
+use crate::instance::LastInstance;
 use crate::key::new_key;
 use crate::pipeline::Pipeline;
 use crate::retry::Retries;
@@ -44,7 +45,7 @@ pub struct Message<'a> {
     /// whether more parts follow.
     part: Option<(u32, &'static str)>,
     until: Option<(String, Duration)>,
-    expect: Option<Expect>,
+    expect: Option<Condition>,
     /// The headers of a CloudEvent.
     attributes: Vec<(String, String)>,
     compresses: bool,
@@ -68,6 +69,13 @@ pub enum Expect {
     NoRetainedEvent,
     /// The last event of the whole pipeline has this sequence, or the pipeline is empty and the value is -1.
     LastOfPipeline(i64),
+}
+
+#[derive(Clone, Debug)]
+enum Condition {
+    Event(Expect),
+    KeyTag(String),
+    PipelineTag(String),
 }
 
 impl Client {
@@ -171,7 +179,18 @@ impl Message<'_> {
     /// [`PreconditionFailed`](crate::Code::PreconditionFailed), and [`Error::actual`] returns the sequence
     /// of the last event. All events are sent in one request, so they must fit into the pipeline's queue.
     pub fn expect(self, condition: Expect) -> Self {
-        Self { expect: Some(condition), ..self }
+        Self { expect: Some(Condition::Event(condition)), ..self }
+    }
+
+    /// Like [`expect`](Self::expect), with the key's last event as the server names it: a
+    /// [`Published::etag`], or `SEQUENCE@TIME`.
+    pub fn expect_tag(self, tag: impl Into<String>) -> Self {
+        Self { expect: Some(Condition::KeyTag(tag.into())), ..self }
+    }
+
+    /// Like [`expect_tag`](Self::expect_tag), for the last event of the whole pipeline.
+    pub fn if_match(self, tag: impl Into<String>) -> Self {
+        Self { expect: Some(Condition::PipelineTag(tag.into())), ..self }
     }
 
     /// Adds a CloudEvents attribute, and so publishes the event as a CloudEvent in binary mode. The
@@ -219,7 +238,8 @@ impl Message<'_> {
             let published = published.map_err(|error| error.after(total.events))?;
             lines.clear();
             total.events += published.events;
-            (total.sequence, total.duplicate) = (published.sequence, published.duplicate);
+            (total.sequence, total.duplicate, total.etag) =
+                (published.sequence, published.duplicate, published.etag);
             Ok::<_, Error>(())
         };
         for event in events {
@@ -291,19 +311,23 @@ impl Message<'_> {
 
     fn send(&self, media: &str, bytes: &[u8], id: Option<&str>, repeats: bool) -> Result<Published, Error> {
         let (until, limit) = self.until.clone().unzip();
-        let instance = &self.pipeline.instance;
-        let (expect, tag) = match self.expect {
+        // Only a conditional append tells the handle which instance its caller has seen.
+        let instance = if self.expect.is_some() { &self.pipeline.instance } else { &LastInstance::default() };
+        let (expect, tag) = match self.expect.clone() {
             None => (None, None),
-            Some(Expect::Last(sequence)) => (Some(instance.qualify(sequence)), None),
-            Some(Expect::LastAt(sequence, time)) => {
-                (Some(format!("{sequence}@{}", humantime::format_rfc3339_nanos(time))), None)
-            }
-            Some(Expect::NoEvent) => (Some("none".to_owned()), None),
-            Some(Expect::NoRetainedEvent) => (Some("none-retained".to_owned()), None),
-            Some(Expect::LastOfPipeline(sequence)) => {
-                (None, Some(format!("\"{}\"", instance.qualify(sequence))))
-            }
+            Some(Condition::KeyTag(tag)) => (Some(tag), None),
+            Some(Condition::PipelineTag(tag)) => (None, Some(tag)),
+            Some(Condition::Event(expect)) => match expect {
+                Expect::Last(sequence) => (Some(instance.qualify(sequence)), None),
+                Expect::LastAt(sequence, time) => {
+                    (Some(format!("{sequence}@{}", humantime::format_rfc3339_nanos(time))), None)
+                }
+                Expect::NoEvent => (Some("none".to_owned()), None),
+                Expect::NoRetainedEvent => (Some("none-retained".to_owned()), None),
+                Expect::LastOfPipeline(sequence) => (None, Some(instance.qualify(sequence))),
+            },
         };
+        let tag = tag.map(|tag| format!("\"{tag}\""));
         let compressed = self.compresses.then(|| gzip(bytes)).transpose().map_err(Error::data)?;
         let parameters = [
             ("key", self.key.clone()),
@@ -332,10 +356,12 @@ impl Message<'_> {
             None => call.headers.extend(id.map(|id| ("idempotency-key", id))),
         }
         call.is_idempotent = id.is_some() || !self.attributes.is_empty();
-        call.instance = self.expect.map(|_| instance.clone());
+        call.instance = Some(instance.clone());
         call.extra_time = limit.unwrap_or_default();
         let http = &self.pipeline.client.http;
-        if repeats { http.json(&call) } else { http.parse(http.text(&mut http.attempt(&call)?)?.as_bytes()) }
+        let text = if repeats { http.fetch(&call)? } else { http.text(&mut http.attempt(&call)?)? };
+        let published: Published = http.parse(text.as_bytes())?;
+        Ok(build!(Published { etag: Some(instance.qualify(published.sequence)), ..published }))
     }
 
     /// Returns a unique key, or `None` if key generation is disabled.

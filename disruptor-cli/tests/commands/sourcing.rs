@@ -68,3 +68,23 @@ fn a_condition_fails_if_a_restore_has_given_its_sequence_to_another_event() {
     reader.read().page::<u32>().expect("a page");
     append(&reader, Expect::Last(1)).expect("it has read the new event");
 }
+
+#[test]
+fn the_cli_prints_a_tag_that_its_conditions_take_and_that_notices_a_restore() {
+    let (server, backups) = (Server::start(), tempfile::tempdir().expect("a directory"));
+    let backups = backups.path().to_string_lossy();
+    let command = ["event", "publish", "orders", "1", "--key", "a", "-o", "json"];
+    let publish = |more: &[&str]| {
+        let published: Value = serde_json::from_str(&server.run(&[&command, more].concat())).expect("JSON");
+        published["etag"].as_str().expect("a tag").to_owned()
+    };
+    server.run(&["backup", &backups]);
+    let lost = publish(&[]);
+    publish(&["--if-match", &format!("\"{}\"", publish(&["--expect", &lost]))]);
+    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    server.run(&["restore", &backups]);
+    publish(&["--if-match", "-1"]);
+    for flag in ["--expect", "--if-match"] {
+        assert!(server.fail(&[&command[..], &[flag, &lost]].concat(), 2).contains("doesn't have the event"));
+    }
+}

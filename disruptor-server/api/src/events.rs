@@ -31,6 +31,9 @@ pub struct Published {
     /// A suggestion for improving the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+    /// Names the last event for a condition, like the response's `ETag`. The Rust client fills this in.
+    #[serde(skip)]
+    pub etag: Option<String>,
 }
 
 /// What a stage did with an event.

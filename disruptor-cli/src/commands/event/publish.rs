@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use disruptor_client::{Expect, Message, Pipeline, Published};
+use disruptor_client::{Message, Pipeline, Published};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -90,13 +90,15 @@ struct Envelope {
     /// An idempotency key: if you repeat the command, the events are published only once
     #[arg(long)]
     id: Option<String>,
-    /// Publish only if the key's last event is this one (SEQUENCE@TIME, or only its sequence), or if the key
-    /// has no event (`none` or `none-retained`)
-    #[arg(long, value_name = "EVENT", requires = "key", allow_negative_numbers = true, value_parser = parse_expect)]
-    expect: Option<Expect>,
-    /// Publish only if the pipeline's last event has this sequence; -1 expects an empty pipeline
-    #[arg(long, value_name = "SEQUENCE", conflicts_with = "expect", allow_negative_numbers = true)]
-    if_match: Option<i64>,
+    /// Publish only if the key's last event is this one (an ETag, SEQUENCE@TIME, or only its sequence), or if
+    /// the key has no event (`none` or `none-retained`)
+    #[arg(long, value_name = "EVENT", requires = "key", allow_hyphen_values = true)]
+    #[arg(value_parser = parse_expect)]
+    expect: Option<String>,
+    /// Publish only if the pipeline's last event is this one; -1 expects an empty pipeline
+    #[arg(long, value_name = "EVENT", conflicts_with = "expect", allow_hyphen_values = true)]
+    #[arg(value_parser = parse_event)]
+    if_match: Option<String>,
     /// Publish a CloudEvent with this attribute; `id`, `source` and `type` are required
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_attribute)]
     attribute: Vec<(String, String)>,
@@ -105,17 +107,15 @@ struct Envelope {
     compress: bool,
 }
 
-fn parse_expect(text: &str) -> Result<Expect, &'static str> {
-    match text {
-        "none" => Ok(Expect::NoEvent),
-        "none-retained" => Ok(Expect::NoRetainedEvent),
-        _ => parse_event(text).ok_or("pass SEQUENCE@TIME, a sequence, `none` or `none-retained`"),
-    }
+fn parse_expect(text: &str) -> Result<String, &'static str> {
+    if matches!(text, "none" | "none-retained") { Ok(text.to_owned()) } else { parse_event(text) }
 }
 
-fn parse_event(text: &str) -> Option<Expect> {
-    let Some((sequence, time)) = text.split_once('@') else { return text.parse().ok().map(Expect::Last) };
-    Some(Expect::LastAt(sequence.parse().ok()?, humantime::parse_rfc3339(time).ok()?))
+/// Checks only the sequence. The server judges what follows it.
+fn parse_event(text: &str) -> Result<String, &'static str> {
+    let tag = text.trim_matches('"');
+    let sequence = tag.split(['@', '~']).next().and_then(|it| it.parse::<i64>().ok());
+    sequence.map(|_| tag.to_owned()).ok_or("pass an ETag, SEQUENCE@TIME or a sequence")
 }
 
 fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {
@@ -126,19 +126,21 @@ fn parse_attribute(text: &str) -> Result<(String, String), &'static str> {
 }
 
 impl Envelope {
-    fn condition(&self) -> Option<Expect> {
-        self.expect.or(self.if_match.map(Expect::LastOfPipeline))
+    fn has_condition(&self) -> bool {
+        self.expect.is_some() || self.if_match.is_some()
     }
 
     fn message<'a>(&self, pipeline: &'a Pipeline) -> Message<'a> {
         let mut message = pipeline.message();
         type Set<'a> = fn(Message<'a>, String) -> Message<'a>;
-        let fields: [(&Option<String>, Set<'a>); 5] = [
+        let fields: [(&Option<String>, Set<'a>); 7] = [
             (&self.key, Message::key),
             (&self.kind, Message::kind),
             (&self.correlation, Message::correlation),
             (&self.causation, Message::causation),
             (&self.id, Message::id),
+            (&self.expect, Message::expect_tag),
+            (&self.if_match, Message::if_match),
         ];
         for (text, set) in fields {
             if let Some(text) = text {
@@ -147,7 +149,6 @@ impl Envelope {
         }
         message =
             self.attribute.iter().fold(message, |message, (name, value)| message.attribute(name, value));
-        message = self.condition().into_iter().fold(message, Message::expect);
         if self.compress { message.compress() } else { message }
     }
 }
@@ -172,7 +173,7 @@ impl Publish {
             return Err(CommandError::usage("`--attribute` describes a single event")
                 .help("pass one event as an argument, or add `--whole`"));
         }
-        if self.envelope.condition().is_some() && self.data.len() > 1 {
+        if self.envelope.has_condition() && self.data.len() > 1 {
             return Err(CommandError::usage("a condition needs all events in one request")
                 .help("pass the events as one JSON array, or in a file"));
         }
@@ -214,7 +215,7 @@ impl Publish {
             let one = result
                 .map_err(|error| CommandError::of_change(error, stored, self.envelope.id.as_deref()))?;
             stored += one.events;
-            published.push(json!(one));
+            published.push(to_json(&one));
         }
         show(
             shared.output,
@@ -255,13 +256,13 @@ impl Publish {
         mut source: Source,
     ) -> Result<(), CommandError> {
         let id = &self.envelope.id;
-        let (mut total, mut last, mut requests) = (0, Value::Null, 0);
+        let (mut total, mut last, mut requests) = (0, (None, None), 0);
         let mut is_duplicate = true;
         let (mut shown, mut is_shown) = (Instant::now(), false);
         loop {
             // With an idempotency key, always fill each request. A repeated command then splits the input
             // into the same requests, which lets the server detect duplicates.
-            let lines = if self.envelope.condition().is_some() {
+            let lines = if self.envelope.has_condition() {
                 take_whole(&mut source)
             } else if id.is_some() {
                 source.take_all(MAX_REQUEST_EVENTS)
@@ -283,7 +284,7 @@ impl Publish {
             let published =
                 published.map_err(|error| CommandError::of_change(error, total, id.as_deref()))?;
             total += published.events;
-            last = published.sequence.into();
+            last = (Some(published.sequence), published.etag);
             is_duplicate &= published.duplicate;
             requests += 1;
             if shown.elapsed() > Duration::from_secs(1) && io::stderr().is_terminal() {
@@ -294,7 +295,7 @@ impl Publish {
         if is_shown {
             anstream::eprint!("\r\x1b[K");
         }
-        let mut result = json!({"sequence": last, "events": total});
+        let mut result = json!({"sequence": last.0, "events": total, "etag": last.1});
         if is_duplicate && total > 0 {
             result["duplicate"] = true.into();
         }
@@ -315,5 +316,11 @@ fn take_whole(source: &mut Source) -> Result<Vec<u8>, CommandError> {
 }
 
 fn print(format: Format, published: &Published) -> Result<(), CommandError> {
-    show(format, &json!(published), FIELDS)
+    show(format, &to_json(published), FIELDS)
+}
+
+fn to_json(published: &Published) -> Value {
+    let mut value = json!(published);
+    value["etag"] = json!(published.etag);
+    value
 }

@@ -33,7 +33,7 @@ pub(crate) struct Apply {
     /// Also delete pipelines that aren't in the file, with their events
     #[arg(long)]
     prune: bool,
-    /// Don't ask for confirmation, even if a change drops a backlog or repeats events
+    /// Don't ask for confirmation, even if a change drops or repeats events
     #[arg(long, short)]
     yes: bool,
 }

@@ -234,6 +234,8 @@ struct ReadPlan<'a> {
     beginning: Beginning,
     /// The sequence after the last event that was committed when reading began.
     end: Sequence,
+    /// Like `end`, but not beyond the position of the stage `after`. A tag must not cover unread events.
+    tag_end: Sequence,
     /// Whether reading goes on with new events, instead of stopping at `end`.
     follows: bool,
 }
@@ -242,7 +244,12 @@ impl<'a> ReadPlan<'a> {
     fn new(hosted: &'a Hosted, query: &'a ReadQuery, frame: Frame, beginning: Beginning) -> Self {
         let follows = query.follows(frame);
         let end = hosted.pipeline.stream().committed();
-        Self { hosted, query, frame, beginning, end, follows }
+        let position_of = |stage: &str| {
+            let consumers = hosted.pipeline.stream().consumers();
+            consumers.iter().find(|it| it.name == stage).map_or(0, |it| it.position.min(end))
+        };
+        let tag_end = query.after.as_deref().filter(|it| *it != "journal").map_or(end, position_of);
+        Self { hosted, query, frame, beginning, end, tag_end, follows }
     }
 
     /// Returns the `Reading` that serializes the consumer's events for this client.
@@ -320,7 +327,7 @@ impl<'a> ReadPlan<'a> {
 
     /// Returns the `ETag`: the last event's sequence and instance, and with `strict_etag` its time too.
     fn etag_header(&self) -> (HeaderName, HeaderValue) {
-        let last = self.end - 1;
+        let last = self.tag_end - 1;
         match self.query.strict_etag {
             Some(true) => LastEvent::of(self.hosted, last).to_tag(),
             _ => entity_tag(last, self.hosted.instance),
