@@ -31,6 +31,7 @@ const LABELS = {
   system_limit: "is near a limit of the OS",
   damaged: "has a damaged file",
   replicas_differ: "has replicas that differ",
+  configuration: "conflicts with the configuration",
   halted: "has halted",
   stuck: "is stuck",
   no_progress: "makes no progress",

@@ -9,6 +9,7 @@ mod effective;
 mod unworkable;
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use disruptor_api::{Defaults, Definition, Problem, build};
@@ -46,6 +47,8 @@ pub(crate) struct Config {
     /// The defaults for pipelines that clients create.
     pub(crate) defaults: Defaults,
     pub(crate) pipelines: Vec<Definition>,
+    /// The pipelines that have a definition. The others are only named, or belong to a service.
+    pub(crate) defined: BTreeSet<String>,
 }
 
 /// Returns the JSON Schema of a server's configuration. `schemas/server.schema.json` is a copy of it.
@@ -97,7 +100,7 @@ impl Config {
         }
         let file: ConfigFile = document.get()?;
         let pipelines = file.pipelines.into_iter().map(|it| it.with_defaults(&file.defaults)).collect();
-        let mut config = Self { server: file.server, defaults: Defaults::default(), pipelines };
+        let mut config = Self { server: file.server, pipelines, ..Self::default() };
         if has_badbatch_defaults {
             // `file.defaults` applies only to the file's pipelines. But BadBatch also applies its defaults to
             // the pipelines that clients create, so copy them to `config.defaults`, which does that.

@@ -22,6 +22,7 @@ use crate::observe::MonitoringThreads;
 use crate::pipeline::Pipeline;
 use crate::pipelines::Opener;
 use crate::signals::{HangUps, Request, Signals};
+use crate::stages::is_forbidden_stage;
 use crate::traces::Traces;
 use crate::util::log;
 use crate::{Error, memory, tls};
@@ -124,7 +125,7 @@ impl Server {
     ///
     /// # Errors
     /// Returns an [`Error`], and changes nothing, if the configuration is invalid. Also returns one if a new
-    /// pipeline can't be created, as on a full disk. All settings have been applied then.
+    /// pipeline can't be created, or an edit of one is refused. All else has been applied then.
     pub fn reload(&self) -> Result<(), Error> {
         let config = self.reload_settings()?;
         self.add_pipelines(config)
@@ -163,7 +164,6 @@ impl Server {
         let policy = Policy::new(&config, &builder.data);
         memory::set_limit(&app.memory, config.server.memory);
         app.observer.scrubs.configure(config.server.scrub);
-        // `kinds` has the kinds of stages, and their permissions, for pipelines that are created from now on.
         app.pipelines.set_kinds(kinds);
         app.reload(policy, acceptor);
         Ok(config)
@@ -172,9 +172,10 @@ impl Server {
     /// Creates the pipelines that are new in the configuration, and logs those that can't be opened.
     fn add_pipelines(&self, config: Config) -> Result<(), Error> {
         let app = &self.running().app;
+        app.pipelines.set_entries(&config);
         let created = with_default_consistency(app, config).and_then(|config| create_pipelines(app, config));
         log_failures(app);
-        created.and_then(|()| check_running_pipelines(app))
+        created.and_then(|()| check_running_inputs(app))
     }
 
     /// Waits for SIGINT or SIGTERM, and then stops. SIGHUP reloads the configuration. A second signal ends
@@ -278,14 +279,15 @@ impl Running {
     }
 }
 
-/// Fails if an open pipeline uses something that the configuration no longer allows. It keeps the permissions
-/// with which it was opened.
-fn check_running_pipelines(app: &App) -> Result<(), Error> {
+/// Fails if an input uses something that the configuration no longer allows. Unlike a stage, it keeps the
+/// permissions with which its pipeline was opened.
+fn check_running_inputs(app: &App) -> Result<(), Error> {
     let (kinds, mut forbidden) = (app.pipelines.kinds(), Vec::new());
     for hosted in app.pipelines.list() {
         let definition = hosted.pipeline.spec();
         let problems = Pipeline::validate(definition, &kinds).err().unwrap_or_default();
-        forbidden.extend(problems.iter().filter(|it| it.code == Code::NotAllowed).map(|problem| {
+        let is_forbidden = |it: &&Problem| it.code == Code::NotAllowed && !is_forbidden_stage(it);
+        forbidden.extend(problems.iter().filter(is_forbidden).map(|problem| {
             Problem::new(format!("`{}` still runs, although {}", definition.name, problem.text))
                 .help("change or delete the pipeline, or restart the server")
         }));

@@ -129,3 +129,19 @@ fn a_restored_webhook_waits_for_the_operator() {
         assert_eq!(notes.contains(&format!("`disruptor pipeline start {name}`")), name == "mail", "{notes}");
     }
 }
+
+#[test]
+fn a_restored_definition_does_not_override_the_configuration() {
+    let server = Server::start();
+    let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
+    server.run(&["backup", &path("backups")]);
+    let restore = ["restore", &path("backups"), "--data", &path("restored"), "--stopped"];
+    let notes = errors(&server.command(&restore).output().expect("the program"));
+    assert!(notes.contains("wait for `disruptor pipeline start orders`"), "{notes}");
+
+    let config = r#"{"pipelines": [{"name": "orders", "stages": {"check": {"filter": "true"}}}]}"#;
+    fs::write(path("config.json"), config).expect("written");
+    let builder = disruptor_server::Server::builder().bind("127.0.0.1:0").data(path("restored"));
+    let refusal = builder.config(path("config.json")).start().expect_err("refused").to_string();
+    assert!(refusal.contains("differs in `stages`") && refusal.contains("was restored"), "{refusal}");
+}

@@ -43,7 +43,8 @@ orders    stages.check.filter           .quantity > 5
 ticks                          missing  new
 ";
     assert_eq!(String::from_utf8_lossy(&diff.stdout), expected);
-    let applied = server.run(&["pipeline", "apply", file]);
+    assert!(server.fail(&["pipeline", "apply", file], 2).contains("delete older events"));
+    let applied = server.run(&["pipeline", "apply", file, "--yes"]);
     assert_eq!(applied, "PIPELINE  RESULT\norders    changed\nticks     created\n");
     assert_eq!(server.run(&["pipeline", "diff", file]), "");
     assert_eq!(server.data("orders"), [r#"{"quantity":7}"#]);

@@ -111,6 +111,8 @@ pub enum AlertKind {
     Damaged,
     /// Two replicas have different events with the same sequences.
     ReplicasDiffer,
+    /// A pipeline's entry in the configuration isn't in effect, or one of its stages isn't allowed.
+    Configuration,
     /// A value that this version doesn't know. Servers never send it.
     #[default]
     #[serde(other)]

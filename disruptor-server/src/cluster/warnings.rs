@@ -33,8 +33,6 @@ pub(super) enum Warning {
     LocalNamesake { pipeline: String },
     /// A server that votes is away, although gossip doesn't report it as down.
     AbsentVoter { voter: String },
-    /// An edit of a pipeline in this server's configuration can't take effect.
-    RefusedEdit(String),
 }
 
 /// The text names the cause and the remedy. It also identifies the alert, so it must not change while the
@@ -42,7 +40,7 @@ pub(super) enum Warning {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Raft(text) | Self::RefusedEdit(text) => f.write_str(text),
+            Self::Raft(text) => f.write_str(text),
             Self::LocalNamesake { pipeline } => write!(
                 f,
                 "this server has no replica of the cluster's pipeline `{pipeline}`, because it has a local \
@@ -64,8 +62,6 @@ pub(super) struct Findings {
     raft_warnings: Vec<Warning>,
     /// Why this server has no replica of some pipelines in the list.
     pub(super) missing_replica_warnings: Vec<Warning>,
-    /// The refused edits, by pipeline.
-    pub(super) refused_edits: BTreeMap<String, Warning>,
     /// The voters that are away, and since when.
     absent_voters: Observations,
 }
@@ -100,7 +96,6 @@ impl Cluster {
         let findings = &state.findings;
         let mut warnings = findings.raft_warnings.clone();
         warnings.extend_from_slice(&findings.missing_replica_warnings);
-        warnings.extend(findings.refused_edits.values().cloned());
         for voter in findings.absent_voters.older_than(RESTART_TIME) {
             warnings.push(Warning::AbsentVoter { voter });
         }

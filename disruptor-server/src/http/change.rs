@@ -29,7 +29,8 @@ pub(super) struct ChangeQuery {
     /// changed.
     #[param(required = false)]
     revision: Option<String>,
-    /// Make the change even if it drops a backlog, filters it in another way, or repeats events.
+    /// Make the change even if it drops a backlog, filters it in another way, repeats events, halts a group,
+    /// or shortens the retention of stored events.
     #[param(required = false)]
     force: bool,
     /// Change nothing. The response is 409 if the change needs `force`, removes a stage, or shortens the
@@ -111,15 +112,11 @@ fn change_definition(
 
     if query.dry_run {
         let hosted = find(app, pipeline)?;
-        let losses = hosted.pipeline.losses(&definition, &app.pipelines.kinds());
-        refuse_losses([losses, hosted.pipeline.removals(&definition)].concat())?;
+        refuse_losses([app.pipelines.losses(&definition), hosted.pipeline.removals(&definition)].concat())?;
         return Ok(details_after_change(app, &hosted));
     }
-    // A replica that can't be opened has no backlog to look at, and the change may be its cure.
-    if !query.force
-        && let Some(hosted) = app.pipelines.get(pipeline)
-    {
-        refuse_losses(hosted.pipeline.losses(&definition, &app.pipelines.kinds()))?;
+    if !query.force {
+        refuse_losses(app.pipelines.losses(&definition))?;
     }
     let previous = app.pipelines.get(pipeline).map(|hosted| hosted.pipeline.spec().clone());
     // If there is an `original`, `change` fails if the pipeline has since been recreated, or changed to a
@@ -135,7 +132,7 @@ fn refuse_losses(losses: Vec<String>) -> Result<(), ApiError> {
     }
     let problems = losses.into_iter().map(|loss| Problem::new(loss).code(Code::ForceNeeded)).collect();
     let failure = ApiError::problems(StatusCode::CONFLICT, problems).code(Code::ForceNeeded);
-    Err(failure.help("let the backlogs drain and keep the stages' names, or add `force=true`"))
+    Err(failure.help("add `force=true` to make the change anyway, or let any backlog drain first"))
 }
 
 /// Fails if the definition would rename the pipeline.

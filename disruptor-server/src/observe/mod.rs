@@ -208,6 +208,7 @@ impl Observer {
             unreadable_letters: letters.unreadable,
             space,
             limits,
+            configuration: self.pipelines.configuration_problems(),
             standbys: cluster.standbys,
             warnings: cluster.warnings,
             moved_aside: cluster.moved_aside,

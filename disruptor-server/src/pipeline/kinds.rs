@@ -11,7 +11,7 @@ use crate::inlet::Inlet;
 use crate::inputs::Sources;
 use crate::services::Services;
 use crate::stages::crashes::CrashWatch;
-use crate::stages::{Allowed, Environment, Permissions, Relay, Stage};
+use crate::stages::{Allowed, Environment, LivePermissions, Permissions, Relay, Stage};
 
 /// The custom stages and resources that pipeline definitions can use, in addition to the built-in stages.
 /// Pipelines that are created with clones of the same value can publish to each other.
@@ -41,7 +41,9 @@ impl StageKinds {
     /// Returns a problem for each invalid entry in `allowed`.
     pub fn allow(&mut self, allowed: &Allowed) -> Result<(), Vec<Problem>> {
         let (permissions, mut problems) = Permissions::new(allowed);
-        self.stages.permissions = Arc::new(permissions);
+        // Clones of `self` keep their permissions.
+        self.stages.permissions = LivePermissions::default();
+        self.stages.permissions.set(Arc::new(permissions));
         match Sources::new(&allowed.read, &allowed.listen) {
             // If this process is `disruptor run`, inputs need no permissions. Carry that over to `sources`.
             Ok(sources) if self.sources.is_run_command => self.sources = sources.for_run_command(),
@@ -49,6 +51,13 @@ impl StageKinds {
             Err(wrong) => problems.extend(wrong),
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
+    }
+
+    /// Replaces these kinds, and the permissions of the stages that were built from them.
+    pub(crate) fn replace(&mut self, mut new: Self) {
+        self.stages.permissions.set(new.stages.permissions.get());
+        new.stages.permissions = self.stages.permissions.clone();
+        *self = new;
     }
 
     /// Returns the server's memory budget. Without a server, the budget is unlimited.

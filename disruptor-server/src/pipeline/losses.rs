@@ -34,9 +34,25 @@ fn routing<'a>(definition: &'a Definition, stage: &str) -> Option<impl PartialEq
     Some((&route.when, &route.by))
 }
 
+/// Describes the change of retention, unless `new` keeps every event that `old` keeps.
+pub(crate) fn shorter_retention(old: &Definition, new: &Definition) -> Option<String> {
+    let [old, new] = [old, new].map(|it| it.retention.unwrap_or_default());
+    let keeps_all = match (old, new) {
+        (_, Retention::All) => true,
+        (Retention::Age(old), Retention::Age(new)) => new >= old,
+        (Retention::Size(old), Retention::Size(new)) => new >= old,
+        _ => false,
+    };
+    (!keeps_all).then(|| format!("retention would change from {old} to {new}, and delete older events"))
+}
+
 impl Pipeline {
-    /// Describes the events that a change to `new` would drop or send again, although nothing in `new` says
-    /// so. This blocks for a while if a backlog is at stake.
+    fn stored_events(&self) -> Sequence {
+        self.stream.committed() - self.stream.first_sequence().unwrap_or(0)
+    }
+
+    /// Describes the events that a change to `new` would drop, hold up or send again. This blocks for a
+    /// while if a backlog is at stake.
     pub(crate) fn losses(&self, new: &Definition, kinds: &StageKinds) -> Vec<String> {
         // The change itself refuses an invalid definition.
         let Ok(plan) = Plan::new(new, kinds) else { return Vec::new() };
@@ -48,13 +64,20 @@ impl Pipeline {
             thread::sleep(POLL_INTERVAL);
             losses = self.backlogs_at_stake(new, &plan, end);
         }
-        let events = end - self.stream.first_sequence().unwrap_or(0);
+        let events = self.stored_events();
         let only_in =
             |one, other: &Plan| acting(one).find(|name| other.flow.graph.stage_named(name).is_none());
         if let (Some(removed), Some(added)) = (only_in(&self.plan, &plan), only_in(&plan, &self.plan))
             && events > 0
         {
             losses.push(format!("`{added}` replaces `{removed}`, and would get all {events} events again"));
+        }
+        losses.extend(shorter_retention(&self.definition, new).filter(|_| events > 0));
+        for group in self.stream.groups() {
+            let has = |plan: &Plan, stage: &str| plan.flow.graph.stage_named(stage).is_some();
+            if let Some(stage) = group.options.after.filter(|it| has(&self.plan, it) && !has(&plan, it)) {
+                losses.push(format!("the group `{}` would halt, because it follows `{stage}`", group.name));
+            }
         }
         losses
     }
@@ -80,7 +103,7 @@ impl Pipeline {
         }
         for group in self.stream.groups() {
             let (name, backlog) = (group.name, end - group.position);
-            // A group whose stage is gone keeps its backlog, and raises an alert.
+            // `losses` reports a group whose stage is gone.
             let after = group.options.after.as_deref().filter(|it| plan.flow.graph.stage_named(it).is_some());
             if backlog > 0 && after.is_some_and(is_filtered_anew) {
                 losses.push(format!(
@@ -96,15 +119,9 @@ impl Pipeline {
         let removed = self.definition.stages.keys().filter(|stage| !new.stages.contains_key(*stage));
         let mut removals: Vec<_> =
             removed.map(|stage| format!("`{stage}` would lose its position")).collect();
-        let [old, new] = [&self.definition, new].map(|it| it.retention.unwrap_or_default());
-        let keeps_all = match (old, new) {
-            (_, Retention::All) => true,
-            (Retention::Age(old), Retention::Age(new)) => new >= old,
-            (Retention::Size(old), Retention::Size(new)) => new >= old,
-            _ => false,
-        };
-        if !keeps_all {
-            removals.push(format!("retention would change from {old} to {new}, and delete older events"));
+        if self.stored_events() == 0 {
+            // Otherwise this is among the losses.
+            removals.extend(shorter_retention(&self.definition, new));
         }
         removals
     }

@@ -60,14 +60,15 @@ pub use examples::{Difference, ExampleResult};
 use flow::JOURNAL;
 pub(crate) use flow::as_local;
 pub use kinds::StageKinds;
+pub(crate) use losses::shorter_retention;
 use plan::Plan;
 pub(crate) use problems::file_failed;
 pub(crate) use removal::{is_deleted, remove_directory, remove_leftovers};
 pub(crate) use resend::Obstacle;
 use running::Stages;
 pub(crate) use stored::{
-    check_definition_not_lost, defined_micros, mark_unconfigured, read_configured, read_definition,
-    write_configured, write_definition,
+    check_definition_not_lost, defined_micros, read_configured, read_definition, write_configured,
+    write_definition,
 };
 use stored::{check_stream_not_lost, read_usable_definition};
 
@@ -146,7 +147,7 @@ impl Pipeline {
         stored: Option<api::Definition>,
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
-        let plan = Plan::new(&definition, kinds)?;
+        let plan = Plan::build(&definition, kinds, stored.as_ref() == Some(&definition))?;
         let is_restoring = restore_mark::exists(directory).map_err(|problem| vec![problem])?;
         // A queue that exceeds the memory budget is normally refused. But if the stored definition already
         // has this queue size, the queue is shrunk instead, so that an existing pipeline still opens.
@@ -186,7 +187,8 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
-        let plan = Plan::new(&definition, kinds)?;
+        let was_accepted = true;
+        let plan = Plan::build(&definition, kinds, was_accepted)?;
         Self::assemble(directory, definition, plan, read_definition(directory).ok(), kinds, stream)
     }
 
@@ -277,8 +279,8 @@ impl Pipeline {
     ) -> Result<Options, Vec<api::Problem>> {
         // The cluster has already accepted the queue's size. So a server with too little memory shrinks its
         // queue, instead of refusing the replica.
-        let may_shrink_queue = true;
-        Plan::new(definition, kinds)?.stream_options(definition, kinds, may_shrink_queue)
+        let was_accepted = true;
+        Plan::build(definition, kinds, was_accepted)?.stream_options(definition, kinds, was_accepted)
     }
 
     /// Whether this directory contains a pipeline that [`new`](Self::new) created.
@@ -441,6 +443,11 @@ impl Pipeline {
             service.add_to_status(&mut status, &self.stream);
         }
         status
+    }
+
+    /// Returns a problem for each stage that the operator no longer allows.
+    pub(crate) fn forbidden_stages(&self) -> impl Iterator<Item = api::Problem> {
+        self.stages.forbidden()
     }
 
     /// Returns the supervisor's status of each stage, in the order of the [report](Self::report).

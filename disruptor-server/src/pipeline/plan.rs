@@ -24,6 +24,15 @@ impl Plan {
     /// Validates a definition, compiles its filters and maps, and orders its stages. Returns all problems
     /// that it finds, and not just the first.
     pub(super) fn new(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
+        Self::build(definition, kinds, false)
+    }
+
+    /// Like [`new`](Self::new). A definition that `was_accepted` may have stages that are no longer allowed.
+    pub(super) fn build(
+        definition: &Definition,
+        kinds: &StageKinds,
+        was_accepted: bool,
+    ) -> Result<Self, Vec<Problem>> {
         let mut problems = definition::problems(definition);
         // Refuse stages and inputs that would write to a service's pipelines, and settings that a service
         // can't use.
@@ -38,7 +47,9 @@ impl Plan {
             );
         }
         let (stage_problems, filters_and_maps) = stages::check(definition, &kinds.stages);
-        problems.extend(stage_problems);
+        problems.extend(
+            stage_problems.into_iter().filter(|it| !(was_accepted && stages::is_forbidden_stage(it))),
+        );
         match Flow::read(definition, &kinds.stages.custom, &filters_and_maps) {
             Ok(flow) => {
                 problems.extend(example_problems(definition, &flow));

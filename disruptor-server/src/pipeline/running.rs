@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Definition, StageCounts, StageStatus, build};
+use disruptor_api::{Definition, Problem, StageCounts, StageStatus, build};
 use disruptor_engine::supervise::{AgentState, Counts, Parking, Progress, Status, Supervisor};
 use disruptor_engine::{BoxError, Start, Stopper, Stream, system};
 
@@ -24,7 +24,7 @@ use crate::stages::handler::Recipe;
 use crate::stages::lease::Lease;
 use crate::stages::recipients::Lineage;
 use crate::stages::view::View;
-use crate::stages::{self, Context};
+use crate::stages::{self, Context, Permit};
 use crate::util::lock;
 
 /// How often to check whether the stages have stopped.
@@ -173,23 +173,23 @@ impl Stages {
         kinds: &StageKinds,
         stream: &Stream,
     ) -> Self {
-        let stage = |name: &str| Stage {
-            name: name.to_owned(),
-            kind: stages::kind_name(definition, name).to_owned(),
-            after: plan.flow.after(name).map(str::to_owned).collect(),
-            recipe: stages::build(&Context {
-                environment: &kinds.stages,
-                definition,
-                stream,
-                directory,
-                name,
-                compiled: plan.filters_and_maps.get(name),
-            }),
-            view: plan.view_before(name),
-            lineage: plan.lineage(name),
-            lease: Lease::new(&kinds.stages.neighbours, definition),
-            crashes: kinds.stages.crashes.of(&definition.name),
-            last_run: Arc::new(Mutex::new(Run::stopped(name, None))),
+        let stage = |name: &str| {
+            let compiled = plan.filters_and_maps.get(name);
+            let context =
+                Context { environment: &kinds.stages, definition, stream, directory, name, compiled };
+            let mut lease = Lease::new(&kinds.stages.neighbours, definition);
+            lease.permit = Permit::of(&context);
+            Stage {
+                name: name.to_owned(),
+                kind: stages::kind_name(definition, name).to_owned(),
+                after: plan.flow.after(name).map(str::to_owned).collect(),
+                recipe: stages::build(&context),
+                view: plan.view_before(name),
+                lineage: plan.lineage(name),
+                lease,
+                crashes: kinds.stages.crashes.of(&definition.name),
+                last_run: Arc::new(Mutex::new(Run::stopped(name, None))),
+            }
         };
         let is_run_by_cluster = |name: &str| definition.is_replicated() && name == REPLICATE;
         let names = plan.flow.names_without_journal().filter(|name| !is_run_by_cluster(name));
@@ -211,6 +211,14 @@ impl Stages {
                 *run = Run::failed(&stage.name, stream, reason.to_owned());
             }
         }
+    }
+
+    pub(super) fn forbidden(&self) -> impl Iterator<Item = Problem> {
+        self.stages.iter().filter_map(|stage| {
+            let mut problem = stage.lease.permit.as_ref()?.objection()?;
+            problem.text = format!("the stage `{}` holds its events back: {}", stage.name, problem.text);
+            Some(problem)
+        })
     }
 
     pub(super) fn any_awaits_retry(&self) -> bool {

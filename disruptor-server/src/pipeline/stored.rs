@@ -18,7 +18,7 @@ use crate::stages;
 /// A copy of the definition before a change. It exists until the consumers of the removed stages are deleted.
 const PREVIOUS: &str = "previous.json";
 
-/// The file that holds what the server's configuration has last said about the pipeline.
+/// The file that holds the pipeline's entry in the configuration, as it was when the two last agreed.
 const CONFIGURED: &str = "configured.json";
 
 /// A definition contains secrets, so only the owner may read its file.
@@ -69,9 +69,10 @@ pub(super) fn read_usable_definition(directory: &Path) -> Result<Option<api::Def
 /// and a new one would give the old sequences to other events.
 pub(super) fn check_stream_not_lost(directory: &Path) -> Result<(), Vec<api::Problem>> {
     let journal = directory.join(STREAM).join("journal");
-    // Opening the stream reports any other error.
+    // Opening the stream reports any other error. With its `progress`, the journal names the missing segment.
+    let is_known = |path: &Path| path.ends_with("progress") || path.extension() == Some("segment".as_ref());
     let is_lost = match fs::read_dir(&journal) {
-        Ok(entries) => !entries.flatten().any(|it| it.path().extension() == Some("segment".as_ref())),
+        Ok(entries) => !entries.flatten().any(|it| is_known(&it.path())),
         Err(error) => error.kind() == io::ErrorKind::NotFound,
     };
     if !is_lost {
@@ -166,7 +167,7 @@ pub(super) fn read_previous(directory: &Path) -> Option<api::Definition> {
     stages::from_stored("", &text).ok()
 }
 
-/// Returns what the server's configuration has last said about the pipeline, unless that is unknown.
+/// Returns the entry with which the pipeline last agreed, if any. An empty file stands for only a name.
 pub(crate) fn read_configured(directory: &Path) -> Option<api::Definition> {
     let path = directory.join(CONFIGURED);
     if fs::metadata(&path).ok()?.len() == 0 {
@@ -175,12 +176,11 @@ pub(crate) fn read_configured(directory: &Path) -> Option<api::Definition> {
     stages::from_stored("", &files::read_sealed(&path).ok()?).ok()
 }
 
-/// Records that the configuration has said nothing about a new pipeline. Without the file, that is unknown.
-pub(crate) fn mark_unconfigured(directory: &Path) {
-    let _ = fs::File::create_new(directory.join(CONFIGURED));
-}
-
 pub(crate) fn write_configured(directory: &Path, definition: &api::Definition) -> io::Result<()> {
+    if *definition == api::Definition::new(&definition.name) {
+        // This needs no sync: a lost record only makes the server refuse an edit.
+        return fs::File::create(directory.join(CONFIGURED)).map(drop);
+    }
     let sealed = files::seal(stages::to_stored(definition)?.as_bytes());
     files::replace_with_mode(&directory.join(CONFIGURED), &sealed, DEFINITION_MODE)
 }

@@ -313,6 +313,7 @@ impl Stage {
 impl Task for Worker {
     /// Creates a new handler in place of any old one. Returns whether the new handler has state.
     fn start(&mut self, _: Sequence) -> Result<bool, Failure> {
+        self.lease.check_permit()?;
         let Self { guard, stopper, has_state, stage, .. } = self;
         guard.run_or_refuse(Activity::Start, stopper, || {
             // Drop the old handler first, because it may hold resources that the new handler needs.

@@ -17,8 +17,8 @@ use super::refusal::{Refusal, has_damage, lacks_room, may_be_temporary, needs_cl
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Original, Pipelines};
 use crate::pipeline::{
-    DEFINITION, Pipeline, STREAM, file_failed, mark_unconfigured, read_definition, remove_directory,
-    restore_mark, targets, witness,
+    DEFINITION, Pipeline, STREAM, file_failed, read_definition, remove_directory, restore_mark,
+    shorter_retention, targets, witness,
 };
 use crate::util::ignore_not_found;
 
@@ -101,9 +101,7 @@ impl Pipelines {
         // `create_new` checks that pipelines don't publish to each other in a cycle. That check sees only
         // open pipelines, so open the others if necessary.
         self.open_pipelines_for_cycle_check(&definition);
-        let created = self.create_new(definition)?;
-        mark_unconfigured(&directory);
-        Ok(Created::New(created))
+        Ok(Created::New(self.create_new(definition)?))
     }
 
     /// Fails if a replicated pipeline has this name or this directory. If a replica were opened as a local
@@ -190,6 +188,15 @@ impl Pipelines {
         if !targets(definition).is_empty() {
             self.open_all();
         }
+    }
+
+    /// Describes what a change to `new` would drop or repeat. Such a change needs `force`.
+    pub(crate) fn losses(&self, new: &Definition) -> Vec<String> {
+        if let Some(hosted) = self.get(&new.name) {
+            return hosted.pipeline.losses(new, &self.kinds());
+        }
+        // A replica that can't be opened has no backlog to look at, and the change may be its cure.
+        Vec::from_iter(self.current_definition(&new.name).and_then(|old| shorter_retention(&old, new)))
     }
 
     /// Changes a pipeline's definition. The stages have up to `limit` to finish their current event.
@@ -331,6 +338,7 @@ impl Pipelines {
 
     /// Deletes a pipeline and its events. Returns false if the pipeline doesn't exist.
     pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
+        self.report_entry(name, Vec::new());
         let one_at_a_time = self.lock_changes();
         if let Some(cluster) = self.cluster().filter(|cluster| cluster.has_replica(name)) {
             drop(one_at_a_time);

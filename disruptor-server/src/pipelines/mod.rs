@@ -86,6 +86,9 @@ pub(crate) struct Pipelines {
     capacity: Capacity,
     /// Why pipelines that exist couldn't be opened.
     failed: Mutex<BTreeMap<String, Vec<Problem>>>,
+    /// What the configuration defines, and why some of that isn't in effect.
+    entries: Mutex<BTreeMap<String, Definition>>,
+    refused_entries: Mutex<BTreeMap<String, Vec<Problem>>>,
     /// Held while a pipeline is created or deleted.
     changes: Mutex<()>,
     /// Limits the requests that wait on a thread to create a pipeline. A burst of such requests would
@@ -120,6 +123,8 @@ impl Pipelines {
             // This also raises the process's limit of open files as far as the OS allows.
             capacity: Capacity::raise_and_read_limits(),
             failed: Mutex::new(witness::missing_directories(directory).into_iter().collect()),
+            entries: Mutex::default(),
+            refused_entries: Mutex::default(),
             changes: Mutex::default(),
             creations: Semaphore::new(MAX_CREATIONS),
             cluster: OnceLock::new(),
@@ -130,9 +135,9 @@ impl Pipelines {
         self.kinds.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the stage kinds and permissions for pipelines that are created after this call.
+    /// Sets the stage kinds and permissions. The permissions also apply to the stages that already run.
     pub(crate) fn set_kinds(&self, kinds: StageKinds) {
-        *self.kinds.write().unwrap_or_else(PoisonError::into_inner) = kinds;
+        self.kinds.write().unwrap_or_else(PoisonError::into_inner).replace(kinds);
     }
 
     /// Returns a pipeline. While the server is starting, this may open the pipeline first.
@@ -197,6 +202,7 @@ impl Pipelines {
     /// Makes a pipeline available to clients, in place of any failure or open pipeline with its name.
     fn insert(&self, name: &str, pipeline: Pipeline, instance: Option<Instance>) -> Arc<Hosted> {
         witness::update(&self.directory.join(name), pipeline.spec());
+        self.note_if_configured(pipeline.spec());
         let hosted = Arc::new(Hosted::new(pipeline, instance));
         lock(&self.failed).remove(name);
         // Count the pipeline's files against the OS limit of open files.

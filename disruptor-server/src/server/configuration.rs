@@ -119,6 +119,7 @@ fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
 /// with its name is already defined.
 fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
     config.pipelines.extend(builder.pipelines.iter().cloned());
+    config.defined = config.pipelines.iter().map(|it| it.name.clone()).collect();
     for name in &builder.streams {
         if config.pipelines.iter().any(|defined| defined.name == *name) {
             continue;

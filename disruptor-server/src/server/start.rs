@@ -70,6 +70,7 @@ impl Server {
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
         let config = with_default_consistency(&app, config)?;
+        app.pipelines.set_entries(&config);
         // Once serving begins, a request may ask for a configured pipeline that isn't created yet. Queue the
         // definitions first, so that the request can create that pipeline itself.
         app.pipelines.queue_configured(&config.pipelines);
@@ -251,36 +252,34 @@ pub(super) fn with_default_consistency(app: &App, mut config: Config) -> Result<
 }
 
 /// Creates the configured pipelines, or applies their edits. A replicated pipeline is only queued here, until
-/// the cluster's shared list of pipelines is reachable.
+/// the cluster's shared list of pipelines is reachable. One that fails holds up no other.
 pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
+    let mut all = Vec::new();
     for definition in config.pipelines {
         if definition.is_replicated()
             && let Some(cluster) = &app.cluster
         {
             cluster.queue_declaration(definition);
-        } else {
-            create_local_pipeline(app, &definition)?;
+        } else if let Err(problems) = create_local_pipeline(app, &definition).map_err(Refusal::problems) {
+            app.pipelines.report_entry(&definition.name, problems.clone());
+            all.extend(problems);
         }
     }
-    Ok(())
+    if all.is_empty() { Ok(()) } else { Err(all.into()) }
 }
 
 /// Creates a pipeline on this server, or applies an edit of the configuration to it.
-fn create_local_pipeline(app: &App, definition: &Definition) -> Result<(), Error> {
+fn create_local_pipeline(app: &App, definition: &Definition) -> Result<(), Refusal> {
     if app.pipelines.get(&definition.name).is_none() {
         match app.pipelines.create(definition.clone()) {
             Ok(_) | Err(Refusal::Conflict(_)) => {}
             // The pipeline exists but can't be opened, perhaps because the disk is full. The other pipelines
             // still work.
             Err(_) if app.pipelines.failure(&definition.name).is_some() => return Ok(()),
-            Err(refusal) => return Err(refusal.problems().into()),
+            Err(refusal) => return Err(refusal),
         }
     }
-    // Only the cluster changes a replica.
-    if app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(&definition.name)) {
-        return Ok(());
-    }
-    Ok(app.pipelines.apply_configured(definition).map_err(Refusal::problems)?)
+    app.pipelines.apply_configured(definition)
 }
 
 /// Logs why pipelines can't be opened.

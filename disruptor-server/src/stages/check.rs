@@ -1,5 +1,6 @@
 //! Collects the errors in the definition of a stage, and has the checks that several kinds share.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_api::{Code, Problem, Secret};
@@ -34,8 +35,8 @@ impl<'a> Check<'a> {
 
     /// Returns what the operator allows, or `None` in a dry run. Everything is allowed there, because the
     /// stages that need permissions don't run.
-    pub(super) fn permissions(&self) -> Option<&'a Permissions> {
-        if self.environment.is_dry_run { None } else { Some(&self.environment.permissions) }
+    pub(super) fn permissions(&self) -> Option<Arc<Permissions>> {
+        if self.environment.is_dry_run { None } else { Some(self.environment.permissions.get()) }
     }
 
     /// Rejects each secret whose value is the placeholder `***`, which servers show instead of secrets. That

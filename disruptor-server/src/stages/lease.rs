@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::Definition;
 use disruptor_service::__private::RenewLease;
 
+use super::Permit;
 use super::handler::Failure;
 use super::neighbours::Neighbours;
 
@@ -41,7 +42,7 @@ pub(crate) fn lease_for_effects(neighbours: &Arc<Neighbours>, definition: &Defin
     }))
 }
 
-/// A stage's right to cause effects, which lasts while this server is known to be the leader.
+/// A stage's right to cause effects, which lasts while this server leads and the stage is allowed.
 #[derive(Clone, Debug)]
 pub(crate) struct Lease {
     neighbours: Arc<Neighbours>,
@@ -51,6 +52,7 @@ pub(crate) struct Lease {
     valid_until: Option<Instant>,
     /// Whether the cluster's list may have a later definition of the pipeline.
     may_be_outdated: bool,
+    pub(crate) permit: Option<Arc<Permit>>,
 }
 
 impl Lease {
@@ -65,7 +67,13 @@ impl Lease {
             pipeline,
             valid_until: None,
             may_be_outdated: definition.is_replicated(),
+            permit: None,
         }
+    }
+
+    pub(crate) fn check_permit(&self) -> Result<(), Failure> {
+        let objection = self.permit.as_ref().and_then(|it| it.objection());
+        objection.map_or(Ok(()), |problem| Err(Failure::Halt(problem.text)))
     }
 
     /// Makes the next [`check`](Self::check) ask this server's replica, which knows if the lease has ended
@@ -90,6 +98,7 @@ impl Lease {
     /// Fails if another server may lead the pipeline by now, or if the definition may be outdated. This may
     /// wait for the other servers.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
+        self.check_permit()?;
         self.check_definition().map_err(Failure::Wait)?;
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
         // `relay` is set only if this server is part of a cluster.

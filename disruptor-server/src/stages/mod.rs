@@ -51,7 +51,7 @@ use disruptor_engine::Stream;
 use handler::Recipe;
 pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
 pub use permissions::Allowed;
-pub(crate) use permissions::{Permissions, is_below_any};
+pub(crate) use permissions::{LivePermissions, Permissions, Permit, is_below_any, is_forbidden_stage};
 pub(crate) use stored::{from_stored, to_stored};
 use view::PureStage;
 
@@ -108,7 +108,7 @@ fn kind(stage: &StageDefinition) -> Box<dyn Kind<'_> + '_> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Environment {
     pub(crate) custom: Registry,
-    pub(crate) permissions: Arc<Permissions>,
+    pub(crate) permissions: LivePermissions,
     pub(crate) neighbours: Arc<Neighbours>,
     pub(crate) memory: disruptor_engine::memory::Budget,
     pub(crate) crashes: Arc<crashes::Crashes>,

@@ -4,8 +4,10 @@ use std::net::TcpListener;
 
 use disruptor_server::Server;
 use serde_json::{Value, json};
+use testkit::until;
 
 use crate::client::{Json, Response, call, get};
+use crate::target::Target;
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
@@ -149,36 +151,136 @@ fn an_edited_configuration_takes_effect_unless_it_would_undo_a_change_or_drop_ev
     run(". > 1", ". > 1", &[]);
     run(". > 2", ". > 2", &[("PUT", "", orders(". > 3"))]);
     run(". > 2", ". > 3", &[]);
-    assert!(refusal(". > 4").contains("has changed both"));
+    assert!(refusal(". > 4").contains("differs in `stages`, and it was changed in another way too"));
     run(". > 3", ". > 3", &[("POST", "/stop", json!({})), ("POST", "/events", json!(4))]);
     assert!(refusal(". > 4").contains("wait for `keep`"));
     run(". > 3", ". > 3", &[]);
+}
 
-    let file = scratch.path().join("config.json");
-    let only_name = json!({"defaults": {"retention": "7 days"}, "pipelines": [{"name": "orders"}]});
-    std::fs::write(&file, only_name.to_string()).expect("written");
-    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file).start();
-    assert!(get(server.as_ref().expect("started").address(), ORDERS).text().contains(". > 3"));
+/// A server whose configuration changes.
+struct Site {
+    server: Server,
+    scratch: tempfile::TempDir,
+}
+
+impl Site {
+    fn start(scratch: tempfile::TempDir, config: &Value) -> Self {
+        let file = scratch.path().join("config.json");
+        std::fs::write(&file, config.to_string()).expect("written");
+        let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file);
+        Self { server: builder.stream("named").start().expect("started"), scratch }
+    }
+
+    fn new(config: &Value) -> Self {
+        Self::start(tempfile::tempdir().expect("a directory"), config)
+    }
+
+    fn reload(&self, config: &Value) -> Result<(), String> {
+        std::fs::write(self.scratch.path().join("config.json"), config.to_string()).expect("written");
+        self.server.reload().map_err(|error| error.to_string())
+    }
+
+    fn send(&self, method: &str, path: &str, body: &Value) -> Response {
+        let request = format!("{method} /api/v1/disruptor{path}");
+        call(self.server.address(), &request, &[], body.to_string().as_bytes())
+    }
+
+    fn definition(&self, name: &str) -> Value {
+        get(self.server.address(), &format!("/api/v1/disruptor/{name}")).json()["definition"].take()
+    }
+
+    fn has_alert(&self, text: &str) -> bool {
+        get(self.server.address(), "/api/v1/alerts").text().contains(text)
+    }
 }
 
 #[test]
-fn a_reload_reports_an_entry_that_would_undo_the_api_and_a_target_that_is_still_used() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let file = scratch.path().join("config.json");
-    let configure = |config: Value| std::fs::write(&file, config.to_string()).expect("written");
-    let allow = json!({"targets": ["127.0.0.1"]});
-    configure(json!({"allow": allow}));
-    let server =
-        Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file).start();
-    let server = server.expect("started");
-    let orders = json!({"name": "orders", "stages": {"mail": {"http": {"url": "http://127.0.0.1:9"}}}});
-    call(server.address(), "POST /api/v1/disruptor", &[], orders.to_string().as_bytes()).expect(201);
+fn a_new_entry_changes_no_pipeline_and_holds_up_no_other_edit() {
+    let checked = |name: &str| json!({"name": name, "stages": {"check": {"filter": "true"}}});
+    let site = Site::new(&json!({"pipelines": [checked("edited"), checked("named")]}));
+    site.send("POST", "", &json!({"name": "bare"})).expect(201);
+    site.send("POST", "", &checked("staged")).expect(201);
 
-    let other = json!({"name": "orders", "stages": {"check": {"filter": "true"}}});
-    configure(json!({"allow": allow, "pipelines": [other]}));
-    assert!(server.reload().expect_err("refused").to_string().contains("has changed both"));
-    configure(json!({}));
-    assert!(server.reload().expect_err("reported").to_string().contains("`orders` still runs"));
-    configure(json!({"allow": allow, "pipelines": [orders]}));
-    server.reload().expect("the configuration agrees");
+    let entries = json!([{"name": "bare"}, {"name": "staged"}, {"name": "edited"}]);
+    let refusal = site.reload(&json!({"defaults": {"retention": "1 s"}, "pipelines": entries}));
+    assert!(refusal.expect_err("refused").contains("differs in `retention`, `stages`"));
+    until("the alerts", || site.has_alert("configuration of `bare`") && site.has_alert("of `staged`"));
+    assert_eq!(site.definition("bare"), json!({"name": "bare"}));
+    assert_eq!(site.definition("edited"), json!({"name": "edited", "retention": "1 s"}));
+
+    site.reload(&json!({"pipelines": entries})).expect("only names");
+    until("the alerts to end", || !site.has_alert("configuration"));
+    assert_eq!(site.definition("edited"), json!({"name": "edited"}));
+    assert_eq!([site.definition("staged"), site.definition("named")], ["staged", "named"].map(checked));
+}
+
+#[test]
+fn a_shorter_retention_of_stored_events_needs_force() {
+    let orders = |retention: &str| json!({"name": "orders", "retention": retention});
+    let config = |retention| json!({"pipelines": [orders(retention)]});
+    let site = Site::new(&config("all"));
+    site.reload(&config("9 days")).expect("there are no events");
+    site.send("POST", "/orders/events", &json!(1)).expect(200);
+    for shorter in ["8 days", "1 GiB"] {
+        assert_eq!(site.send("PUT", "/orders", &orders(shorter)).expect(409).json()["code"], "force_needed");
+    }
+    assert!(site.reload(&config("8 days")).expect_err("refused").contains("delete older events"));
+    until("the alert", || site.has_alert("delete older events"));
+
+    site.send("PUT", "/orders?force=true", &orders("8 days")).expect(200);
+    until("the alert to end", || !site.has_alert("delete older events"));
+    site.reload(&config("10 days")).expect("the pipeline agrees with its last entry");
+    assert_eq!(site.definition("orders"), orders("10 days"));
+}
+
+#[test]
+fn removing_the_stage_that_a_group_follows_needs_force() {
+    let orders = |stage: &str| json!({"name": "orders", "stages": {stage: {"filter": "true"}}});
+    let site = Site::new(&json!({"pipelines": [orders("old")]}));
+    site.send("PUT", "/orders/groups/work", &json!({"after": "old"})).expect(201);
+    assert!(site.send("PUT", "/orders", &orders("new")).expect(409).text().contains("`work` would halt"));
+    site.send("PUT", "/orders?force=true", &orders("new")).expect(200);
+    site.send("PUT", "/orders", &orders("newer")).expect(200);
+}
+
+#[test]
+fn a_stage_holds_its_events_back_while_its_target_is_not_allowed() {
+    for concurrency in [1, 4] {
+        let target = Target::start(|_| "200 OK".to_owned());
+        let allowed = json!({"allow": {"targets": [target.address]}});
+        let site = Site::new(&allowed);
+        let mail = json!({"http": {"url": target.url(), "concurrency": concurrency}});
+        site.send("POST", "", &json!({"name": "orders", "stages": {"mail": mail}})).expect(201);
+        site.send("POST", "/orders/events?until=mail", &json!(0)).expect(200);
+        assert_eq!(target.next().body, "0");
+        let publish_in_vain = |site: &Site, event: u8| {
+            until("the alert", || site.has_alert("`mail` holds its events back: this server may not call"));
+            site.send("POST", "/orders/events?key=a", &json!(event)).expect(200);
+            until("the stage to halt", || site.has_alert("mail has halted"));
+            get(site.server.address(), "/health").expect(200);
+            assert_eq!(target.rest(), []);
+        };
+        site.reload(&json!({})).expect("reloaded");
+        publish_in_vain(&site, 1);
+        site.server.stop(testkit::LONG).expect("stopped");
+        let site = Site::start(site.scratch, &json!({}));
+        publish_in_vain(&site, 2);
+
+        site.reload(&allowed).expect("reloaded");
+        assert_eq!([target.next().body, target.next().body], ["1", "2"]);
+        until("the alerts to end", || !site.has_alert("may not call"));
+    }
+}
+
+#[test]
+fn the_tag_of_a_read_after_a_stage_covers_only_what_the_stage_has_handled() {
+    let site = Site::new(&json!({"pipelines": [{"name": "orders", "stages": {"hide": {"map": "."}}}]}));
+    let append_after_read = || {
+        let read = get(site.server.address(), &format!("{ORDERS}/events?after=hide"));
+        let condition = format!("If-Match: {}", read.header("etag").expect("a tag"));
+        call(site.server.address(), &format!("POST {ORDERS}/events"), &[&condition], b"1").status
+    };
+    site.send("POST", "/orders/events?until=hide", &json!(0)).expect(200);
+    site.send("POST", "/orders/stop", &json!({})).expect(200);
+    assert_eq!([append_after_read(), append_after_read()], [200, 412]);
 }

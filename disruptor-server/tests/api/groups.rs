@@ -134,7 +134,7 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
         let dead = request(at, "GET", "/dead", "").lines();
         assert!(dead.len() == 1 && dead[0]["reason"].to_string().contains("`wrap` failed"), "{dead:?}");
 
-        request(at, "PUT", "", r#"{"name": "orders"}"#).expect(200);
+        request(at, "PUT", "?force=true", r#"{"name": "orders"}"#).expect(200);
         assert!(request(at, "POST", "/groups/work/pull", "").expect(409).text().contains("`wrap`"));
         assert!(get(at, "/api/v1/alerts").text().contains("The group work can't deliver events"));
         assert_eq!(request(at, "PUT", "/groups/work", "").expect(200).json()["pending"], 1);

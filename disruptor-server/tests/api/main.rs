@@ -3,7 +3,6 @@
 #[path = "../client/mod.rs"]
 mod client;
 #[path = "../stages/target.rs"]
-#[expect(dead_code, reason = "these tests use a part")]
 mod target;
 
 mod agents;

@@ -359,7 +359,8 @@ fn stages_and_readers_consume_the_outputs_and_the_log_shows_only_calls() {
         (&changed.json()["definition"], &changed.json()["status"]["outputs_of"]),
         (&outputs, &json!("till"))
     );
-    call(address, &format!("PUT {TILL}"), &[], br#"{"name": "till", "retention": "1 MiB"}"#).expect(200);
+    call(address, &format!("PUT {TILL}?force=true"), &[], br#"{"name": "till", "retention": "1 MiB"}"#)
+        .expect(200);
     wait_for(address, "live");
     assert_eq!(sell(address, 30)["reply"], 51);
     assert_eq!(amounts(address, "till-outputs", "&after=large&follow=true&limit=2"), [20, 30]);

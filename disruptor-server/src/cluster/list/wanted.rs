@@ -10,7 +10,6 @@ use disruptor_api::{Definition, Problem};
 
 use super::namesakes::Creator;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
-use crate::cluster::warnings::Warning;
 use crate::cluster::{Cluster, log_stays_local, one_line};
 use crate::pipelines::{Hosted, Refusal};
 use crate::util::lock;
@@ -75,15 +74,13 @@ impl Cluster {
             }
         };
         result.map_err(|refusal| postponed(name, refusal))?;
-        let applied = self.pipelines.apply_configured(definition);
-        let mut state = lock(&self.state);
-        state.findings.refused_edits.remove(name);
-        match applied {
-            Ok(()) => state.pending_declarations.retain(|pending| pending != definition),
-            // The cluster works, so this isn't the round's problem. The edit stays pending.
-            Err(Refusal::Conflict(problem)) => {
-                state.findings.refused_edits.insert(name.clone(), Warning::RefusedEdit(one_line(&[problem])));
+        match self.pipelines.apply_configured(definition) {
+            Ok(()) => {
+                self.pipelines.report_entry(name, Vec::new());
+                lock(&self.state).pending_declarations.retain(|pending| pending != definition);
             }
+            // The cluster works, so this isn't the round's problem. The edit stays pending.
+            Err(Refusal::Conflict(problem)) => self.pipelines.report_entry(name, vec![problem]),
             Err(refusal) => return Err(postponed(name, refusal)),
         }
         Ok(())

@@ -155,8 +155,8 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
 
 /// Create a consumer group, or change its settings
 ///
-/// Workers can send this request each time they start: an existing group keeps its progress. Omitted settings
-/// get their defaults. Changing the settings of an existing group needs the role `admin`.
+/// An existing group keeps its progress. Omitted settings get their defaults, so a worker that sends this
+/// request at each start must send all of the group's settings. Changing them needs the role `admin`.
 #[utoipa::path(
     put,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}",

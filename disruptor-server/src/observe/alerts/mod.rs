@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, ServicePhase, build};
+use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, Problem, ServicePhase, build};
 use disruptor_engine::AlertLimits;
 use disruptor_engine::health::{Reading, Tracker};
 use disruptor_engine::system::LimitUse;
@@ -43,6 +43,8 @@ pub(super) struct Observed {
     pub(super) unreadable_letters: BTreeMap<String, String>,
     pub(super) space: Option<Space>,
     pub(super) limits: Vec<LimitUse>,
+    /// Where pipelines conflict with the configuration.
+    pub(super) configuration: Vec<(String, Problem)>,
     /// The pipelines that another server leads. The leader runs their stages and raises the stages' alerts.
     pub(super) standbys: BTreeSet<String>,
     /// Problems that don't prevent publishing. Each problem comes with its pipeline, or with `None` if it
@@ -319,6 +321,7 @@ fn is_found_stuck(found: &[Finding], stage: &str) -> bool {
 fn find_in_server(observed: &Observed, found: &mut Vec<Finding>) {
     found.extend(observed.space.and_then(rules::disk));
     found.extend(observed.limits.iter().filter_map(rules::system_limit));
+    found.extend(observed.configuration.iter().map(|(name, it)| rules::configuration(it).of(name)));
     found.extend(rules::servers_down(&observed.down));
     // An outage under the name `CLUSTER` affects all replicated pipelines, and is reported below as critical.
     // The warning that a part of the cluster is unreachable would then add nothing.

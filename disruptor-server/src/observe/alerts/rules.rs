@@ -8,7 +8,9 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use disruptor_api::AlertLevel::{Critical, Warning};
-use disruptor_api::{AlertKind, InputState, InputStatus, PipelineState, PipelineStatus, ServicePhase};
+use disruptor_api::{
+    AlertKind, InputState, InputStatus, PipelineState, PipelineStatus, Problem, ServicePhase,
+};
 use disruptor_engine::system::LimitUse;
 
 use super::finding::{Finding, capitalize};
@@ -176,6 +178,12 @@ pub(super) fn replication_warning(pipeline: Option<&str>, text: &str) -> Finding
     let mut finding = Finding::new(Warning, kind, text.to_owned(), help).with_key(text);
     finding.alert.pipeline = pipeline.map(str::to_owned);
     finding
+}
+
+pub(super) fn configuration(problem: &Problem) -> Finding {
+    let help = capitalize(problem.help.as_deref().unwrap_or("fix the cause, and reload the configuration"));
+    Finding::new(Warning, AlertKind::Configuration, capitalize(&problem.text), help + ".")
+        .with_key(&problem.text)
 }
 
 /// Reports a replica that was moved to `path` instead of being erased.

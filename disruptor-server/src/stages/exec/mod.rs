@@ -88,8 +88,7 @@ impl<'a> Kind<'a> for &'a ExecStage {
 impl Exec {
     fn new(stage: ExecStage, environment: &Environment, source: String) -> Self {
         // `stage` only names the program, and the operator's configuration has the command line.
-        // `Kind::check` has made sure that the configuration has this name.
-        let command = environment.permissions.programs[&stage.program].clone();
+        let command = environment.permissions.get().programs.get(&stage.program).cloned().unwrap_or_default();
         // A bare line has only the event's data, without its sequence, time and key.
         let is_bare = !stage.envelope;
         Self {

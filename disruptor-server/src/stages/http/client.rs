@@ -13,8 +13,8 @@ use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver
 use ureq::unversioned::transport::{ConnectionDetails, Connector, DefaultConnector, NextTimeout, Transport};
 
 use crate::outgoing::http_config;
-use crate::stages::Permissions;
 use crate::stages::targets::Origin;
+use crate::stages::{LivePermissions, Permissions};
 use crate::util::lock;
 
 /// The maximum number of bytes read from a response's body. The connection can be reused only if the whole
@@ -50,6 +50,10 @@ pub(super) enum Error {
 #[derive(Debug)]
 pub(super) struct Client {
     agent: Agent,
+    live: LivePermissions,
+    /// The permissions with which `agent` connects.
+    permissions: Arc<Permissions>,
+    timeout: Duration,
     state: Arc<Mutex<State>>,
 }
 
@@ -64,19 +68,26 @@ struct State {
 }
 
 impl Client {
-    pub(super) fn new(permissions: Arc<Permissions>, timeout: Duration) -> Self {
+    pub(super) fn new(live: LivePermissions, timeout: Duration) -> Self {
+        let permissions = live.get();
         let config = http_config(&permissions.authorities, timeout).timeout_recv_body(Some(BODY_TIMEOUT));
         let state = Arc::<Mutex<State>>::default();
         // After a connection has broken, the connector waits for `verify_time` to see whether a new one stays
         // open. That wait counts against the request's `timeout`, so it is limited to a quarter of that.
         let verify_time = VERIFY_TIME.min(timeout / 4);
         let connector = AllowedOnly {
-            permissions,
+            permissions: Arc::clone(&permissions),
             verify_time,
             state: Arc::clone(&state),
             inner: DefaultConnector::default(),
         };
-        Self { agent: Agent::with_parts(config.build(), connector, NoLookup), state }
+        Self {
+            agent: Agent::with_parts(config.build(), connector, NoLookup),
+            live,
+            permissions,
+            timeout,
+            state,
+        }
     }
 
     /// Sends a request, and returns the response with the beginning of its body.
@@ -86,6 +97,10 @@ impl Client {
         headers: HeaderMap,
         body: &[u8],
     ) -> Result<Response<Vec<u8>>, Error> {
+        if !Arc::ptr_eq(&self.permissions, &self.live.get()) {
+            // An open connection may lead to an address that is no longer allowed.
+            *self = Self::new(self.live.clone(), self.timeout);
+        }
         let mut request = Request::new(body);
         *request.method_mut() = Method::POST;
         *request.uri_mut() = url.clone();

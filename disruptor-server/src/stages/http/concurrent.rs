@@ -294,7 +294,8 @@ mod tests {
         let link = Link { stopper: consumer.stopper(), progress: Arc::clone(&progress), account };
         let target = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let definition = HttpStage::new(format!("http://{}/", target.local_addr().expect("an address")));
-        let endpoint = Endpoint::new(&definition, Arc::default(), "orders/notify".to_owned());
+        let endpoint =
+            Endpoint::new(&definition, crate::stages::LivePermissions::default(), "orders/notify".to_owned());
         let backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(1));
         let schedule = Schedule::new(2, Retry::new(3, backoff.clone()), backoff);
         let leads = Arc::new(Mutex::new(false));

@@ -5,7 +5,6 @@
 //! can help.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use disruptor_api::{HttpStage, Secret, masked_url};
@@ -15,7 +14,7 @@ use ureq::http::{HeaderMap, HeaderName, HeaderValue, Response, Uri};
 use super::client::{Client, Error};
 use super::headers::{EventHeaders, is_overridable};
 use super::signature::Signer;
-use crate::stages::Permissions;
+use crate::stages::LivePermissions;
 use crate::stages::handler::Failure;
 
 /// How much of a response an error quotes.
@@ -35,7 +34,7 @@ pub(super) struct Endpoint {
     /// The texts that are masked when an error quotes a response, longest first.
     secrets: Vec<String>,
     timeout: Duration,
-    permissions: Arc<Permissions>,
+    permissions: LivePermissions,
     /// The pipeline and the stage.
     pub(super) source: String,
 }
@@ -53,7 +52,7 @@ impl From<Failure> for FailedRequest {
 }
 
 impl Endpoint {
-    pub(super) fn new(stage: &HttpStage, permissions: Arc<Permissions>, source: String) -> Self {
+    pub(super) fn new(stage: &HttpStage, permissions: LivePermissions, source: String) -> Self {
         // The check of the definition has already rejected invalid headers, so none is dropped here.
         let header = |(name, value): (&String, &Secret)| {
             Some((name.parse().ok()?, HeaderValue::from_str(value.reveal()).ok()?))
@@ -74,7 +73,7 @@ impl Endpoint {
 
     /// Returns a client with its own connection.
     pub(super) fn client(&self) -> Client {
-        Client::new(Arc::clone(&self.permissions), self.timeout)
+        Client::new(self.permissions.clone(), self.timeout)
     }
 
     /// Sends one signed request, with the stage's configured headers and the `event_headers`.

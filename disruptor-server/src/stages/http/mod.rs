@@ -69,7 +69,7 @@ impl<'a> Kind<'a> for &'a HttpStage {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let permissions = Arc::clone(&context.environment.permissions);
+        let permissions = context.environment.permissions.clone();
         let endpoint = Arc::new(Endpoint::new(self, permissions, context.source()));
         let mut recipe = serial_recipe(self, Arc::clone(&endpoint));
         if self.concurrency > 1 {

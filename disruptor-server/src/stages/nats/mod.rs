@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::net::ToSocketAddrs;
-use std::sync::Arc;
 use std::time::Duration;
 
 use disruptor_api::{NatsStage, Secret};
@@ -20,7 +19,7 @@ use ureq::http::Uri;
 use super::delivery::delivery_id;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::targets::Origin;
-use super::{Check, Context, Kind, MAX_BATCH_BYTES, Permissions};
+use super::{Check, Context, Kind, LivePermissions, MAX_BATCH_BYTES};
 use crate::outgoing::tls_config;
 use client::{Client, Login, Received};
 
@@ -32,7 +31,7 @@ const MAX_UNCHECKED_IDLE: Duration = Duration::from_secs(1);
 
 struct Nats {
     stage: NatsStage,
-    permissions: Arc<Permissions>,
+    permissions: LivePermissions,
     /// The names of the pipeline and the stage, as `PIPELINE/STAGE`.
     source: String,
     /// The prefix of the reply subjects for JetStream's acks. A number follows it.
@@ -163,11 +162,11 @@ impl<'a> Kind<'a> for &'a NatsStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let stage = NatsStage::clone(self);
         let source = context.source();
-        let permissions = Arc::clone(&context.environment.permissions);
+        let permissions = context.environment.permissions.clone();
         Recipe::new(move || {
             Ok(Nats {
                 stage: stage.clone(),
-                permissions: Arc::clone(&permissions),
+                permissions: permissions.clone(),
                 source: source.clone(),
                 // `RandomState` supplies randomness, so that no other client has the same prefix.
                 reply_prefix: format!("_INBOX.{:016x}.", RandomState::new().hash_one(&source)),
@@ -219,15 +218,15 @@ impl Nats {
     fn connect(&self) -> io::Result<Client> {
         let Address { origin, is_tls } = parse_address(&self.stage.url).map_err(io::Error::other)?;
         let found: Vec<_> = (origin.host.as_str(), origin.port).to_socket_addrs()?.collect();
-        let addresses =
-            self.permissions.targets.allowed_addresses(&origin, &found).map_err(io::Error::other)?;
+        let permissions = self.permissions.get();
+        let addresses = permissions.targets.allowed_addresses(&origin, &found).map_err(io::Error::other)?;
         let login = Login {
             name: &self.source,
             auth_token: self.stage.token.as_ref().map(Secret::reveal),
             user: self.stage.user.as_deref(),
             pass: self.stage.password.as_ref().map(Secret::reveal),
         };
-        let tls = || tls_config(&self.permissions.authorities);
+        let tls = || tls_config(&permissions.authorities);
         let mut client =
             Client::connect(&addresses, &origin.host, is_tls, tls, &login, self.stage.timeout.0)?;
         if self.stage.jetstream {

@@ -1,6 +1,6 @@
 //! Reloads a changed configuration: `docs/operating/deployment.md`.
 //!
-//! The change is a new pipeline, because a reload leaves the definitions of existing ones alone.
+//! The change is a new pipeline.
 
 use std::time::Duration;
 

@@ -56,8 +56,12 @@ impl Cluster {
         let elections = self.count_elections_of_others(pipeline, before);
         self.model.borrow_mut().log(pipeline).set_retention(retention);
         self.model.borrow_mut().forgets_keys = true;
-        self.send_change(server, format!("PUT {API}/{pipeline}"), &self.definition(pipeline).to_string())
-            .await;
+        self.send_change(
+            server,
+            format!("PUT {API}/{pipeline}?force=true"),
+            &self.definition(pipeline).to_string(),
+        )
+        .await;
         if is_steady {
             sleep(SPREAD_TIME).await;
             let after = self.leader_of(pipeline).await;

@@ -316,7 +316,7 @@ impl Cluster {
             MissedChange::Retention => {
                 let mut definition = self.definition(ORDERS);
                 definition["retention"] = "1 s".into();
-                self.ask(server, format!("PUT {API}/{ORDERS}"), &definition.to_string()).await
+                self.ask(server, format!("PUT {API}/{ORDERS}?force=true"), &definition.to_string()).await
             }
         };
         self.tell(&format!("  {server} responds to the change with {}", response.status));
