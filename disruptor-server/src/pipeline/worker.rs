@@ -143,6 +143,9 @@ impl Stage {
                 }
                 self.call_handler(event)
             }
+            Passage::Dropped(index) if !is_replay && self.lineage.has_failed_on(&event) => {
+                Err(Failure::Event(format!("it was resent, but `{}` drops it", self.view.name(index))))
+            }
             Passage::Dropped(_) => Ok(Taken::Skipped),
             // This stage was told to stop while the filters and maps ran.
             Passage::Interrupted => Ok(Taken::Deferred),
@@ -310,6 +313,7 @@ impl Stage {
 impl Task for Worker {
     /// Creates a new handler in place of any old one. Returns whether the new handler has state.
     fn start(&mut self, _: Sequence) -> Result<bool, Failure> {
+        self.lease.check_permit()?;
         let Self { guard, stopper, has_state, stage, .. } = self;
         guard.run_or_refuse(Activity::Start, stopper, || {
             // Drop the old handler first, because it may hold resources that the new handler needs.
