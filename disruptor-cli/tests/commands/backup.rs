@@ -117,9 +117,7 @@ fn a_restored_webhook_waits_for_the_operator() {
     let client = Client::new(&server.url).expect("an address");
     let stages = [("mail", r#"{"http": {"url": "http://127.0.0.1:9"}}"#), ("checked", r#"{"filter": "."}"#)];
     for (name, stage) in stages {
-        client
-            .create_from(&format!(r#"{{"name": "{name}", "stages": {{"it": {stage}}}}}"#))
-            .expect("created");
+        client.create_from(format!(r#"{{"name": "{name}", "stages": {{"it": {stage}}}}}"#)).expect("created");
     }
     server.run(&["backup", &backups]);
     for (name, _) in stages {

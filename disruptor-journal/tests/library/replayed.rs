@@ -52,3 +52,25 @@ fn live_events_between_replays_and_after_a_failed_one_stay_live() {
     running.drain().map(drop).expect("nothing fails");
     assert_eq!(seen.try_iter().collect::<Vec<_>>(), [(9, false), (0, true), (1, true), (2, true)].repeat(10));
 }
+
+#[test]
+fn effects_get_only_live_events_and_states_get_all() {
+    let folder = three_events();
+    let mut journal = small().open(folder.path()).expect("it opens");
+    let mut replay = journal.resume(0).expect("they are there");
+    let (seen, (send, sent)) = (Vec::new(), mpsc::channel());
+    let (mail, audit) = (send.clone(), move |event: &u64| send.send(event + 100));
+    let pipeline = disruptor! {
+        event: u64;
+        seen(&*, replayed) { state: Vec<(u64, bool)> } = |seen, event, replayed| seen.push((*event, replayed));
+        mail(&*) { effect } = move |event| mail.send(*event);
+        audit { effect };
+        < journal -> seen -> [mail; 2] -> audit >
+    };
+    let run = pipeline.run(|producer| {
+        replay.replay_into(producer).expect("replayed");
+        producer.publish(|event| *event = 9).expect("open");
+    });
+    assert_eq!(run.expect("nothing fails").1.seen, [(0, true), (1, true), (2, true), (9, false)]);
+    assert_eq!(sent.try_iter().collect::<Vec<_>>(), [9, 109]);
+}

@@ -218,3 +218,19 @@ fn metrics_do_not_keep_events_of_an_ended_pipeline_alive() {
         assert!(metrics.forget("ring"));
     });
 }
+
+#[test]
+fn latencies_are_histograms_only_with_the_setting() {
+    within("latencies", || {
+        let pipeline = disruptor! { event: u8; name: "timed"; latency: true; work = |_| (); < work > };
+        let run = pipeline.run(|producer| producer.publish(|_| ()).map(|_| producer.monitor()));
+        let monitor: Monitor = run.expect("no stage fails").0.expect("open");
+        let (with, without) =
+            (Scrape::of(&registry(&monitor.into())), Scrape::of(&registry(&ran!("plain", 1).into())));
+        for name in ["disruptor_stage_waiting_seconds", "disruptor_stage_handling_seconds"] {
+            assert_eq!(with.types[name], "histogram");
+            assert_eq!(with.value(&format!(r#"{name}_count{{pipeline="timed",stage="work"}}"#)), 1.0);
+            assert!(!without.types.contains_key(name));
+        }
+    });
+}

@@ -26,6 +26,7 @@ impl Cluster {
     /// Succeeds if no voter objects, or if a majority accepts it. Silence is no objection, so that edits work
     /// while a server is down.
     pub(super) fn ensure_majority_can_run(&self, name: &str, text: &str) -> Result<(), Refusal> {
+        self.remove_returned_stages(name)?;
         let request = [&[wire::CHECK_DEFINITION], text.as_bytes()].concat();
         let mut responses = self.ask_connected(&request, TIMEOUT);
         let voters = match self.details(name) {
@@ -55,6 +56,10 @@ impl Cluster {
     /// Tells another server why this one can't run a definition, if it can't.
     pub(in crate::cluster) fn respond_to_check_definition(&self, text: &[u8]) -> Vec<u8> {
         let listing = Listing::new(&String::from_utf8_lossy(text));
+        if let Ok(definition) = definition_of(&listing) {
+            // The next round of reconciliation tries again, and reports an error.
+            let _ = self.remove_returned_stages(&definition.name);
+        }
         let objection = self.objection_to(&listing).unwrap_or_default();
         [&[wire::CHECK_DEFINITION], objection.as_bytes()].concat()
     }

@@ -241,8 +241,8 @@ impl Cluster {
     }
 
     /// If this server leads the pipeline, removes the consumers that a former leader has recreated for
-    /// removed stages.
-    fn remove_returned_stages(&self, name: &str) -> Result<(), Refusal> {
+    /// removed stages. That must precede an edit, which may add such a stage again.
+    pub(super) fn remove_returned_stages(&self, name: &str) -> Result<(), Refusal> {
         let has_any = self.pipelines.get(name).is_some_and(|it| !it.pipeline.returned_stages().is_empty());
         if !has_any || !self.leads(name) {
             return Ok(());
