@@ -49,8 +49,8 @@ pub use disruptor_runtime::*;
 ///
 /// # Stages
 /// `name(arguments) -> field { options } = handler;`. Arguments are `&field`, `&mut field`, `&*`, `&mut *`,
-/// `&[*]`, `&mut [*]`, `sequence`, `end_of_batch` and `replayed`. A stage without a clause uses the function or
-/// variable with the same name, which takes `&event`, or `&mut event` if no stage runs beside it.
+/// `&[*]`, `&mut [*]`, `sequence`, `end_of_batch` and `replayed`. A stage without a clause uses the function
+/// or variable with the same name, which takes `&event`, or `&mut event` if no stage runs beside it.
 #[doc = include_str!("settings.md")]
 ///
 /// The macro evaluates to a [`Pipeline`], which you start with [`run`](Pipeline::run) or

@@ -12,6 +12,7 @@ use crate::memory::shared_failure;
 use crate::monitor::Monitor;
 use crate::reports::Report;
 use crate::run_plan::RunPlan;
+use crate::self_publish::is_writing;
 use crate::stage::launch::Collect;
 use crate::sync::{Arc, Mutex, PoisonError, thread};
 
@@ -246,6 +247,11 @@ impl<H> Running<H> {
             "a stage cannot join its own pipeline, as it would wait for itself: drop the `Running`, or join \
              it on another thread"
         );
+        assert!(
+            !is_writing(&*self.memory),
+            "the closure that writes an event cannot join its pipeline, which waits for that event: join \
+             after `publish` has returned"
+        );
         self.wait_for_end();
         for thread in self.threads.drain(..).chain(self.memory.control().added_threads()) {
             // Ignore the result. The thread catches all panics of user code, so it can only fail if dropping
@@ -284,7 +290,7 @@ impl<H> Drop for Running<H> {
             self.memory.control().leave_without_handle();
         }
         self.memory.close();
-        if !self.overdue && !self.is_own_thread() {
+        if !self.overdue && !self.is_own_thread() && !is_writing(&*self.memory) {
             while !self.memory.control().wait_for_end(Some(LIVENESS_CHECK_INTERVAL)).is_empty() {
                 if self.memory.segment().is_some_and(|segment| segment.waits_for_nobody()) {
                     // The process of an unfinished stage is missing, dead or suspended. Don't wait, because

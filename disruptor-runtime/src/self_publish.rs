@@ -43,7 +43,7 @@ impl<M: Memory> Drop for Writing<'_, M> {
 }
 
 /// True if the calling thread is writing events of this ring.
-fn is_writing<M: Memory>(memory: &M) -> bool {
+pub(crate) fn is_writing(memory: &(impl AnyMemory + ?Sized)) -> bool {
     WRITING.get() != 0 && WRITING.get().is_multiple_of(ptr::from_ref(memory).addr())
 }
 

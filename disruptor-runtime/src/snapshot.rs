@@ -50,7 +50,7 @@ pub struct StageSnapshot {
     pub ended: bool,
     /// The stage's counters.
     pub counters: StageCounters,
-    /// The stage's latency, if the pipeline [measures](crate::Pipeline::latency) it and the stage runs in
+    /// The stage's latency, if the pipeline [measures](crate::Pipeline::latency) it and the stage has run in
     /// this process.
     #[cfg_attr(feature = "serde", serde(skip_serializing_if = "Option::is_none"))]
     pub latency: Option<StageLatency>,

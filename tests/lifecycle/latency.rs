@@ -78,3 +78,25 @@ fn a_builder_measures_only_if_it_is_asked_to() {
         }
     });
 }
+
+/// Counts the events that the samples of a stage stand for.
+fn sampled(monitor: &Monitor) -> u64 {
+    monitor.snapshot().stages[0].latency.as_ref().map_or(0, |latency| latency.handling.events())
+}
+
+#[test]
+fn a_trickle_after_a_burst_is_sampled() {
+    within("a trickle", || {
+        let pipeline = disruptor! { event: u8; latency: true; work = |_| (); < work > };
+        let (mut producer, running) = pipeline.spawn().expect("it starts");
+        let (monitor, mut published) = (running.monitor(), 400_000);
+        producer.publish_each(published, |_, _| ()).expect("open");
+        for _ in 0..5 {
+            std::thread::sleep(std::time::Duration::from_millis(2));
+            producer.publish(|_| ()).expect("open");
+            published += 1;
+            crate::common::until("the event", || monitor.stages()[0].cursor == published as Sequence);
+        }
+        assert!(sampled(&monitor) > 400_000);
+    });
+}

@@ -102,3 +102,14 @@ fn publishing_inside_a_publication_fails_once_it_would_wait_for_itself() {
         }
     });
 }
+
+#[test]
+fn a_drain_inside_a_publication_of_one_of_several_producers_panics() {
+    within("a drain in the closure", || {
+        let pipeline = disruptor! { event: u64; producers: multi; < ignore > };
+        let (mut producer, running) = pipeline.spawn().expect("starts");
+        let publish = std::panic::AssertUnwindSafe(|| producer.publish(|_| drop(running.drain())));
+        let panic = std::panic::catch_unwind(publish).expect_err("it would wait for itself");
+        assert!(panic.downcast_ref::<&str>().is_some_and(|text| text.contains("cannot join its pipeline")));
+    });
+}

@@ -156,7 +156,7 @@ fn a_worker_that_fails_or_never_starts_leaves_none_waiting_for_its_turn() {
 fn a_worker_that_does_not_exist_fails_the_stage() {
     let pipeline = disruptor! { event: Order; visit(&mut count) { shard: &to } = |_| (); < [visit; 3] > };
     let Err(RunError::Failed(failure)) = run!(pipeline, 4, route) else { panic!("no failure") };
-    assert!(failure.to_string().contains("the event is for worker 3, but the last is 2"), "{failure}");
+    assert!(failure.to_string().contains("event 3 is for worker 3, but the last is 2"), "{failure}");
 }
 
 #[test]

@@ -62,7 +62,8 @@ fn results_reach_later_stages_and_the_states_come_back() {
         unmarshal(&raw) -> order = |raw| parse(raw);
         book(&order) -> position { state: Book, shard: &order.symbol };
         whole { state: Book };
-        positions(&position) { state: Vec<u64>, stop: |all| Ok::<(), String>(all.push(0)), batch: 2 } = |all, position| all.push(*position);
+        positions(&position) { state: Vec<u64>, start: |_| Ok::<(), String>(()), stop: |all| all.push(0) } =
+            |all, position| all.push(*position);
         count(&[*]) { state: usize } = |count, trades| *count += trades.len();
         < unmarshal -> [book; 3] -> (whole, positions + count) >
     };

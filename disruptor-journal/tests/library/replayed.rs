@@ -62,7 +62,8 @@ fn effects_get_only_live_events_and_states_get_all() {
     let (mail, audit) = (send.clone(), move |event: &u64| send.send(event + 100));
     let pipeline = disruptor! {
         event: u64;
-        seen(&*, replayed) { state: Vec<(u64, bool)> } = |seen, event, replayed| seen.push((*event, replayed));
+        seen(&*, replayed) { state: Vec<(u64, bool)> } =
+            |seen, event, replayed| seen.push((*event, replayed));
         mail(&*) { effect } = move |event| mail.send(*event);
         audit { effect };
         < journal -> seen -> [mail; 2] -> audit >

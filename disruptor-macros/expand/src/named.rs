@@ -13,8 +13,8 @@ use super::stages::{self, ReturnedHandlers};
 use super::types::{self, event};
 use super::{bind, options, paired, poll, progress_words, unlisted, value};
 
-/// Adds a struct field for each state, and for each other handler that isn't defined in the declaration. Moves
-/// the ring size to a constant.
+/// Adds a struct field for each state, and for each other handler that isn't defined in the declaration.
+/// Moves the ring size to a constant.
 pub(super) fn take_handlers_from_fields(body: &mut Body, plan: &ExpansionPlan) {
     take_ring(body);
     let Some(named) = &mut body.named else { return };
@@ -385,7 +385,8 @@ fn plain_bounds(body: &Body, plan: &ExpansionPlan, field: &Field<'_>) -> Bounds 
         None => {
             let slot = quote!(__disruptor::HandlerSlot<Handler = #kind, Back = #kind>);
             let apply = quote!(__disruptor::Apply<#event, HandlerSlot: #slot> #clone);
-            let bound = quote!(#kind: __disruptor::Unlisted<#event, #parameter, #passes, Apply: #apply> + __disruptor::Send,);
+            let unlisted = quote!(__disruptor::Unlisted<#event, #parameter, #passes, Apply: #apply>);
+            let bound = quote!(#kind: #unlisted + __disruptor::Send,);
             (vec![parameter, passes], bound)
         }
         Some([Arg::Access { access, .. }])

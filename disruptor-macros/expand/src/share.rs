@@ -7,9 +7,9 @@ use quote::{quote, quote_spanned};
 use super::pick::{pattern_path, picked_name};
 use super::{call_site_at, local, local_at, types};
 
-/// Generates statements that borrow a key's fields from the place `event`, and then the key: a reference, or a
-/// tuple of references. `optional` has the fields of an event that the macro generates. Those are `Option`s, so
-/// the statements then use `?`.
+/// Generates statements that borrow a key's fields from the place `event`, and then the key: a reference, or
+/// a tuple of references. `optional` has the fields of an event that the macro generates. Those are
+/// `Option`s, so the statements then use `?`.
 pub(super) fn key(
     body: &Body,
     fields: &[KeyField],
@@ -57,13 +57,13 @@ pub(super) fn share(body: &Body, clause: &StageClause) -> TokenStream {
             let place = fields[0].field.span();
             let (lets, key) = key(body, fields, &quote_mixed!(*__event), None);
             let head = quote_spanned!(Span::mixed_site().located_at(place)=> |__event|);
-            let project = local_at("project", place);
+            let (project, at) = (local_at("project", place), call_site_at(place));
             // SAFETY of what is emitted: the projection returns the declared key, and the checks ensure that
             // the workers don't write it. `by_fields` is only for workers that write nothing.
             let share = if clause.shares_events() {
-                quote_spanned!(call_site_at(place)=> unsafe { __disruptor::by_fields(#project) })
+                quote_spanned!(at=> unsafe { __disruptor::by_fields(#project) })
             } else {
-                quote_spanned!(call_site_at(place)=> unsafe { __disruptor::for_writers(#project) }.disruptor_share())
+                quote_spanned!(at=> unsafe { __disruptor::for_writers(#project) }.disruptor_share())
             };
             quote!({ let #project = __disruptor::project(#ring, #head { #lets #key }); #share })
         }
@@ -80,7 +80,8 @@ pub(super) fn share(body: &Body, clause: &StageClause) -> TokenStream {
                         __key: F
                     ) -> C
                     where
-                        F: __disruptor::Fn(&E) -> K + __disruptor::KeyFunction<__disruptor::ByEvent<F, N>, A, X>,
+                        F: __disruptor::Fn(&E) -> K
+                            + __disruptor::KeyFunction<__disruptor::ByEvent<F, N>, A, X>,
                         K: __disruptor::EventKey<N, A, B, Y>,
                         E: __disruptor::SeenByAll<B, C, Z>,
                     {

@@ -31,7 +31,8 @@ pub(super) fn argument(arg: &Arg, event: &TokenStream) -> TokenStream {
     }
 }
 
-/// Returns the bound for a function that handles this stage. `outcome` is its result, unless it returns a field.
+/// Returns the bound for a function that handles this stage. `outcome` is its result, unless it returns a
+/// field.
 pub(super) fn function(clause: &StageClause, event: &TokenStream, outcome: &Ident) -> TokenStream {
     let arguments = clause.args()[..clause.arity()].iter().map(|arg| argument(arg, event));
     let returned = match clause.returned() {

@@ -1,5 +1,5 @@
-//! Stages without an argument list whose handler isn't a closure. The signature of such a handler says whether
-//! it changes the event, so it is rustc that must refuse a race.
+//! Stages without an argument list whose handler isn't a closure. The signature of such a handler says
+//! whether it changes the event, so it is rustc that must refuse a race.
 
 use disruptor_syntax::{Body, ExpansionPlan, PlannedStage, Race, clauses};
 use proc_macro2::{Ident, Span, TokenStream};

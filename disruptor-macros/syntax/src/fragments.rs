@@ -4,7 +4,7 @@
 //! procedural macro has taken the stream around it apart, so `cents * $rate` would become `cents * 1 + 2`.
 //! The groups inside a bracket that stays whole aren't affected.
 
-use proc_macro2::{Delimiter, Group, Span, TokenStream, TokenTree};
+use proc_macro2::{Delimiter, Group, Punct, Spacing, Span, TokenStream, TokenTree};
 
 use crate::tokens::{is_joint, is_punct};
 
@@ -31,6 +31,29 @@ pub fn with_whole_fragments(tokens: TokenStream) -> Vec<TokenTree> {
         let mut whole = Group::new(delimiter, inside.into_iter().collect());
         whole.set_span(span);
         tokens[at] = whole.into();
+    }
+    tokens
+}
+
+/// Marks `=` and `:` as joined to the next character only in `==`, `=>` and `::`. The tokenizer also joins
+/// them in `=|x| x`, `:&y` and `=-1`, and this function undoes that. It also keeps fragments whole.
+#[must_use]
+pub fn normalize_spacing(tokens: TokenStream) -> Vec<TokenTree> {
+    let mut tokens = with_whole_fragments(tokens);
+    for at in 1..tokens.len() {
+        let TokenTree::Punct(sign) = &tokens[at - 1] else { continue };
+        let continuations = match sign.as_char() {
+            '=' => "=>",
+            ':' => ":",
+            _ => continue,
+        };
+        if sign.spacing() == Spacing::Joint
+            && !matches!(&tokens[at], TokenTree::Punct(next) if continuations.contains(next.as_char()))
+        {
+            let mut separate = Punct::new(sign.as_char(), Spacing::Alone);
+            separate.set_span(sign.span());
+            tokens[at - 1] = separate.into();
+        }
     }
     tokens
 }

@@ -26,13 +26,11 @@ mod tokens;
 mod tree;
 
 pub use expr::{Closure, Expr, is_type};
-pub use fragments::with_whole_fragments;
+pub use fragments::{normalize_spacing, with_whole_fragments};
 pub use number::integer;
 pub use plan::{Declaration, ExpansionPlan, PlannedStage, Race, Workers};
 pub use report::{Location, Report};
-pub use tokens::{
-    bars, field_name, find, is_joint, is_punct, normalize_spacing, option_end, position, without_whitespace,
-};
+pub use tokens::{bars, field_name, find, is_joint, is_punct, option_end, position, without_whitespace};
 pub use tree::{
     Arg, Body, Clauses, EventSetting, KeyField, NamedPipeline, Options, Settings, ShardKey, StageClause,
     Subject, WrittenOption, clauses, is_mut_reference,

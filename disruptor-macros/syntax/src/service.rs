@@ -80,7 +80,8 @@ impl Channel {
 /// A parameter of a handler.
 ///
 /// The argument list of a [`StageClause`] has an entry for each parameter. For a channel and the other words
-/// of a service, that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the event.
+/// of a service, that entry is the placeholder [`Arg::Sequence`]. Like a sequence, they access no part of the
+/// event.
 #[derive(Clone, Copy)]
 #[doc(hidden)]
 pub enum Parameter<'a> {

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use proc_macro2::{Delimiter, Punct, Spacing, TokenStream, TokenTree};
+use proc_macro2::{Delimiter, Spacing, TokenStream, TokenTree};
 
 /// Returns true if the token is this punctuation character.
 #[must_use]
@@ -15,29 +15,6 @@ pub fn is_punct(token: &TokenTree, character: char) -> bool {
 pub fn is_joint(token: &TokenTree, characters: &str) -> bool {
     matches!(token, TokenTree::Punct(punct)
         if characters.contains(punct.as_char()) && punct.spacing() == Spacing::Joint)
-}
-
-/// Marks `=` and `:` as joined to the next character only in `==`, `=>` and `::`. The tokenizer also joins
-/// them in `=|x| x`, `:&y` and `=-1`, and this function undoes that. It also keeps fragments whole.
-#[must_use]
-pub fn normalize_spacing(tokens: TokenStream) -> Vec<TokenTree> {
-    let mut tokens = crate::with_whole_fragments(tokens);
-    for at in 1..tokens.len() {
-        let TokenTree::Punct(sign) = &tokens[at - 1] else { continue };
-        let continuations = match sign.as_char() {
-            '=' => "=>",
-            ':' => ":",
-            _ => continue,
-        };
-        if sign.spacing() == Spacing::Joint
-            && !matches!(&tokens[at], TokenTree::Punct(next) if continuations.contains(next.as_char()))
-        {
-            let mut separate = Punct::new(sign.as_char(), Spacing::Alone);
-            separate.set_span(sign.span());
-            tokens[at - 1] = separate.into();
-        }
-    }
-    tokens
 }
 
 /// Returns the position of the first token for which `is` returns true.

@@ -1,6 +1,7 @@
 //! The sampled events, on their way from the producers to the stages.
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -13,16 +14,31 @@ use crate::sync::{Arc, Ordering, PoisonError, Tally, TallyMutex};
 /// The time between two samples, unless the limits of the distance say otherwise.
 const INTERVAL: Duration = Duration::from_micros(100);
 
-/// The longest distance between two samples, in events. It limits how long a stream goes without a sample
-/// after a burst. It is a prime, so that samples don't fall in step with batches or a shard's workers.
+/// How long a stage gets events without a sample before it asks for one. After a burst, the next one could be
+/// thousands of slow events away.
+const MAX_SILENCE: Duration = Duration::from_millis(1);
+
+/// The longest distance between two samples, in events. It is a prime, so that samples don't fall in step
+/// with batches or a shard's workers.
 const MAX_DISTANCE: i64 = 8191;
+
+/// No sample stands for more than this part of the events so far, so that a short run has quantiles too.
+const MIN_SAMPLES: i64 = 1024;
+
+/// No stage can send one of several producers to its slow path, so each looks at `due` this often.
+const MULTI_DISTANCE: i64 = 256;
 
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     sequence: Sequence,
     claimed_at: Instant,
-    /// The events since the previous sample. Counting it this often keeps bursts from being underrated.
+    /// The end of the sampled claim.
+    end: Sequence,
+    /// The events since the previous sampled claim. Counting it this often keeps bursts from being
+    /// underrated.
     events: i64,
+    /// The same, summed over all samples.
+    total: i64,
 }
 
 /// The samples among the events in the ring. The atomics are `Relaxed`: a sample is added before its event
@@ -43,34 +59,39 @@ impl Samples {
     ///
     /// A single producer may claim a sequence again after an abort, which replaces its sample.
     pub(crate) fn claimed(&self, claim: Range<Sequence>, ring: usize, is_single: bool) -> (Sequence, bool) {
+        let limit = |due: Sequence| if is_single { due } else { due.min(claim.end + MULTI_DISTANCE) };
         let due = || self.due.load(Ordering::Relaxed) as Sequence;
         let is_again = is_single && claim.start < self.end.load(Ordering::Relaxed) as Sequence;
         if claim.end <= due() && !is_again {
-            return (due(), false);
+            return (limit(due()), false);
         }
         // A producer never waits for a stage that was preempted with the lock.
         let Ok(mut list) = self.list.try_lock() else { return (claim.end, false) };
-        let sequence = if is_again { claim.start } else { due().max(claim.start) };
-        if sequence >= claim.end {
-            return (sequence, false);
-        }
-        while list.back().is_some_and(|last| last.sequence >= sequence) {
+        while is_again && list.back().is_some_and(|last| last.sequence >= claim.start) {
             list.pop_back();
         }
         let (claimed_at, last) = (Instant::now(), list.back().copied());
-        let events = last.map_or(1, |last| sequence - last.sequence);
+        if last.is_some_and(|last| last.sequence >= claim.start) {
+            // Another producer has sampled a later claim.
+            return (claim.end, false);
+        }
+        // Any event of a batch may be the slow one.
+        let sequence =
+            claim.start + (RandomState::new().hash_one(()) % (claim.end - claim.start) as u64) as i64;
+        let events = claim.end - last.map_or(claim.start, |last| last.end.min(claim.start));
+        let total = last.map_or(0, |last| last.total) + events;
         let time = last.map_or(INTERVAL, |last| claimed_at - last.claimed_at);
         let distance =
             (events as u128 * INTERVAL.as_nanos() / time.as_nanos().max(1)).min(2 * events as u128);
-        let due = sequence + (distance as i64).clamp(1, MAX_DISTANCE);
+        let due = claim.end - 1 + (distance as i64).min(total / MIN_SAMPLES).clamp(1, MAX_DISTANCE);
         // Keep the previous sample, in case this one is replaced.
         while list.len() > 1 && list[0].sequence < claim.end - ring as i64 {
             list.pop_front();
         }
-        list.push_back(Sample { sequence, claimed_at, events });
+        list.push_back(Sample { sequence, claimed_at, end: claim.end, events, total });
         self.due.store(due as u64, Ordering::Relaxed);
         self.end.store(sequence as u64 + 1, Ordering::Relaxed);
-        (due.max(claim.end), true)
+        (limit(due), true)
     }
 
     fn first_from(&self, from: Sequence) -> Option<Sample> {
@@ -88,7 +109,7 @@ impl Recorded {
     pub(crate) fn begin(&self, samples: Arc<Samples>) -> Box<Sampler> {
         let latency = Arc::<TallyMutex<_>>::default();
         self.set(Some(Arc::clone(&latency)));
-        Box::new(Sampler { samples, latency, clear_below: 0 })
+        Box::new(Sampler { samples, latency, clear_below: 0, silent_since: Instant::now() })
     }
 
     pub(crate) fn clear(&self) {
@@ -111,12 +132,25 @@ pub(crate) struct Sampler {
     latency: Arc<TallyMutex<StageLatency>>,
     /// The stage has no sample left below this sequence.
     clear_below: Sequence,
+    silent_since: Instant,
 }
 
 /// A sampled event that is being handled.
 pub(crate) struct Timing(Sample, Instant);
 
 impl Sampler {
+    /// Makes a sample due if the stage has had none for long. Returns true if a producer must be told.
+    #[inline(never)]
+    pub(crate) fn asks(&mut self) -> bool {
+        let now = Instant::now();
+        let asks = now - self.silent_since >= MAX_SILENCE;
+        if asks {
+            self.silent_since = now;
+            self.samples.due.store(0, Ordering::Relaxed);
+        }
+        asks
+    }
+
     /// Returns the first sampled sequence among these published events.
     #[inline(never)]
     pub(crate) fn first_in(&mut self, events: Range<Sequence>) -> Option<Sequence> {
@@ -137,7 +171,7 @@ impl Sampler {
     /// Call this when the handler has returned.
     pub(crate) fn end(&mut self, Timing(sample, begun): Timing) {
         let handling = begun.elapsed();
-        self.clear_below = sample.sequence + 1;
+        (self.clear_below, self.silent_since) = (sample.sequence + 1, begun);
         let mut latency = self.latency.lock().unwrap_or_else(PoisonError::into_inner);
         latency.waiting.record(begun.saturating_duration_since(sample.claimed_at), sample.events as u64);
         latency.handling.record(handling, sample.events as u64);

@@ -201,7 +201,7 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
             let (memory, next) = (&*self.memory, self.place.next);
             let word = self.barrier.poll(memory, next, most);
             let is_plain = progress::plainly_within(word, next, self.plain)
-                || progress::plainly_beyond(word, next) && !self.place.has_sample(word);
+                || progress::plainly_beyond(word, next) && !self.place.has_sample(memory, word);
             // Check for a halt separately. The barrier may have returned a word that it cached before the
             // halt.
             if is_plain && memory.cold().control.state() != State::Halted {
@@ -217,7 +217,9 @@ impl<M: Memory, B: Barrier<M>, W: Wait, V: View<M::Event>> Poller<M, B, W, V> {
     #[inline(never)]
     fn poll_rare_cases(&mut self, most: usize, handle: &mut Handle<'_, V::Part>) -> Result<Poll, PollError> {
         match self.available(most)? {
-            Some((end, gaps)) if self.place.has_sample(end) => self.handle_sampled(end, gaps, handle),
+            Some((end, gaps)) if self.place.has_sample(&*self.memory, end) => {
+                self.handle_sampled(end, gaps, handle)
+            }
             Some((end, gaps)) => self.handle(end, gaps, handle).map(Poll::Handled),
             None if self.memory.head().claimed() > self.place.next => Ok(Poll::Gated),
             None => Ok(Poll::Idle),

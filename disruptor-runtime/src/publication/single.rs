@@ -42,8 +42,8 @@ pub struct Single {
     ahead: CachePadded<AtomicI64>,
 }
 
-/// Compares the limit in one instruction, and is false if that jumps; `$portable` means the same. LLVM folds no
-/// atomic load into a comparison, and a producer makes two per event. The compiler moves no store past the
+/// Compares the limit in one instruction, and is false if that jumps; `$portable` means the same. LLVM folds
+/// no atomic load into a comparison, and a producer makes two per event. The compiler moves no store past the
 /// instruction, so it also serves as `seen_in_time`.
 macro_rules! compare_limit {
     ($single:ident, $operand:literal, $jump:literal, $($name:ident = in(reg) $value:expr)?; $portable:expr) => {{

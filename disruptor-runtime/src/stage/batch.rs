@@ -89,10 +89,16 @@ impl Place {
         }
     }
 
-    /// Returns true if the stage must time one of the events from `next` up to `end`.
+    /// Returns true if the stage must time one of the events from `next` up to `end`. Call this for each
+    /// batch.
     #[inline(always)]
-    pub(crate) fn has_sample(&mut self, end: Sequence) -> bool {
-        self.sampler.as_mut().is_some_and(|sampler| sampler.first_in(self.next..end).is_some())
+    pub(crate) fn has_sample<M: Memory>(&mut self, memory: &M, end: Sequence) -> bool {
+        let Some(sampler) = &mut self.sampler else { return false };
+        let has_sample = sampler.first_in(self.next..end).is_some();
+        if !has_sample && sampler.asks() {
+            memory.head().refuse_next_claim();
+        }
+        has_sample
     }
 
     /// Returns true if the stage must not see this event, which every upstream stage has passed.

@@ -30,7 +30,8 @@ impl<H: Stores> Stores for &mut H {}
 /// No type implements this.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be journaled",
-    note = "implement `Encode` for it, or journal one field: `journal(&field, end_of_batch) = journal.stage();`"
+    note = "implement `Encode` for it, or journal one field: `journal(&field, end_of_batch) = \
+            journal.stage();`"
 )]
 pub trait Stored {}
 

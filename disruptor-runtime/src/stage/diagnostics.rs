@@ -6,7 +6,7 @@
 
 use super::hooks::HookOutcome;
 use super::shard_key::Key;
-use super::{GivenState, HandleMut, Handler, OnError, Outcome};
+use super::{HandleMut, Handler, OnError, Outcome};
 use crate::type_tokens::Ring;
 use crate::wait::Wait;
 
@@ -33,6 +33,8 @@ macro_rules! check {
         }
     };
 }
+
+pub(super) use check;
 
 pub enum Yes {}
 pub enum No {}
@@ -121,36 +123,6 @@ check! {
 }
 
 check! {
-    /// The first value of a state.
-    #[diagnostic::on_unimplemented(
-        message = "the stage's state is a `{S}`, but its first value is a `{Self}`",
-        label = "not a `{S}`",
-        note = "the first value is the variable that has the stage's name"
-    )]
-    FirstValue<S, Kind,>: GivenState<S, Kind>
-}
-
-check! {
-    /// A state that may move to its stage's thread.
-    #[diagnostic::on_unimplemented(
-        message = "a state moves to its stage's thread, and `{Self}` is not `Send`",
-        label = "this state cannot leave its thread",
-        note = "let it own only types that are `Send`: `Arc` instead of `Rc`, for example"
-    )]
-    MovableState<>: Send
-}
-
-check! {
-    /// The state of a shard.
-    #[diagnostic::on_unimplemented(
-        message = "each worker of a shard starts with a clone of the state, and this one is not `Clone`",
-        label = "this state cannot be cloned",
-        note = "derive `Clone` for its type"
-    )]
-    CopiedState<>: Clone
-}
-
-check! {
     /// The return value of a handler that is a closure or a function.
     #[diagnostic::on_unimplemented(
         message = "a handler cannot return `{Self}`",
@@ -224,7 +196,7 @@ check! {
     #[diagnostic::on_unimplemented(
         message = "`{Self}` cannot be the key of a shard",
         label = "this returns a `{Self}`, which is not `Hash`",
-        note = "return a `Worker`, or a type that is `Hash`, such as an integer, a `String` or a tuple of these"
+        note = "return a `Worker`, or a type that is `Hash`, such as an integer, a `String` or a tuple"
     )]
     EventKey<Kind,>: Key<Kind>
 }

@@ -107,7 +107,7 @@ where
                 // still holds `place.next`.
                 unsafe {
                     let mut advance = advancing::<M, F, T>(memory, words, tail, may_withhold);
-                    if gaps || place.has_sample(to) {
+                    if gaps || place.has_sample(memory, to) {
                         if gaps {
                             place.note_gaps(memory, to, false);
                         }

@@ -14,8 +14,8 @@ pub enum Decision {
     /// The fields that the handler didn't write still hold the values of an older event. If downstream stages
     /// read them, [`Withhold`](Self::Withhold) the event.
     Skip,
-    /// Handle the event again after this delay. A handler that sees batch boundaries gets the batch again, from
-    /// its first event.
+    /// Handle the event again after this delay. A handler that sees batch boundaries gets the batch again,
+    /// from its first event.
     Retry(Duration),
     /// Continue with the next event, and count this one as withheld. Downstream stages don't see it.
     Withhold,
@@ -89,8 +89,8 @@ impl OnError for Withhold {
     }
 }
 
-/// [Retries](Decision::Retry), a number of times or forever, immediately or after a delay. When the retries are
-/// exhausted, the `after` policy decides.
+/// [Retries](Decision::Retry), a number of times or forever, immediately or after a delay. When the retries
+/// are exhausted, the `after` policy decides.
 ///
 /// The equivalents of LMAX's batch rewind strategies are `Retry::forever()`, `Retry::times(n)` and
 /// `Retry::forever().with_pause(pause)`. In LMAX, the handler throws a `RewindableException` to rewind. Here,

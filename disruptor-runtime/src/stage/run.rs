@@ -210,6 +210,7 @@ where
                 place.note_gaps(memory, word, B::FIRST);
             }
             let extent = Extent::of(progress::count(word), next, most);
+            place.has_sample(memory, extent.end);
             place.unmark(memory, at.word, extent.end);
             let mut advance = advancing::<M, F, T>(memory, (words, at.word), tail, may_report_gaps);
             // SAFETY: the same as for `batch` below.

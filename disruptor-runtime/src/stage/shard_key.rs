@@ -2,9 +2,11 @@
 
 use std::hash::{Hash, Hasher};
 
+use crate::Sequence;
 use crate::sync::Arc;
 
-/// A shard key that chooses the worker itself. It can be a field of the event, or the result of a key function.
+/// A shard key that chooses the worker itself. It can be a field of the event, or the result of a key
+/// function.
 ///
 /// ```
 /// use disruptor_runtime::Worker;
@@ -31,14 +33,14 @@ impl Worker {
         Self::Hash(hash(key))
     }
 
-    /// Returns true if this includes the worker with `index`.
+    /// Returns true if this includes the worker with `index`. `sequence` is the event's.
     #[inline(always)]
-    pub(super) fn includes(self, index: usize, workers: usize) -> bool {
+    pub(super) fn includes(self, sequence: Sequence, index: usize, workers: usize) -> bool {
         match self {
             Self::Index(chosen) => {
                 assert!(
                     chosen < workers,
-                    "the event is for worker {chosen}, but the last is {}",
+                    "event {sequence} is for worker {chosen}, but the last is {}",
                     workers - 1
                 );
                 chosen == index

@@ -10,8 +10,9 @@ use crate::Sequence;
 /// Decides which of a shard's workers get an event. Each worker has a clone.
 ///
 /// # Safety
-/// Only the key named in the shard's declaration may be read, and nothing may be written. If the workers write
-/// any part of the event, [`apply`](Self::apply) must never run two handlers on one event at the same time.
+/// Only the key named in the shard's declaration may be read, and nothing may be written. If the workers
+/// write any part of the event, [`apply`](Self::apply) must never run two handlers on one event at the same
+/// time.
 pub unsafe trait Share<E>: Clone + Send {
     /// Called once, before the value is cloned for the workers.
     fn prepare(&mut self, _slots: usize, _workers: usize) {}
@@ -35,7 +36,8 @@ pub unsafe trait Share<E>: Clone + Send {
         closes: bool,
         at: &mut Sequence,
     ) -> Result<Verdict, Failed> {
-        // SAFETY: an implementation that keeps this method gives an event to several workers only if they read.
+        // SAFETY: an implementation that keeps this method gives an event to several workers only if they
+        // read.
         unsafe { apply.apply(events, first, closes, at) }
     }
 
@@ -84,8 +86,8 @@ where
     P: Fn(*mut E) -> K + Clone + Send,
 {
     #[inline(always)]
-    unsafe fn picks(&self, event: *mut E, _: Sequence, index: usize, workers: usize) -> bool {
-        (self.0)(event).worker().includes(index, workers)
+    unsafe fn picks(&self, event: *mut E, sequence: Sequence, index: usize, workers: usize) -> bool {
+        (self.0)(event).worker().includes(sequence, index, workers)
     }
 }
 
@@ -118,8 +120,8 @@ where
 // workers may get one event, but they only read.
 unsafe impl<E: Sync, Kind, K: Key<Kind>, F: Fn(&E) -> K + Clone + Send> Share<E> for ByEvent<F, Kind> {
     #[inline(always)]
-    unsafe fn picks(&self, event: *mut E, _: Sequence, index: usize, workers: usize) -> bool {
+    unsafe fn picks(&self, event: *mut E, sequence: Sequence, index: usize, workers: usize) -> bool {
         // SAFETY: the event is valid, and nobody writes to it.
-        (self.0)(unsafe { &*event }).worker().includes(index, workers)
+        (self.0)(unsafe { &*event }).worker().includes(sequence, index, workers)
     }
 }

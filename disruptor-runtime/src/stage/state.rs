@@ -3,7 +3,7 @@
 
 use std::marker::PhantomData;
 
-use super::diagnostics::{CopiedState, FirstValue, MovableState, No, Yes};
+use super::diagnostics::{No, Nobody, Yes, check};
 use super::{Elsewhere, HandlerSlot, Kind};
 
 /// A stage's initial state: an `S`, or [`Elsewhere`].
@@ -36,6 +36,36 @@ impl<S> GivenState<S, No> for Elsewhere {
     fn state(&mut self) -> &mut S {
         unreachable!("the stage doesn't run in this process")
     }
+}
+
+check! {
+    /// The first value of a state.
+    #[diagnostic::on_unimplemented(
+        message = "the stage's state is a `{S}`, but its first value is a `{Self}`",
+        label = "not a `{S}`",
+        note = "the first value is the variable that has the stage's name"
+    )]
+    FirstValue<S, Kind,>: GivenState<S, Kind>
+}
+
+check! {
+    /// A state that may move to its stage's thread.
+    #[diagnostic::on_unimplemented(
+        message = "a state moves to its stage's thread, and `{Self}` is not `Send`",
+        label = "this state cannot leave its thread",
+        note = "let it own only types that are `Send`: `Arc` instead of `Rc`, for example"
+    )]
+    MovableState<>: Send
+}
+
+check! {
+    /// The state of a shard.
+    #[diagnostic::on_unimplemented(
+        message = "each worker of a shard starts with a clone of the state, and this one is not `Clone`",
+        label = "this state cannot be cloned",
+        note = "derive `Clone` for its type"
+    )]
+    CopiedState<>: Clone
 }
 
 /// Holds a state.

@@ -31,9 +31,11 @@ impl<K> Accesses for ByRef<K> {
 #[diagnostic::on_unimplemented(
     message = "this handler cannot take events of type `{E}`",
     label = "expected a function of `&{E}` or `&mut {E}`, or a `Handler`",
-    note = "it may also take `sequence: i64, end_of_batch: bool`, and return a `Result<(), E>` whose error is \
-            `Send` and `Sync`; anything else needs a list, such as `name(&field, end_of_batch);`",
-    note = "a `HandlerMut` needs the list `(&mut *)`, and a closure in a variable or a field needs its types"
+    note = "it isn't `async`, takes both or neither of `sequence: i64, end_of_batch: bool`, and returns \
+            `()`, a `Filter`, or a `Result` of those; for `Box<dyn Error>` write `Box<dyn Error + Send + \
+            Sync>`",
+    note = "other parameters need a list, such as `name(&field, end_of_batch);`, a `HandlerMut` needs \
+            `(&mut *)`, and a closure in a variable or a field needs its parameters' types"
 )]
 pub trait Unlisted<E, Access, Form>: Sized {
     /// The handler together with its calling convention.

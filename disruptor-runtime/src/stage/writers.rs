@@ -93,16 +93,16 @@ pub struct ByClaim<P> {
     claims: Arc<[AtomicU64]>,
 }
 
-// SAFETY: reads only the key. A worker that finds another's claim for the same lap panics before it handles the
-// event, and never runs again. A slot's next lap begins only when all workers have passed its event.
+// SAFETY: reads only the key. A worker that finds another's claim for the same lap panics before it handles
+// the event, and never runs again. A slot's next lap begins only when all workers have passed its event.
 unsafe impl<E, K: Hash + Sync, P: Fn(*mut E) -> K + Clone + Send> Share<E> for ByClaim<P> {
     fn prepare(&mut self, slots: usize, _: usize) {
         self.claims = (0..slots).map(|_| AtomicU64::new(UNCLAIMED)).collect();
     }
 
     #[inline(always)]
-    unsafe fn picks(&self, event: *mut E, _: Sequence, index: usize, workers: usize) -> bool {
-        Worker::of(&(self.project)(event)).includes(index, workers)
+    unsafe fn picks(&self, event: *mut E, sequence: Sequence, index: usize, workers: usize) -> bool {
+        Worker::of(&(self.project)(event)).includes(sequence, index, workers)
     }
 
     #[inline(always)]
@@ -123,7 +123,8 @@ unsafe impl<E, K: Hash + Sync, P: Fn(*mut E) -> K + Clone + Send> Share<E> for B
             let old = slot.swap(claim, Ordering::Relaxed);
             assert!(
                 old == claim || old == UNCLAIMED || old >> 32 != claim >> 32,
-                "the shard's key has given two workers different hashes: its `Hash` must depend on its value alone"
+                "the shard's key has given two workers different hashes: its `Hash` must depend on its \
+                 value alone"
             );
         }
         // SAFETY: no other worker handles these events; the caller guarantees the rest.
@@ -143,8 +144,8 @@ pub struct ByChoice<P> {
 /// Passes the events that are for all workers from each worker to the next.
 #[derive(Default)]
 struct Turns {
-    /// For each worker: it has had all such events below this sequence. A worker holds the lock while it handles
-    /// one, because a retry may bring it back to an event that it has passed on.
+    /// For each worker: it has had all such events below this sequence. A worker holds the lock while it
+    /// handles one, because a retry may bring it back to an event that it has passed on.
     passed: Mutex<Vec<Sequence>>,
     changed: Condvar,
 }
@@ -170,8 +171,8 @@ unsafe impl<'a, E, P: Fn(*mut E) -> &'a Worker + Clone + Send> Share<E> for ByCh
     }
 
     #[inline(always)]
-    unsafe fn picks(&self, event: *mut E, _: Sequence, index: usize, workers: usize) -> bool {
-        (self.project)(event).includes(index, workers)
+    unsafe fn picks(&self, event: *mut E, sequence: Sequence, index: usize, workers: usize) -> bool {
+        (self.project)(event).includes(sequence, index, workers)
     }
 
     #[inline(always)]
@@ -188,7 +189,8 @@ unsafe impl<'a, E, P: Fn(*mut E) -> &'a Worker + Clone + Send> Share<E> for ByCh
             let (event, sequence) = (events.cast::<E>().wrapping_add(offset), first + offset as i64);
             let (one, closes) =
                 (std::ptr::slice_from_raw_parts_mut(event, 1), closes && offset + 1 == events.len());
-            // SAFETY: the event is for this worker alone, or it holds the lock; the caller guarantees the rest.
+            // SAFETY: the event is for this worker alone, or it holds the lock; the caller guarantees the
+            // rest.
             let mut handle = || unsafe { apply.apply(one, sequence, closes, at) };
             let verdict = match (self.project)(event) {
                 Worker::All => self.turns.take(index, sequence, handle)?,

@@ -30,6 +30,7 @@ pub(crate) mod lease;
 mod nats;
 mod neighbours;
 mod permissions;
+mod permit;
 pub(crate) mod reader;
 pub(crate) mod recipients;
 mod route;
@@ -51,7 +52,8 @@ use disruptor_engine::Stream;
 use handler::Recipe;
 pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
 pub use permissions::Allowed;
-pub(crate) use permissions::{LivePermissions, Permissions, Permit, is_below_any, is_forbidden_stage};
+pub(crate) use permissions::{LivePermissions, Permissions, is_below_any, is_forbidden_stage};
+pub(crate) use permit::Permit;
 pub(crate) use stored::{from_stored, to_stored};
 use view::PureStage;
 

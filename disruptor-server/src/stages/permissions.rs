@@ -5,13 +5,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use disruptor_api::{Code, Problem, StageDefinition};
+use disruptor_api::{Code, Problem};
 use rustls::pki_types::CertificateDer;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::targets::Targets;
-use super::{Check, Context, Environment, kind};
 use crate::outgoing::read_certificates;
 use crate::util::lock;
 
@@ -96,38 +95,6 @@ impl LivePermissions {
 /// Whether a problem says only that the operator doesn't allow a stage.
 pub(crate) fn is_forbidden_stage(problem: &Problem) -> bool {
     problem.code == Code::NotAllowed && problem.pointer.as_ref().is_some_and(|it| it.starts_with("/stages/"))
-}
-
-/// Tells whether the operator still allows a stage.
-#[derive(Debug)]
-pub(crate) struct Permit {
-    name: String,
-    stage: StageDefinition,
-    environment: Environment,
-    /// The permissions that were checked last, and the result.
-    checked: Mutex<(Arc<Permissions>, Option<Problem>)>,
-}
-
-impl Permit {
-    /// Returns `None` if the stage needs no permission.
-    pub(crate) fn of(context: &Context<'_>) -> Option<Arc<Self>> {
-        let stage = context.definition.stages.get(context.name)?.clone();
-        if kind(&stage).runs_in_dry_run() {
-            return None;
-        }
-        let (name, environment) = (context.name.to_owned(), context.environment.clone());
-        Some(Arc::new(Self { name, stage, environment, checked: Mutex::default() }))
-    }
-
-    pub(crate) fn objection(&self) -> Option<Problem> {
-        let (current, mut checked) = (self.environment.permissions.get(), lock(&self.checked));
-        if !Arc::ptr_eq(&checked.0, &current) {
-            let mut check = Check::new(&self.environment, &self.name);
-            kind(&self.stage).check(&mut check);
-            *checked = (current, check.problems.into_iter().find(|it| it.code == Code::NotAllowed));
-        }
-        checked.1.clone()
-    }
 }
 
 /// Adds a problem for each directory that isn't an absolute path. `key` names the list in the configuration.

@@ -14,8 +14,8 @@ use crate::base::slot::Header;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` can't be the key of a shard in a service",
     label = "not a key",
-    note = "the worker of a key must never change, so a key is an integer, a `bool`, a `char`, a string, bytes, \
-            or an array or a tuple of those",
+    note = "the worker of a key must never change, so a key is an integer, a `bool`, a `char`, a string, \
+            bytes, or an array or a tuple of those",
     note = "let an earlier stage write such a key to a field"
 )]
 pub trait ShardKey: Sync + Sealed {

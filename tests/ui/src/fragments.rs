@@ -1,5 +1,5 @@
-//! Draws expressions with fragments of `macro_rules!`, and writes a program that evaluates each one inside and
-//! outside a declaration. Only rustc shows what it makes of the tokens that a macro returns.
+//! Draws expressions with fragments of `macro_rules!`, and writes a program that evaluates each one inside
+//! and outside a declaration. Only rustc shows what it makes of the tokens that a macro returns.
 
 use std::fmt::Write;
 
@@ -26,7 +26,7 @@ fn integer(random: &mut Rng, leaves: &[&str], depth: u32) -> String {
 }
 
 /// Returns a program that panics if an expression has two values.
-pub fn program(seed: u64) -> String {
+pub(crate) fn program(seed: u64) -> String {
     let random = &mut Rng::with_seed(seed);
     let mut text = "#![allow(unused_parens, double_negations)]\nfn main() {\n".to_owned();
     for case in 0..6 {

@@ -422,7 +422,8 @@ impl Step<'_> {
             Some(ShardKey::Fields(fields)) => {
                 let optional = self.service.generated_fields.as_deref();
                 let (lets, key) = share::key(self.body, fields, &quote_mixed!((*__slot).event), optional);
-                let owner = quote_spanned!(call_site_at(fields[0].field.span())=> __service::worker_of(&#key, #workers));
+                let place = call_site_at(fields[0].field.span());
+                let owner = quote_spanned!(place=> __service::worker_of(&#key, #workers));
                 // A call whose key has no value goes to the first worker.
                 let owner = match optional {
                     Some(_) => quote!(__service::or_first_worker(|| { #lets __service::Some(#owner) })),

@@ -227,8 +227,8 @@ impl Lowered {
         let name = &self.stages[id.index()];
         let workers = self.shards.workers(name);
         let clause = clauses.get(&name.to_string());
-        // `Worker::All` and an inconsistent `Hash` give several workers the same event, so what they read must
-        // be `Sync`. With a key function, the expansion requires that of the whole event.
+        // `Worker::All` and an inconsistent `Hash` give several workers the same event, so what they read
+        // must be `Sync`. With a key function, the expansion requires that of the whole event.
         let meets_itself = workers.is_some() && clause.is_some_and(StageClause::shares_events);
         // The expansion checks only listed fields. Of a key's field, the workers read only the key.
         let is_listed = |target: &Target| {

@@ -160,8 +160,8 @@ fn on_drop(value: &Expr, report: &mut Report) -> &'static str {
     POLL_WORDS[0].1
 }
 
-/// Reads the key of a shard: `&field`, a tuple of those, or a function of the event. Returns `None` if a field
-/// isn't valid.
+/// Reads the key of a shard: `&field`, a tuple of those, or a function of the event. Returns `None` if a
+/// field isn't valid.
 fn key(value: Expr, report: &mut Report) -> Option<ShardKey> {
     let mut tokens: Vec<_> = value.tokens.clone().into_iter().collect();
     if let [TokenTree::Group(tuple)] = &tokens[..]
