@@ -6,10 +6,11 @@ use quote::quote_spanned;
 
 use super::call_site_at;
 
-/// Macros of the standard library that are known not to expand to a `return`.
+/// Macros of the standard library that are known not to expand to a `return`, and the keywords that look like
+/// macros before a negation, as in `if !(a || b)`.
 const HARMLESS: &str = " assert assert_eq assert_ne dbg debug_assert debug_assert_eq debug_assert_ne \
                         eprint eprintln format matches panic print println todo \
-                        unimplemented unreachable vec write writeln ";
+                        unimplemented unreachable vec write writeln break if in match while ";
 
 /// Returns the handler's tokens. If the handler is a closure that ends in `Ok(…)`, rustc may be unable to
 /// infer its error type. That `Ok(…)` is then wrapped in the runtime's `answer`, which makes the error type

@@ -194,6 +194,8 @@ impl<Types: ProducerTypes> Producer<Types> {
         let before_wrap = count.min(ring - index);
         let start =
             if Types::MULTI_PRODUCER { self.memory.slot(index) } else { self.claimant.lap.slot(first) };
+        // SAFETY: this is a slot, or for an empty claim at most one lap beyond the last.
+        unsafe { std::hint::assert_unchecked(!start.is_null()) };
         (
             ptr::slice_from_raw_parts_mut(start, before_wrap),
             ptr::slice_from_raw_parts_mut(self.memory.slot(0), count - before_wrap),

@@ -17,9 +17,9 @@ pub enum Alone {}
 /// The form of a handler that also takes `sequence` and `end_of_batch`.
 pub enum InBatch {}
 
-/// A bound handler without a list. The macro's code refuses [`Writes`] where another stage runs beside it.
+/// A bound handler without a list. The macro's code refuses `Writes` where another stage runs beside it.
 pub trait Accesses {
-    /// [`Reads`] or [`Writes`].
+    /// `Reads` or `Writes`.
     type Access;
 }
 

@@ -14,7 +14,7 @@ disruptor! {
     pub struct WithoutReply;
     event: Request;
     input: raw: u64;
-    business(&raw, &mut result) { state: Ledger };
+    business(&raw, &mut result, context) { state: Ledger };
     < journal -> business >
 }
 

@@ -94,7 +94,6 @@ disruptor! {
 
 disruptor! {
     pub struct NoList;
-    event: Request;
     input: raw: u64;
     reply: result: u64;
     business(&raw, &mut result) { state: Ledger };
