@@ -14,7 +14,7 @@ use crate::memory::{AnyMemory, Memory, shared_failure};
 use crate::progress;
 use crate::publication::{Claimant, Publication};
 use crate::self_publish::Writing;
-use crate::sync::{Ordering, fence};
+use crate::sync::{Ordering, assert_unchecked, fence};
 use crate::wait::{self};
 
 impl<Types: ProducerTypes> Producer<Types> {
@@ -195,7 +195,7 @@ impl<Types: ProducerTypes> Producer<Types> {
         let start =
             if Types::MULTI_PRODUCER { self.memory.slot(index) } else { self.claimant.lap.slot(first) };
         // SAFETY: this is a slot, or for an empty claim at most one lap beyond the last.
-        unsafe { std::hint::assert_unchecked(!start.is_null()) };
+        unsafe { assert_unchecked(!start.is_null()) };
         (
             ptr::slice_from_raw_parts_mut(start, before_wrap),
             ptr::slice_from_raw_parts_mut(self.memory.slot(0), count - before_wrap),

@@ -43,8 +43,8 @@ pub(crate) use std::cell::Cell;
 /// and batches are slices over several cells. In models, the *event* contains the checker's cell instead, so
 /// that every access by a handler or a producer is checked.
 pub(crate) use std::cell::UnsafeCell;
-/// Hides values from the optimizer. Model checkers don't need to replace it.
-pub(crate) use std::hint::black_box;
+/// Hints for the optimizer. Model checkers don't need to replace them.
+pub(crate) use std::hint::{assert_unchecked, black_box};
 /// For values that are set once, before the threads that read them start.
 pub(crate) use std::sync::OnceLock;
 pub(crate) use std::sync::atomic::Ordering;
