@@ -125,8 +125,7 @@ fn claim_wakes_a_thread_that_dozes() {
     });
 }
 
-/// If the stage parks without seeing the first two events, the producer finds the ring full at the third
-/// event, and must wake the stage.
+/// The stage may park between any two steps of the producer.
 #[test]
 fn stage_that_dozes_handles_every_event() {
     check(1, || {
@@ -136,6 +135,23 @@ fn stage_that_dozes_handles_every_event() {
         for value in 1..=3 {
             producer.publish(|event| event.set(value)).expect("it is open");
         }
+        drop(producer);
+        assert_eq!(read(stage), [1, 2, 3]);
+        model.ends_well();
+    });
+}
+
+/// The stage may park after a claim of the whole ring was granted, so that no later grant wakes it.
+#[test]
+fn stage_that_dozes_is_woken_by_a_full_ring() {
+    check(2, || {
+        let model = Model::<_, 1>::single();
+        let mut producer = model.producer::<After<0>, Dozing, _>(Yielding::default());
+        let stage = model.reads::<Head, ()>(0, Dozing);
+        let written =
+            producer.publish_batch(2, |events| events.zip(1..).for_each(|(it, value)| it.set(value)));
+        written.expect("it is open");
+        producer.publish(|event| event.set(3)).expect("it is open");
         drop(producer);
         assert_eq!(read(stage), [1, 2, 3]);
         model.ends_well();
