@@ -174,6 +174,7 @@ pub mod __private {
         for_each_worker, for_writers, given, handler, initial, kind, made, on_error, policy, project, retry,
         ring, shard, shared, slices, slots, state, unknown, unlisted, wait,
     };
+    pub use crate::wait::brief::BriefPolling;
     pub use crate::wait::{
         Blocking, BusySpin, LiteBlocking, PhasedBackoff, Sleeping, SpinHint, TimeoutBlocking, Wait, Waiters,
         Yielding, names,

@@ -25,6 +25,7 @@ use std::error::Error;
 use std::fs::File;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use load::Cluster;
 use options::{Options, Remote};
@@ -35,6 +36,9 @@ type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// The account that receives every transfer.
 const PAYEE: &str = "ben";
+
+/// A disk may still be discarding the blocks of the previous run after the file system has synced.
+const SETTLING_TIME: Duration = Duration::from_millis(1_500);
 
 fn main() -> Outcome<ExitCode> {
     // Our server reads all arguments itself, so its role can't be one of them.
@@ -75,10 +79,12 @@ fn compare(options: &Options) -> Outcome<()> {
 }
 
 fn measure(case: Case, directory: &Path, options: &Options) -> Outcome<Figures> {
+    let settled_at = Instant::now() + SETTLING_TIME;
     let mut cluster = match options.remotes.iter().find(|remote| remote.side == case.side) {
         Some(remote) => connect(remote)?,
         None => start(case, directory, options)?,
     };
+    std::thread::sleep(settled_at.saturating_duration_since(Instant::now()));
     if case.load.kills_leader {
         load::failover(&mut *cluster, case.load).map(Figures::Failover)
     } else {

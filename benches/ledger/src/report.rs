@@ -115,6 +115,11 @@ impl Report {
             };
             rivals.iter().for_each(|rival| self.print_ratio(case, *rival, "calls/s", RATE));
         }
+        for case in
+            self.cases().filter(|case| case.side == Side::Counter && case.load.calls_per_second.is_some())
+        {
+            self.print_ratio(case, Side::Melin, "p99", P99);
+        }
         for case in closed_loops().filter(|case| case.side == Side::Ours) {
             let comparisons = [
                 (true, "calls/s", RATE, Side::Peer),

@@ -15,7 +15,7 @@ from typing import Literal
 from . import _errors as errors
 from . import _wire as wire
 from ._errors import ForeignResponseError, ServiceError
-from ._requests import Link, Outcome, Request, Requests
+from ._requests import Link, Request, Requests
 from ._session import Arrival, Session
 
 MIN_DELAY_SECONDS = 0.05
@@ -149,7 +149,10 @@ class Client:
         if is_first:
             self._read_welcome(frames)
         for kind, fields in frames:
-            self._read_frame(kind, fields)
+            if kind == wire.REPLY:
+                self._read_outcome(fields, is_call=True)
+            else:
+                self._read_frame(kind, fields)
         if is_first and not (self.session.renewal or self.session.end):
             self.report("connected", server)
 
@@ -167,8 +170,8 @@ class Client:
             self.session.go_without()
 
     def _read_frame(self, kind: int, fields: bytes) -> None:
-        if kind in {wire.REPLY, wire.ANSWER}:
-            self._read_outcome(fields, is_call=kind == wire.REPLY)
+        if kind == wire.ANSWER:
+            self._read_outcome(fields, is_call=False)
         elif kind == wire.MESSAGE:
             _, sequence, sent_at = struct.unpack_from("<QqQ", fields)
             self.session.push(Arrival(sequence, sent_at, fields[24:]))
@@ -189,8 +192,8 @@ class Client:
             raise errors.problem(fields)
 
     def _read_outcome(self, fields: bytes, *, is_call: bool) -> None:
-        number, status, sequence = struct.unpack_from("<QHq", fields)
-        if is_call and status == HTTPStatus.OK:
+        number, status, sequence = wire.OUTCOME.unpack_from(fields)
+        if is_call and status == wire.OK:
             self.requests.seen = max(self.requests.seen, sequence)
             if number >= self._last_reply_number:
                 self._last_reply_number = number
@@ -202,7 +205,7 @@ class Client:
             asyncio.get_running_loop().call_later(self.next_delay_seconds(), self._send_again, request)
             return
         payload = fields[18:]
-        outcome = Outcome(sequence, payload) if status == HTTPStatus.OK else errors.problem(payload, status)
+        outcome = (sequence, payload) if status == wire.OK else errors.problem(payload, status)
         self.requests.settle(request, outcome)
         self._failures = 0
         self._has_outcomes = True

@@ -56,12 +56,9 @@ def _urls_of(urls: str | Sequence[str], service: str) -> list[str]:
     return [f"{server}/api/v1/disruptor/{quote(service, safe='')}/connect" for server in servers]
 
 
-def _decode(payload: bytes, kind: object, what: str) -> Any:  # noqa: ANN401
-    try:
-        return values.decode(payload, kind)
-    except ValueError as error:
-        hint = "generate the types again from the service's contract"
-        raise ServiceError(500, "wrong_type", f"{what} can't be read: {error}", hint) from error
+def _wrong_type(what: str, error: ValueError) -> ServiceError:
+    hint = "generate the types again from the service's contract"
+    return ServiceError(500, "wrong_type", f"{what} can't be read: {error}", hint)
 
 
 class Connection(Generic[InputT, ReplyT, MessageT]):
@@ -180,8 +177,11 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
             client.has_news.clear()
             await client.has_news.wait()
         client.has_work.set()
-        what = f"the message of sequence {message.sequence}"
-        return Message(message.sequence, _decode(message.payload, self._message_type, what))
+        try:
+            return Message(message.sequence, values.decode(message.payload, self._message_type))
+        except ValueError as error:
+            what = f"the message of sequence {message.sequence}"
+            raise _wrong_type(what, error) from error
 
     def __reduce__(self) -> NoReturn:
         message = "a connection can't be copied or pickled: create one in each process"
@@ -190,13 +190,15 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
     async def _ask(self, client: Client, request: Request, kind: object) -> Replied[Any]:
         client.has_work.set()
         try:
-            outcome = await request.outcome
-        finally:
+            sequence, payload = await request.outcome
+        except BaseException:
             client.withdraw(request)
-        what = f"the call was applied at sequence {outcome.sequence}, but its reply"
-        return Replied(
-            outcome.sequence, _decode(outcome.payload, kind, what if request.is_call else "the answer")
-        )
+            raise
+        try:
+            return Replied(sequence, values.decode(payload, kind))
+        except ValueError as error:
+            what = f"the call was applied at sequence {sequence}, but its reply"
+            raise _wrong_type(what if request.is_call else "the answer", error) from error
 
     def _enter_for_request(self) -> Client:
         client = self._enter()

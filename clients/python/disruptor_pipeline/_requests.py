@@ -16,27 +16,20 @@ MAX_QUERIES = 256
 MAX_UNANSWERED_BYTES = 4 << 20
 QUERY_TIMEOUT_MILLIS = 20_000
 
-
-@dataclass
-class Outcome:
-    """A reply or an answer that isn't decoded yet."""
-
-    sequence: int
-    payload: bytes
+# The sequence and the payload of a reply or an answer.
+Outcome = tuple[int, bytes]
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Request:
     """A call or a query."""
 
     number: int
     frame: bytes
     is_call: bool
+    outcome: asyncio.Future[Outcome]
     # The bytes of all earlier calls.
     offset: int = 0
-    outcome: asyncio.Future[Outcome] = field(
-        default_factory=lambda: asyncio.get_running_loop().create_future()
-    )
     # The last sequence that the client had seen when it first sent this call.
     since: int | None = None
     # Since when connections have failed without a success in between.
@@ -80,7 +73,7 @@ class Requests:
 
     def add_call(self, body: bytes) -> Request:
         number = self._next_call
-        call = Request(number, wire.frame(wire.CALL, "Q", number, rest=body), True, self._call_bytes)  # noqa: FBT003
+        call = Request(number, wire.call(number, body), True, asyncio.Future(), self._call_bytes)  # noqa: FBT003
         self.calls[number] = call
         self._next_call += 1
         self._call_bytes += len(call.frame)
@@ -91,7 +84,7 @@ class Requests:
         frame = wire.frame(
             wire.QUERY, "QqIH", number, after, QUERY_TIMEOUT_MILLIS, len(name), rest=name + body
         )
-        self.queries[number] = Request(number, frame, is_call=False)
+        self.queries[number] = Request(number, frame, is_call=False, outcome=asyncio.Future())
         self._next_query += 1
         return self.queries[number]
 
@@ -103,7 +96,7 @@ class Requests:
         # Its caller may be cancelled, or its event loop closed.
         if request.outcome.done() or request.outcome.get_loop().is_closed():
             return
-        if isinstance(outcome, Outcome):
+        if isinstance(outcome, tuple):
             request.outcome.set_result(outcome)
         else:
             request.outcome.set_exception(outcome)

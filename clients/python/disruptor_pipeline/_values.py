@@ -18,6 +18,7 @@ def _to_json(value: Any) -> object:  # noqa: ANN401
 
 
 _ENCODER = json.JSONEncoder(allow_nan=False, default=_to_json)
+_DECODER = json.JSONDecoder()
 
 
 def encode(value: object) -> bytes:
@@ -27,7 +28,7 @@ def encode(value: object) -> bytes:
 
 def decode(payload: bytes, kind: object) -> Any:  # noqa: ANN401
     """Return JSON as a value of this type, or as it is without one. Raise `ValueError` if it doesn't fit."""
-    value = json.loads(payload)
+    value = _DECODER.decode(payload.decode())
     return value if kind is None else _convert(value, kind)
 
 

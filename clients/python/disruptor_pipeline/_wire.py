@@ -11,6 +11,12 @@ NONE = 2**64 - 1
 AFTER = {"linearizable": -2, "stale": -1}
 # Every server takes a message of this size.
 BATCH_BYTES = 64 << 10
+OK = 200
+# The length and the kind, and then the number of a call.
+_HEAD = struct.Struct("<IB")
+_CALL_HEAD = struct.Struct("<IBQ")
+# The number, the status and the sequence of a reply or an answer.
+OUTCOME = struct.Struct("<QHq")
 
 
 def frame(kind: int, layout: str = "", *fields: int | bytes, rest: bytes = b"") -> bytes:
@@ -18,11 +24,15 @@ def frame(kind: int, layout: str = "", *fields: int | bytes, rest: bytes = b"") 
     return struct.pack("<I", len(head) + len(rest)) + head + rest
 
 
+def call(number: int, body: bytes) -> bytes:
+    return _CALL_HEAD.pack(len(body) + 9, CALL, number) + body
+
+
 def split(message: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the kind and the fields of each frame."""
     end = 0
     while end < len(message):
-        length, kind = struct.unpack_from("<IB", message, end)
+        length, kind = _HEAD.unpack_from(message, end)
         start, end = end + 5, end + 4 + length
         yield kind, message[start:end]
 

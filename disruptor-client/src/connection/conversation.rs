@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::Code;
 use disruptor_api::wire::{Frame, Frames, MIN_MESSAGE_BYTES, OK, Outcome, VERSION};
+use disruptor_runtime::__private::BriefPolling;
 use mio::{Events, Poll};
 use tungstenite::WebSocket;
 
@@ -43,6 +44,10 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 /// This many wake-ups take about as long as a sync. Their next calls are then sent, so that the server
 /// works while the other callers are woken.
 const WAKE_UPS_PER_SEND: usize = 16;
+
+/// Calls that follow each other this closely share a message, until its first call has waited for the longer time.
+const MAX_GAP_IN_BURST: Duration = Duration::from_micros(1);
+const MAX_BURST_TIME: Duration = Duration::from_micros(30);
 
 /// How long the client waits for a server. A slow network looks like a dead server, so each timeout doubles
 /// whenever an attempt has lasted that long, until a server proves that it works.
@@ -98,6 +103,7 @@ pub(super) struct Conversation<'a> {
     pub(super) is_welcomed: bool,
     pub(super) has_replies: bool,
     news: News,
+    polling: BriefPolling,
     /// The callers to wake. It takes turns with the table's list, so that neither is allocated again.
     woken: Vec<Waker>,
 }
@@ -129,6 +135,7 @@ impl<'a> Conversation<'a> {
             is_welcomed: false,
             has_replies: false,
             news: News::default(),
+            polling: BriefPolling::default(),
             woken: Vec::new(),
         }
     }
@@ -160,9 +167,7 @@ impl<'a> Conversation<'a> {
                 self.deliver(&message, &link)?;
             }
             if events.iter().any(|event| event.token() != SOCKET) {
-                // This thread may have preempted the caller that woke it, whose further calls would then need a
-                // sync of their own. On a free core, this returns at once.
-                thread::yield_now();
+                self.wait_for_rest_of_burst();
             }
             let Some(timeout) = self.look(&link, &events, &mut clock)? else {
                 link.close();
@@ -175,11 +180,44 @@ impl<'a> Conversation<'a> {
                 }
                 return Err(self.broken(error));
             }
-            match poll.poll(&mut events, Some(timeout)) {
+            match self.wait(&mut poll, &mut events, timeout) {
                 Err(error) if error.kind() != ErrorKind::Interrupted => return Err(self.broken(error)),
                 _ => {}
             }
         }
+    }
+
+    /// Lets the caller that has woken this thread add its further calls, which would need a sync of their own.
+    fn wait_for_rest_of_burst(&self) {
+        let issued = || self.connection.state().table.issued();
+        let began = Instant::now();
+        loop {
+            let before = issued();
+            // This thread may have preempted that caller.
+            thread::yield_now();
+            let resumed = Instant::now();
+            while resumed.elapsed() < MAX_GAP_IN_BURST {
+                std::hint::spin_loop();
+            }
+            if issued() == before || began.elapsed() >= MAX_BURST_TIME {
+                return;
+            }
+        }
+    }
+
+    /// Waits for the socket or a caller.
+    fn wait(&mut self, poll: &mut Poll, events: &mut Events, timeout: Duration) -> io::Result<()> {
+        let mut has_events = |timeout| poll.poll(events, Some(timeout)).map(|()| !events.is_empty());
+        let mut polled = Ok(false);
+        // Callers that keep several messages in flight don't wait for each reply, and need the core themselves.
+        let is_awaited = self.connection.state().table.has_one_message_at_most();
+        let _timed = is_awaited.then(|| {
+            self.polling.poll(|| {
+                polled = has_events(Duration::ZERO);
+                !matches!(polled, Ok(false))
+            })
+        });
+        if polled? { Ok(()) } else { has_events(timeout).map(drop) }
     }
 
     /// Checks the timeouts, and queues what is due. Returns how long to sleep, or `None` if the link isn't needed.

@@ -240,7 +240,7 @@ impl Connection {
         waker: Option<&Waker>,
     ) -> Option<usize> {
         let mut state = self.state();
-        let was_empty = state.table.is_empty();
+        let is_lone = state.table.expects_lone_request();
         if let Some(refusal) = state.session.as_ref().and_then(ClientSession::refusal) {
             return Some(state.table.add_failed(refusal));
         }
@@ -249,10 +249,10 @@ impl Connection {
             drop(state);
             driver::spawn(self);
         } else if let Some(link) = state.link.as_ref().filter(|_| !state.is_woken).cloned() {
-            state.is_woken = !was_empty;
+            state.is_woken = !is_lone;
             drop(state);
             // A lone request would gain nothing from a batch, so it skips the hand-over to the thread.
-            if !was_empty || !link.try_send(self) {
+            if !is_lone || !link.try_send(self) {
                 link.wake();
             }
         }

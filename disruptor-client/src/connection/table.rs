@@ -85,6 +85,8 @@ pub(super) struct Table {
     /// The queries that the current link has sent, and that no caller waits for.
     cancelled: Vec<u64>,
     terms: Terms,
+    /// The number of requests in the last message that had any.
+    last_message_requests: usize,
     /// The last sequence in a welcome, a reply or a heartbeat.
     seen: i64,
     pub(super) last_reply: Option<LastReply>,
@@ -102,6 +104,22 @@ impl Table {
 
     pub(super) fn is_empty(&self) -> bool {
         self.calls.is_empty() && self.queries.is_empty()
+    }
+
+    /// Whether a new request will probably stay alone. The first of a burst would take a sync of its own if it
+    /// were sent at once, and the others would wait for that sync.
+    pub(super) fn expects_lone_request(&self) -> bool {
+        self.is_empty() && self.last_message_requests <= 1
+    }
+
+    /// Whether no more requests are in flight than the last message had.
+    pub(super) fn has_one_message_at_most(&self) -> bool {
+        self.calls.len() + self.queries.len() <= self.last_message_requests
+    }
+
+    /// Returns the number of requests so far.
+    pub(super) fn issued(&self) -> u64 {
+        self.next_number() + self.next_query
     }
 
     pub(super) fn next_number(&self) -> u64 {
@@ -276,6 +294,15 @@ impl Table {
     /// Appends unsent requests to a message, as far as the credit and the size of a message allow.
     /// Returns true if the message is full.
     pub(super) fn write(&mut self, message: &mut Vec<u8>) -> bool {
+        let mut requests = 0;
+        let is_full = self.write_requests(message, &mut requests);
+        if requests > 0 {
+            self.last_message_requests = requests;
+        }
+        is_full
+    }
+
+    fn write_requests(&mut self, message: &mut Vec<u8>, requests: &mut usize) -> bool {
         self.wait_queues.end_message();
         self.cancelled.drain(..).for_each(|number| Frame::Cancel { number }.encode(message));
         let max_bytes = self.terms.max_message_bytes - OVERHEAD_BYTES;
@@ -300,6 +327,7 @@ impl Table {
                     self.write_acknowledgement(message);
                     let slot = &mut self.slots[index];
                     slot.since.get_or_insert(self.seen);
+                    *requests += 1;
                     match self.encoding {
                         Encoding::Json => Frame::Call { number, input: &slot.bytes }.encode(message),
                         Encoding::Binary => Frame::BinaryCall { number, input: &slot.bytes }.encode(message),
@@ -323,6 +351,7 @@ impl Table {
                 let after = after.unwrap_or(disruptor_api::wire::LINEARIZABLE);
                 Frame::Query { number, after, timeout_millis, name, body }.encode(message);
                 query.is_sent = true;
+                *requests += 1;
             } else {
                 return true;
             }
@@ -481,6 +510,21 @@ fn in_doubt(error: Error) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_request_counts_as_lone_only_after_a_message_of_one() {
+        let mut table = Table::default();
+        let mut is_lone_after = |calls| {
+            let first = table.next_number();
+            (0..calls).for_each(|_| _ = table.try_add(b"1", None, None));
+            table.write(&mut Vec::new());
+            assert!(!table.expects_lone_request() && table.has_one_message_at_most());
+            (first..first + calls).for_each(|number| _ = table.settle(Id::Call(number), Ok((0, b"2"))));
+            table.write(&mut Vec::new());
+            table.expects_lone_request()
+        };
+        assert_eq!([1, 64, 2, 1].map(&mut is_lone_after), [true, false, false, true]);
+    }
 
     #[test]
     fn the_threads_of_a_message_need_one_wake_up_and_their_queue_is_reused() {

@@ -346,6 +346,39 @@ fn errors_are_those_of_http_and_concern_only_their_own_call() {
 }
 
 #[test]
+fn queries_of_one_burst_keep_their_own_outcomes() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let served = Served::new(Counter { count: Total(7) }.service())
+        .query(|_: &Total, any: serde_json::Value| any.to_string().len() as i64)
+        .query(|total: &Total, divisor: i64| total.0 * 6 / divisor)
+        .named_query("plus", |total: &Total, amount: i64| total.0 + amount);
+    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path());
+    let server = builder.service("counter", served).start().expect("started");
+    let counter = counter(server.address());
+    let unnamed = |body| counter.send_query::<i64>(&body).expect("JSON");
+    let plus = |body| counter.request().named("plus").send_query::<i64>(&body).expect("JSON");
+    // These wait for the connection to open, and then share a message.
+    let burst = [
+        (unnamed(json!(2)), Ok(21)),
+        (unnamed(json!("x")), Ok(3)),
+        (unnamed(json!(0)), Err(500)),
+        (unnamed(json!(3)), Ok(14)),
+        (plus(json!(1)), Ok(8)),
+        (plus(json!("x")), Err(400)),
+        (plus(json!(2)), Ok(9)),
+    ];
+    let waiting = [1, 2, 3].map(|it| counter.request().named("plus").after(0).send_query::<i64>(&it));
+    for (query, expected) in burst {
+        let outcome = query.wait().map(|answer| answer.reply).map_err(|it| it.status().expect("a refusal"));
+        assert_eq!(outcome, expected);
+    }
+    let [first, cancelled, last] = waiting.map(|query| query.expect("JSON"));
+    assert!(cancelled.cancel());
+    counter.call::<i64>(&10).expect("a reply");
+    assert_eq!([first, last].map(|query| query.wait().expect("an answer").reply), [18, 20]);
+}
+
+#[test]
 fn a_query_that_fails_for_now_is_retried() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());

@@ -23,6 +23,11 @@ impl Consumer {
         self.may_use_fast_path = true;
     }
 
+    /// Makes [`wait_until`](Self::wait_until) notice the syncs of a write-ahead log, and not only its commits.
+    pub fn wake_at_syncs(&self) {
+        self.core.unwritten.iter().for_each(|unwritten| unwritten.announce_syncs());
+    }
+
     /// Returns the sequences below which events are committed, and below which they are on the disk.
     #[must_use]
     #[inline]

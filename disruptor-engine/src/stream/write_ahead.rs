@@ -70,6 +70,8 @@ struct Inner {
     taker: Option<Waker>,
     /// Whether a [`WriteAhead`] may still commit events.
     is_attached: bool,
+    /// Whether a sync wakes the readers. Most have nothing to do before the commit.
+    announces_syncs: bool,
 }
 
 /// Events that the log has taken together, and hasn't synced.
@@ -149,6 +151,7 @@ impl Unwritten {
             queue: None,
             taker: None,
             is_attached: false,
+            announces_syncs: false,
         };
         Self { inner: Mutex::new(inner), committing: Mutex::new(()), changed: event_listener::Event::new() }
     }
@@ -191,6 +194,10 @@ impl Unwritten {
 
     pub(super) fn released(&self) -> Sequence {
         self.lock().released
+    }
+
+    pub(crate) fn announce_syncs(&self) {
+        self.lock().announces_syncs = true;
     }
 
     pub(crate) fn checked(&self) -> Range<Sequence> {
@@ -537,8 +544,10 @@ impl WriteAhead {
         let were_all_taken = end <= inner.end;
         if has_advanced && were_all_taken {
             core.set_synced(&mut inner, end);
-            drop(inner);
-            core.signal.wake_readers();
+            if inner.announces_syncs {
+                drop(inner);
+                core.signal.wake_readers();
+            }
         }
     }
 

@@ -21,6 +21,7 @@
 mod adaptive_yield;
 mod blocking;
 mod blocks;
+pub(crate) mod brief;
 mod busy_spin;
 mod lite_blocking;
 #[doc(hidden)]

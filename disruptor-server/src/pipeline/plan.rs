@@ -1,6 +1,6 @@
 //! Validates a definition, and derives the order of its stages and the options of its stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::Options;
@@ -94,18 +94,25 @@ impl Plan {
 
     /// Returns the filters and maps upstream of a stage.
     pub(super) fn view_before(&self, stage: &str) -> View {
-        self.view_of(self.flow.before(stage))
+        View::of(&self.filters_and_maps, self.flow.before(stage))
     }
 
     /// Like [`view_before`](Self::view_before), but includes the stage itself if it is a filter or a map.
     pub(super) fn view_after(&self, stage: &str) -> View {
-        self.view_of(self.flow.before(stage).chain(Some(stage)))
+        View::of(&self.filters_and_maps, self.flow.before(stage).chain(Some(stage)))
     }
 
-    /// Returns a view of the filters and maps among the named stages. A view applies them to an event in
-    /// order.
-    fn view_of<'a>(&self, names: impl Iterator<Item = &'a str>) -> View {
-        View::new(names.filter_map(|name| self.filters_and_maps.get(name).cloned()).collect())
+    /// Returns the filters and maps for one set of running stages.
+    pub(super) fn filters_and_maps_sharing_verdicts(&self) -> BTreeMap<String, PureStage> {
+        let followed: BTreeSet<_> =
+            self.flow.names_without_journal().flat_map(|it| self.flow.after(it)).collect();
+        let copy = |(name, stage): (&String, &PureStage)| {
+            (
+                name.clone(),
+                if followed.contains(name.as_str()) { stage.sharing_verdicts() } else { stage.clone() },
+            )
+        };
+        self.filters_and_maps.iter().map(copy).collect()
     }
 }
 

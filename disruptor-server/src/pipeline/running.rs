@@ -173,8 +173,9 @@ impl Stages {
         kinds: &StageKinds,
         stream: &Stream,
     ) -> Self {
+        let filters_and_maps = plan.filters_and_maps_sharing_verdicts();
         let stage = |name: &str| {
-            let compiled = plan.filters_and_maps.get(name);
+            let compiled = filters_and_maps.get(name);
             let context =
                 Context { environment: &kinds.stages, definition, stream, directory, name, compiled };
             let mut lease = Lease::new(&kinds.stages.neighbours, definition);
@@ -184,7 +185,7 @@ impl Stages {
                 kind: stages::kind_name(definition, name).to_owned(),
                 after: plan.flow.after(name).map(str::to_owned).collect(),
                 recipe: stages::build(&context),
-                view: plan.view_before(name),
+                view: View::of(&filters_and_maps, plan.flow.before(name)),
                 lineage: plan.lineage(name),
                 lease,
                 crashes: kinds.stages.crashes.of(&definition.name),

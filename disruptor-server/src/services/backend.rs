@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 
 use super::calls::Calls;
 use super::contract::ClientSchemas;
-use super::reply::{RequestError, Responding};
+use super::reply::{Answers, RequestError, Responding};
 
 pub(crate) type Connecting<'a> = BoxFuture<'a, Result<Box<dyn Calls>, CallError>>;
 
@@ -114,13 +114,13 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     /// repeated.
     fn changed(&self) -> Changed;
     fn query_names(&self) -> Vec<String>;
-    /// Starts the query with this name, or an unnamed one. Fails at once if there is no such query, if the
-    /// body can't be parsed, or if a recovery would delay the answer.
+    /// Starts the query with this name, or an unnamed one, for each of `bodies`. Fails at once if there is no
+    /// such query, if a body can't be parsed, or if a recovery would delay the answers.
     fn query(
         &self,
         name: Option<&str>,
-        body: &[u8],
+        bodies: &[&[u8]],
         caller: Option<&Caller>,
         limits: QueryLimits,
-    ) -> Result<Responding, RequestError>;
+    ) -> Result<Responding<Answers>, RequestError>;
 }

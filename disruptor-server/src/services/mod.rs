@@ -54,7 +54,7 @@ pub(crate) use log_stages::log_latencies;
 pub(crate) use ownership::write_protection;
 pub use query_input::{QueryInput, WithCaller};
 pub(crate) use replica::OutputsState;
-pub(crate) use reply::{Replied, RequestError, Responding};
+pub(crate) use reply::{Answers, Replied, RequestError, Responding};
 pub use served::Served;
 
 /// The outputs pipeline has the name of its service with this suffix.

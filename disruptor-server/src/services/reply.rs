@@ -7,7 +7,10 @@ use disruptor_service::{BoxError, CallError};
 use futures_util::future::BoxFuture;
 
 /// A request that the service has accepted.
-pub(crate) type Responding = BoxFuture<'static, Result<Replied, RequestError>>;
+pub(crate) type Responding<T = Replied> = BoxFuture<'static, Result<T, RequestError>>;
+
+/// The replies to queries that have run together, in their order. Each becomes JSON only when it is taken.
+pub(crate) type Answers = Box<dyn Iterator<Item = Result<Replied, RequestError>> + Send>;
 
 /// The reply to a call or a query.
 #[derive(Debug)]

@@ -12,8 +12,8 @@ use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
 use disruptor_service::__private::{Body, Hello, RenewLease, WriteJson};
 use disruptor_service::{
-    BoxError, CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Keeps, Phase,
-    Service, StageInfo, State, Status,
+    Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation,
+    Keeps, Phase, Service, StageInfo, State, Status,
 };
 use disruptor_topology::Topology;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -25,12 +25,15 @@ use super::calls::{Calls, TypedCalls};
 use super::contract::{ClientQuery, ClientSchemas, QuerySchemas};
 use super::formats::{Formats, Syntax};
 use super::query_input::QueryInput;
-use super::reply::{Replied, RequestError, Responding};
+use super::reply::{Answers, Replied, RequestError, Responding};
 
-/// Parses a request's body, and returns a future that runs the query. Returns an error if the body isn't of
-/// the query's type. As closures, queries of different types fit into one list.
-type StartQuery<D> =
-    Box<dyn Fn(Service<D>, &[u8], Option<&Caller>, QueryLimits) -> Result<Responding, String> + Send + Sync>;
+/// Parses the requests' bodies, and returns a future that runs the queries. Returns an error if a body isn't
+/// of the query's type. As closures, queries of different types fit into one list.
+type StartQuery<D> = Box<
+    dyn Fn(Service<D>, &[&[u8]], Option<&Caller>, QueryLimits) -> Result<Responding<Answers>, String>
+        + Send
+        + Sync,
+>;
 
 /// A query that the program has added.
 struct AddedQuery<D: Declaration> {
@@ -192,15 +195,17 @@ impl<D: Declaration> Served<D> {
     {
         let read = Arc::new(read);
         let start: StartQuery<D> =
-            Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
+            Box::new(move |service, bodies, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
                 // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another
                 // query.
-                let query = Q::new(parse_query(body)?, caller);
+                let queries = parse_queries::<Q>(bodies, caller)?;
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
-                    let answer = request.query_async::<S, R, STAGE>(move |state| read(state, query)).await?;
-                    to_json(answer.sequence, &answer.value)
+                    let read_all = move |state: &S| queries.into_iter().map(|it| read(state, it)).collect();
+                    let Answer { sequence, value, .. } =
+                        request.query_async::<S, Vec<R>, STAGE>(read_all).await?;
+                    Ok(Box::new(value.into_iter().map(move |reply| to_json(sequence, &reply))) as Answers)
                 }))
             });
         self.queries.push(AddedQuery { name, start, schemas: None });
@@ -279,17 +284,20 @@ impl<D: Declaration> Served<D> {
         let read = Arc::new(read);
         let combine = Arc::new(combine);
         let start: StartQuery<D> =
-            Box::new(move |service, body, caller, QueryLimits { after, timeout, arrived }| {
+            Box::new(move |service, bodies, caller, QueryLimits { after, timeout, arrived }| {
                 let read = Arc::clone(&read);
                 let combine = Arc::clone(&combine);
                 // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another
                 // query.
-                let query = Q::new(parse_query(body)?, caller);
+                let queries = parse_queries::<Q>(bodies, caller)?;
                 Ok(Box::pin(async move {
                     let request = service.request().arrived(arrived).after(after).timeout(timeout);
-                    let parts =
-                        request.query_workers_async::<S, P, STAGE>(move |state| read(state, &query)).await?;
-                    to_json(parts.sequence, &combine(parts.value))
+                    let read_all = move |state: &S| Vec::from_iter(queries.iter().map(|it| read(state, it)));
+                    let Answer { sequence, value, .. } =
+                        request.query_workers_async::<S, _, STAGE>(read_all).await?;
+                    let mut workers = Vec::from_iter(value.into_iter().map(Vec::into_iter));
+                    let parts = std::iter::from_fn(move || workers.iter_mut().map(Iterator::next).collect());
+                    Ok(Box::new(parts.map(move |parts| to_json(sequence, &combine(parts)))) as Answers)
                 }))
             });
         self.queries.push(AddedQuery { name, start, schemas: None });
@@ -301,6 +309,10 @@ impl<D: Declaration> fmt::Debug for Served<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Served").field("service", &self.service).finish_non_exhaustive()
     }
+}
+
+fn parse_queries<Q: QueryInput>(bodies: &[&[u8]], caller: Option<&Caller>) -> Result<Vec<Q>, String> {
+    bodies.iter().map(|body| Ok(Q::new(parse_query(body)?, caller))).collect()
 }
 
 fn parse_query<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, String> {
@@ -488,18 +500,20 @@ impl<D: Declaration> Backend for Served<D> {
     fn query(
         &self,
         name: Option<&str>,
-        body: &[u8],
+        bodies: &[&[u8]],
         caller: Option<&Caller>,
         limits: QueryLimits,
-    ) -> Result<Responding, RequestError> {
+    ) -> Result<Responding<Answers>, RequestError> {
         let mut reasons = Vec::new();
         // If `name` is `None`, several queries may be able to parse the body. The one that was added last
         // answers, so try them in reverse.
         for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
-            match (added.start)(self.service.clone(), body, caller, limits) {
+            match (added.start)(self.service.clone(), bodies, caller, limits) {
                 // Fail immediately during a recovery, instead of letting the query block until its timeout.
                 Ok(_) if self.service.delays_queries() => return Err(CallError::Recovering.into()),
                 Ok(responding) => return Ok(responding),
+                // This query may fit some of the bodies, so an earlier one mustn't answer them all.
+                Err(reason) if bodies.len() > 1 => return Err(RequestError::Invalid(reason)),
                 Err(reason) => reasons.push(reason),
             }
         }

@@ -36,6 +36,7 @@ pub(crate) mod recipients;
 mod route;
 mod stored;
 mod targets;
+mod verdicts;
 pub(crate) mod view;
 
 use std::collections::BTreeMap;

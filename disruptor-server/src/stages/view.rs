@@ -4,6 +4,7 @@
 //! memory that a filter or map may use in one attempt. If it needs more, the event is run again with a larger
 //! grant. Large grants are reserved from the server's memory budget, and may have to wait for room.
 
+use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,6 +15,8 @@ use disruptor_cluster::unblock;
 use disruptor_engine::memory::{Account, Reservation, Use};
 use disruptor_engine::{Consumer, Event};
 use disruptor_filter::{Allowance, CompileError, ErrorKind, Metadata, Program, StopCheck};
+
+use super::verdicts::Verdicts;
 
 /// The memory that a filter may use without a reservation. Ordinary events need much less, so they never take
 /// the budget's lock.
@@ -35,6 +38,7 @@ pub(crate) struct PureStage {
     name: String,
     program: Arc<Program>,
     pub(crate) is_map: bool,
+    verdicts: Option<Arc<Verdicts>>,
 }
 
 impl PureStage {
@@ -48,7 +52,28 @@ impl PureStage {
         };
         let program =
             Program::compile(text).map_err(|errors| Vec::from_iter(errors.into_iter().map(problem)))?;
-        Ok(Self { name: name.to_owned(), program: Arc::new(program), is_map })
+        Ok(Self { name: name.to_owned(), program: Arc::new(program), is_map, verdicts: None })
+    }
+
+    /// Returns a copy whose clones tell each other which events have passed it. They must all get the events of
+    /// one open stream.
+    pub(crate) fn sharing_verdicts(&self) -> Self {
+        Self { verdicts: (!self.is_map).then(Arc::default), ..self.clone() }
+    }
+
+    #[inline]
+    fn passes(
+        &self,
+        event: &Event<'_>,
+        data: &[u8],
+        allowance: &mut Allowance,
+    ) -> Result<bool, disruptor_filter::Error> {
+        if let Some(passes) = self.verdicts.as_ref().and_then(|verdicts| verdicts.get(event.sequence)) {
+            return Ok(passes);
+        }
+        let passes = self.program.passes_within(data, &self.metadata(event), allowance)?;
+        self.verdicts.iter().for_each(|verdicts| verdicts.record(event.sequence, passes));
+        Ok(passes)
     }
 
     /// Returns the event's metadata for this stage's program. If the program uses no metadata, the result is
@@ -151,6 +176,14 @@ impl View {
             memory: Account::default().empty(Use::Filters),
             awaited_grant: None,
         }
+    }
+
+    /// Returns a view of those of the named stages that are among `filters_and_maps`.
+    pub(crate) fn of<'a>(
+        filters_and_maps: &BTreeMap<String, PureStage>,
+        names: impl Iterator<Item = &'a str>,
+    ) -> Self {
+        Self::new(names.filter_map(|name| filters_and_maps.get(name).cloned()).collect())
     }
 
     /// Counts the memory of the filters against an account.
@@ -339,12 +372,15 @@ impl View {
         let mut is_mapped = false;
         for (index, stage) in self.stages.iter().enumerate() {
             let data = if is_mapped { self.mapped_data.as_bytes() } else { event.payload() };
-            let program = &stage.program;
-            let metadata = &stage.metadata(event);
             let passes = if stage.is_map {
-                program.map_within(data, metadata, &mut self.output_buffer, &mut self.allowance)
+                stage.program.map_within(
+                    data,
+                    &stage.metadata(event),
+                    &mut self.output_buffer,
+                    &mut self.allowance,
+                )
             } else {
-                program.passes_within(data, metadata, &mut self.allowance)
+                stage.passes(event, data, &mut self.allowance)
             };
             match passes {
                 Ok(true) if stage.is_map => {

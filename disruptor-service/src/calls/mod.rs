@@ -9,9 +9,9 @@
 //! | `clients` | numbered calls, and the replies that their clients haven't acknowledged |
 //! | `retry` | recognises a retry whose bytes differ from those of the first call |
 
-mod alarm;
 pub(crate) mod callers;
 pub(crate) mod clients;
 pub(crate) mod gate;
 pub(crate) mod pending;
 pub(crate) mod retry;
+mod tasks;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_journal::Sequence;
 
-use super::alarm::Alarm;
+use super::tasks::Tasks;
 use crate::base::error::CallError;
 use crate::base::sync::lock;
 
@@ -66,8 +66,9 @@ struct Block<T> {
     values: Vec<Option<T>>,
     /// The errors of the calls that follow the values.
     errors: Vec<FailedRun>,
-    /// The threads and tasks that wait, each with the index of its call.
-    waiters: Vec<(usize, Waiter)>,
+    /// The threads that wait, each with the index of its call.
+    threads: Vec<(usize, Thread)>,
+    tasks: Option<Tasks>,
     /// When the block stopped taking calls. A timeout counts from then, unless its caller has begun to wait
     /// earlier.
     timeouts_started_at: Option<Instant>,
@@ -97,17 +98,6 @@ impl<T> Block<T> {
     }
 }
 
-enum Waiter {
-    Thread(Thread),
-    Task(Waker),
-}
-
-/// What a caller finds when it looks for its outcome.
-enum Progress<T> {
-    Settled(Outcome<T>),
-    Waiting { deadline: Option<Instant> },
-}
-
 /// A call that is in flight. Use [`wait`](Self::wait) in a thread, or `.await` in a task on any executor.
 /// Dropping this handle doesn't cancel the call.
 #[must_use = "only the answer tells you that the call is durable"]
@@ -115,8 +105,6 @@ pub struct Pending<T> {
     block: Arc<Mutex<Block<T>>>,
     index: usize,
     deadline: Deadline,
-    is_waiting: bool,
-    alarm: Alarm,
 }
 
 /// The sending side of a block. If it is dropped, the calls without an answer fail.
@@ -141,7 +129,8 @@ impl<T> Promise<T> {
             first_sequence: 0,
             values: Vec::new(),
             errors: Vec::new(),
-            waiters: Vec::new(),
+            threads: Vec::new(),
+            tasks: None,
             timeouts_started_at: None,
         };
         Self { block: Arc::new(Mutex::new(block)), added_calls: 0, settled_calls: 0 }
@@ -152,13 +141,7 @@ impl<T> Promise<T> {
     #[inline]
     pub(crate) fn add(&mut self, deadline: Deadline) -> Pending<T> {
         self.added_calls += 1;
-        Pending {
-            block: Arc::clone(&self.block),
-            index: self.added_calls - 1,
-            deadline,
-            is_waiting: false,
-            alarm: Alarm::default(),
-        }
+        Pending { block: Arc::clone(&self.block), index: self.added_calls - 1, deadline }
     }
 
     /// Starts the timeouts of the calls. No further call may be added.
@@ -203,22 +186,20 @@ impl<T> Promise<T> {
         if count == 0 {
             return;
         }
-        self.settled_calls += count;
+        let calls = self.settled_calls..self.settled_calls + count;
+        self.settled_calls = calls.end;
         let mut block = lock(&self.block);
         store(&mut block);
         let are_all_settled = self.settled_calls == self.added_calls;
-        let to_wake = if are_all_settled {
-            std::mem::take(&mut block.waiters)
+        let threads = if are_all_settled {
+            std::mem::take(&mut block.threads)
         } else {
-            block.waiters.extract_if(.., |(index, _)| *index < self.settled_calls).collect()
+            block.threads.extract_if(.., |(index, _)| *index < self.settled_calls).collect()
         };
+        let tasks = block.tasks.as_mut().map(|tasks| tasks.take(calls));
         drop(block);
-        for (_, waiter) in to_wake {
-            match waiter {
-                Waiter::Thread(thread) => thread.unpark(),
-                Waiter::Task(waker) => waker.wake(),
-            }
-        }
+        threads.into_iter().for_each(|(_, thread)| thread.unpark());
+        tasks.into_iter().flatten().flatten().for_each(Waker::wake);
     }
 }
 
@@ -239,7 +220,7 @@ impl<T> Pending<T> {
 
     /// Removes the call's deadline, so that you can apply your executor's own timeout, which may be cheaper.
     pub fn without_deadline(self) -> Self {
-        Self { deadline: Deadline::At(None), alarm: Alarm::default(), ..self }
+        Self { deadline: Deadline::At(None), ..self }
     }
 
     /// Blocks until the answer arrives or the call's deadline passes.
@@ -247,52 +228,43 @@ impl<T> Pending<T> {
     /// # Errors
     /// Returns a [`CallError`] if there is no answer.
     #[inline]
-    pub fn wait(mut self) -> Result<Answer<T>, CallError> {
-        loop {
-            match self.take_or_register(|| Waiter::Thread(thread::current())) {
-                Progress::Settled(outcome) => return outcome,
-                Progress::Waiting { deadline: None } => thread::park(),
-                Progress::Waiting { deadline: Some(deadline) } => {
-                    let left = deadline.checked_duration_since(Instant::now()).ok_or(CallError::Timeout)?;
-                    thread::park_timeout(left);
-                }
-            }
-        }
-    }
-
-    /// Takes this call's outcome if it has arrived. Otherwise registers `waiter`, the thread or task to wake
-    /// when the outcome arrives, and returns the call's deadline.
-    #[inline]
-    fn take_or_register(&mut self, waiter: impl FnOnce() -> Waiter) -> Progress<T> {
+    pub fn wait(self) -> Result<Answer<T>, CallError> {
         let mut block = lock(&self.block);
         if let Some(outcome) = block.take(self.index) {
-            return Progress::Settled(outcome);
+            return outcome;
         }
-        if self.is_waiting {
-            // The new waiter replaces this call's earlier one.
-            block.waiters.retain(|(index, _)| *index != self.index);
-        }
-        self.is_waiting = true;
-        block.waiters.push((self.index, waiter()));
-        // Replace a timeout with a fixed time, so that a later wait doesn't restart it.
+        block.threads.push((self.index, thread::current()));
         let deadline = self.deadline.to_instant(block.timeouts_started_at);
-        self.deadline = Deadline::At(deadline);
-        Progress::Waiting { deadline }
+        drop(block);
+        loop {
+            match deadline {
+                None => thread::park(),
+                Some(deadline) => thread::park_timeout(deadline.saturating_duration_since(Instant::now())),
+            }
+            if let Some(outcome) = lock(&self.block).take(self.index) {
+                return outcome;
+            }
+            if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                return Err(CallError::Timeout);
+            }
+        }
     }
 }
 
 impl<T> Future for Pending<T> {
     type Output = Result<Answer<T>, CallError>;
 
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let deadline = match self.take_or_register(|| Waiter::Task(context.waker().clone())) {
-            Progress::Settled(outcome) => return Poll::Ready(outcome),
-            Progress::Waiting { deadline: None } => return Poll::Pending,
-            Progress::Waiting { deadline: Some(deadline) } => deadline,
-        };
-        // The task is now registered to be woken by the answer. Also poll a timer, so that the task is woken
-        // at the deadline.
-        self.alarm.poll(deadline, context).map(|()| Err(CallError::Timeout))
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { block, index, deadline } = self.get_mut();
+        let mut block = lock(block);
+        if let Some(outcome) = block.take(*index) {
+            return Poll::Ready(outcome);
+        }
+        // Replace a timeout with a fixed time, so that a later poll doesn't restart it.
+        let at = deadline.to_instant(block.timeouts_started_at);
+        *deadline = Deadline::At(at);
+        let has_time = block.tasks.get_or_insert_default().register(*index, context.waker(), at);
+        if has_time { Poll::Pending } else { Poll::Ready(Err(CallError::Timeout)) }
     }
 }
 
@@ -305,6 +277,21 @@ impl<T> fmt::Debug for Pending<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tasks_of_one_block_time_out_at_their_own_deadlines() {
+        let mut promise = Promise::<()>::new();
+        let start = Instant::now();
+        // The first one outlasts the timer that blocks share.
+        let waits = [1_020, 40, 5].map(Duration::from_millis).map(|timeout| {
+            let mut call = promise.add(Deadline::At(Some(start + timeout)));
+            thread::spawn(move || {
+                let outcome = crate::base::sync::block_on(None, |context| Pin::new(&mut call).poll(context));
+                assert_eq!((outcome, start.elapsed() >= timeout), (Some(Err(CallError::Timeout)), true));
+            })
+        });
+        waits.into_iter().for_each(|wait| wait.join().expect("it times out"));
+    }
 
     #[test]
     fn each_call_of_a_block_gets_its_own_outcome() {

@@ -134,14 +134,8 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub fn send(self, input: &D::Input) -> Result<Pending<D::Reply>, CallError> {
         BUFFER.with_borrow_mut(|buffer| {
             let input = encode_input::<D>(buffer, input).map_err(invalid)?;
-            if self.id.is_none() {
-                // Fast path for a call without an id: `Deadline::After` avoids reading the clock. If the call
-                // is refused, `retry` below tries again, and waits or reports the error.
-                let deadline = Deadline::After(self.timeout);
-                let admitted = self.shared.gate.admit(input, self.caller_text(), self.arrived, deadline);
-                if let Ok(pending) = admitted {
-                    return Ok(pending);
-                }
+            if let Some(pending) = self.try_send_without_id(input) {
+                return Ok(pending);
             }
             let body = None;
             let sent = self.retry(|deadline| self.try_send(input, body, deadline))?;
@@ -151,21 +145,38 @@ impl<'a, D: Declaration> Request<'a, D> {
         })
     }
 
+    /// The fast path, which doesn't read the clock. After `None`, the usual path waits or reports the error.
+    #[inline]
+    fn try_send_without_id(&self, input: &[u8]) -> Option<Pending<D::Reply>> {
+        if self.id.is_some() {
+            return None;
+        }
+        self.shared.gate.admit(input, self.caller_text(), self.arrived, Deadline::After(self.timeout)).ok()
+    }
+
     /// Like [`call`](Self::call), for a task on any executor.
     pub async fn call_async(self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
-        let input = BUFFER.with_borrow_mut(|buffer| encode_input::<D>(buffer, input).map(<[u8]>::to_vec));
-        self.call_checked_async(&input.map_err(invalid)?).await
+        self.check_own_effect()?;
+        let sent = BUFFER.with_borrow_mut(|buffer| {
+            let input = encode_input::<D>(buffer, input).map_err(invalid)?;
+            Ok::<_, CallError>(self.try_send_without_id(input).ok_or_else(|| input.to_vec()))
+        })?;
+        match sent {
+            Ok(pending) => pending.await,
+            // The box keeps the usual call's future small.
+            Err(input) => Box::pin(self.call_checked_async(&input)).await,
+        }
     }
 
     /// Like [`call_async`](Self::call_async), for an input that is already encoded.
     pub async fn call_encoded_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
         InputChecker::<D>::new().check(input).map_err(invalid)?;
+        self.check_own_effect()?;
         self.call_checked_async(input).await
     }
 
     /// Makes a call whose encoded input is known to be valid.
     async fn call_checked_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
-        self.check_own_effect()?;
         // The first `await` waits until the call is admitted, and the second for its reply.
         self.retry_async(|deadline| self.try_send(input, None, deadline)).await?.answer().await
     }

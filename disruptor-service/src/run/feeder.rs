@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::{ConsumeError, Consumer, Stream, WaitStrategy};
 use disruptor_journal::Sequence;
-use disruptor_pipeline::__private::Guests;
+use disruptor_pipeline::__private::{BriefPolling, Guests};
 use disruptor_pipeline::Batch;
 
 use super::effects;
@@ -60,6 +60,8 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) has_peeked_entry: bool,
     pub(super) consumer: Consumer,
     pub(super) wait: WaitStrategy,
+    /// `None` if the service has chosen its `wait`.
+    pub(super) polling: Option<BriefPolling>,
     pub(super) replicate: Replicate,
     pub(super) sequencer: Sequencer<D>,
     pub(super) handle: Arc<RunHandle>,
@@ -168,6 +170,9 @@ impl<D: Declaration> Feeder<D> {
     pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>, mut guests: Option<&mut Guests<'_>>) {
         // Let the consumer also return entries that are synced, but not committed yet.
         self.consumer.read_ahead();
+        if self.replicate.is_in_ring() {
+            self.consumer.wake_at_syncs();
+        }
         let result = self.publish_until_end(&mut *feed, &mut guests);
         // `feed` is the ring's producer. Dropping it tells the stages that no more slots follow.
         drop(feed);
@@ -203,6 +208,10 @@ impl<D: Declaration> Feeder<D> {
     /// interrupts the feeder. Returns false if the wait has instead ended because the log was closed.
     #[inline]
     fn wait_for_log(&mut self, is_ready: impl Fn((Sequence, Sequence)) -> bool) -> bool {
+        // No caller waits for a standby's stages.
+        let polling = self.polling.as_mut().filter(|_| self.handle.ports.is_live.get());
+        let _timed = polling
+            .map(|it| it.poll(|| is_ready(self.consumer.ends()) || self.handle.is_feeder_interrupted()));
         let became_ready = self.consumer.wait_until(self.wait, is_ready);
         became_ready || self.handle.is_feeder_interrupted()
     }

@@ -503,6 +503,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             has_peeked_entry: false,
             consumer,
             wait: placement.wait.unwrap_or_default(),
+            polling: placement.wait.is_none().then(Default::default),
             replicate,
             sequencer,
             handle: Arc::clone(&writer.handle),

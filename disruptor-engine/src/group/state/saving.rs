@@ -15,6 +15,12 @@ use crate::group::stored::{self, Head};
 /// A state up to this size fits into one block of the disk, so saving only its changes would gain nothing.
 const MAX_SMALL_STATE_BYTES: usize = 4_000;
 
+/// Returns what a save costs, in bytes. Similar events take hardly any room, but encoding visits each of them.
+fn cost(encoded: &[u8], events: usize) -> usize {
+    const BYTES_PER_VISIT: usize = 4;
+    encoded.len().max(events * BYTES_PER_VISIT)
+}
+
 impl GroupState {
     /// Encodes the state for a save: either whole, or only its changes since the last whole save.
     ///
@@ -28,12 +34,12 @@ impl GroupState {
         let dispatcher_now = self.now();
         let system_now = SystemTime::now();
         let head = self.head();
-        // Since the last whole save, all saves of changes together may be as large as that save. Beyond that,
+        // Since the last whole save, all saves of changes together may cost as much as that save. Beyond that,
         // save the whole state again.
-        if let Some(changes) = self.encode_changes(&head, dispatcher_now, system_now)
-            && changes.len() <= self.change_bytes_left
+        if let Some((changes, cost)) = self.encode_changes(&head, dispatcher_now, system_now)
+            && cost <= self.change_bytes_left
         {
-            self.change_bytes_left -= changes.len();
+            self.change_bytes_left -= cost;
             return Save::Changes(changes);
         }
         // `not_in_dispatcher` has the unfinished events that were loaded from a save, and not yet read again.
@@ -61,16 +67,17 @@ impl GroupState {
         // The dispatcher tracks the changes, and would miss any change to an event in `not_in_dispatcher`.
         let dispatcher_has_all_events = self.not_in_dispatcher.is_empty();
         // A small state is as cheap to save whole as its changes would be.
-        if whole.len() > MAX_SMALL_STATE_BYTES && dispatcher_has_all_events {
+        let cost = cost(whole, self.dispatcher.open_events());
+        if cost > MAX_SMALL_STATE_BYTES && dispatcher_has_all_events {
             self.base_hash = stored::hash(whole);
-            self.change_bytes_left = whole.len();
+            self.change_bytes_left = cost;
             self.dispatcher.track_changes();
         }
     }
 
-    /// Encodes the changes since the base, which is the state that was last saved whole. Returns `None` if
-    /// the whole state must be saved instead.
-    fn encode_changes(&self, head: &Head, now: Millis, time: SystemTime) -> Option<Vec<u8>> {
+    /// Encodes the changes since the base, which is the state that was last saved whole. Returns them
+    /// with their [`cost`], or `None` if the whole state must be saved instead.
+    fn encode_changes(&self, head: &Head, now: Millis, time: SystemTime) -> Option<(Vec<u8>, usize)> {
         // `changes` is `None` if there is no base to refer to.
         let changes = self.dispatcher.changes.as_ref()?;
         // `base_frontier` is how far the group had read when it saved the base. Once all earlier events are
@@ -79,7 +86,11 @@ impl GroupState {
         if is_base_finished {
             return None;
         }
-        let new_entries = stored::encode(head, self.dispatcher.changed_states(changes), now, time);
-        Some(stored::encode_changes(self.base_hash, &changes.sequences, &new_entries))
+        let mut events = 0;
+        let changed = self.dispatcher.changed_states(changes).inspect(|_| events += 1);
+        let new_entries = stored::encode(head, changed, now, time);
+        let encoded = stored::encode_changes(self.base_hash, &changes.sequences, &new_entries);
+        let cost = cost(&encoded, events + changes.sequences.len());
+        Some((encoded, cost))
     }
 }

@@ -33,7 +33,7 @@ use crate::app::App;
 use crate::services::{QueryLimits, Replied, RequestError, Responding, ServiceHost};
 use failure::to_http_error;
 use input::{DEFAULT_TIMEOUT_SECONDS, SIZE_HELP, check_size, check_timeout, decode, no_input};
-use wait::{read_index, run_query, send_with_retries, wait_for_reply};
+use wait::{read_index, run_queries, send_with_retries, wait_for_reply};
 
 pub(super) use connect::{__path_connect, connect};
 pub(super) use contract::{__path_service_contract, service_contract};
@@ -239,7 +239,8 @@ pub(super) async fn respond(
         }
         Route::Query(query) => {
             let (limits, _turn) = limits_of_query(app, &service, options, arrived, timeout).await?;
-            run_query(app, &service, query, identity.as_ref(), &body, limits).await
+            let answers = run_queries(app, &service, query, identity.as_ref(), &[&body], limits).await;
+            answers.and_then(|mut answers| answers.next().expect("each query has an answer"))
         }
     };
     let replied = replied.map_err(|error| to_http_error(&service, route, error))?;

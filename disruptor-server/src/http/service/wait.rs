@@ -8,7 +8,7 @@ use disruptor_service::CallError;
 use crate::app::App;
 use crate::http::commits::unconfirmed;
 use crate::http::problem::ApiError;
-use crate::services::{Changed, QueryLimits, Replied, RequestError, Responding, ServiceHost};
+use crate::services::{Answers, Changed, QueryLimits, Replied, RequestError, Responding, ServiceHost};
 
 /// How long a request waits for a recovery to end. Most recoveries are short.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,17 +39,17 @@ pub(super) async fn read_index(
     }
 }
 
-/// Submits a query, with retries for up to `limits.timeout`, and then waits for the reply. The wait for the
-/// reply needs no timeout here, because the query applies its own, with an error that names the cause.
-pub(super) async fn run_query(
+/// Submits queries, with retries for up to `limits.timeout`, and then waits for the replies. The wait for the
+/// replies needs no timeout here, because the query applies its own, with an error that names the cause.
+pub(super) async fn run_queries(
     app: &App,
     service: &ServiceHost,
     name: Option<&str>,
     identity: Option<&disruptor_service::Caller>,
-    body: &[u8],
+    bodies: &[&[u8]],
     limits: QueryLimits,
-) -> Result<Replied, RequestError> {
-    let query = || service.backend.query(name, body, identity, limits);
+) -> Result<Answers, RequestError> {
+    let query = || service.backend.query(name, bodies, identity, limits);
     let responding = send_with_retries(app, service, limits.arrived, limits.timeout, query).await?;
     // `after` is a sequence that the service must have processed before it answers, or negative if there is
     // none.
@@ -66,9 +66,9 @@ pub(super) async fn run_query(
 async fn wait_for_reply_after(
     app: &App,
     service: &ServiceHost,
-    mut responding: Responding,
+    mut responding: Responding<Answers>,
     sequence: i64,
-) -> Result<Replied, RequestError> {
+) -> Result<Answers, RequestError> {
     let mut stops = app.stops();
     tokio::select! {
         biased;

@@ -5,30 +5,25 @@
 //! is a *frame*, and a WebSocket *message* holds one or more frames. A *silence* is the longest time for
 //! which the client or the server may send nothing. Timeouts are checked at each *tick* of a timer.
 
-use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use disruptor_api::wire::{Frame, LINEARIZABLE, MAX_QUERIES, OK, Outcome};
-use disruptor_engine::memory::Use;
+use disruptor_api::wire::{Frame, MAX_QUERIES, OK, Outcome};
 use disruptor_service::__private::Fate;
 use disruptor_service::{CallError, CloseReason, Ending};
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use futures_util::FutureExt;
 
 use super::inbox::Inbox;
 use super::patience::{Stall, Ticks};
+use super::queries::Queries;
 use super::silence::Silence;
 use super::socket::{End, Socket};
 use super::{Peer, SERVICE_TIMEOUT, leadership};
-use crate::http::body::{COPIES, refuse_for_memory};
+use crate::http::body::refuse_for_memory;
 use crate::http::problem::ApiError;
-use crate::http::service::failure::to_http_error;
-use crate::http::service::input::{check_size, check_timeout, no_input, too_large};
-use crate::http::service::wait::{read_index, run_query, wait_for_change};
-use crate::http::target::Route;
-use crate::services::{Calls, Changed, Encoding, QueryLimits, Replied};
+use crate::http::service::input::{no_input, too_large};
+use crate::http::service::wait::wait_for_change;
+use crate::services::{Calls, Changed, Encoding};
 
 /// How long a client may be idle or not read, if the server is stopping or other requests need its memory.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,26 +31,9 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection that has ended waits for the entry that closes its session.
 const CLOSING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The memory of a running query, without its body.
-const QUERY_BYTES: usize = 2 << 10;
-
 enum RequestKind {
     Call,
     Query,
-}
-
-/// A running query.
-struct Querying<'a> {
-    number: u64,
-    answer: BoxFuture<'a, Result<Replied, ApiError>>,
-}
-
-impl Future for Querying<'_> {
-    type Output = (u64, Result<Replied, ApiError>);
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.answer.poll_unpin(context).map(|answer| (self.number, answer))
-    }
 }
 
 /// Staged calls that wait because the service was too busy to admit them.
@@ -78,7 +56,7 @@ pub(super) struct Exchange<'a> {
     deferred_batch: Option<DeferredBatch>,
     /// True once the service has ended the connection, so that it delivers no more outcomes of calls.
     is_ended_by_service: bool,
-    queries: FuturesUnordered<Querying<'a>>,
+    queries: Queries<'a>,
     /// A refused call that waits for room in the message.
     refused_call: Option<(u64, ApiError)>,
     /// Once this is set, no more frames are read, and the connection ends when all requests are answered.
@@ -123,7 +101,7 @@ impl<'a> Exchange<'a> {
             unanswered_calls: 0,
             deferred_batch: None,
             is_ended_by_service: false,
-            queries: FuturesUnordered::new(),
+            queries: Queries::new(peer),
             refused_call: None,
             pending_end: None,
             requests_read: 0,
@@ -180,7 +158,7 @@ impl<'a> Exchange<'a> {
         if has_outcomes || self.refused_call.is_some() {
             return true;
         }
-        let has_running_requests = self.unanswered_calls > 0 || !self.queries.is_empty();
+        let has_running_requests = self.unanswered_calls > 0 || self.queries.unanswered() > 0;
         has_running_requests && !self.is_ended_by_service
     }
 
@@ -283,8 +261,7 @@ impl<'a> Exchange<'a> {
         Ok(())
     }
 
-    /// Handles the inbox's next frame. A query starts at once. A call is only staged, to be appended to the
-    /// log later, together with others.
+    /// Handles the inbox's next frame. Requests are only kept, to be passed to the service together.
     #[inline]
     fn handle_frame(&mut self) -> Result<(), ApiError> {
         match self.inbox.take_frame(self.credit)? {
@@ -298,16 +275,14 @@ impl<'a> Exchange<'a> {
                 self.requests_read += 1;
             }
             Frame::Query { number, after, timeout_millis, name, body } => {
-                let query = start_query(self.peer, name, body, after, timeout_millis);
-                // If `start_query` has refused the query, that error becomes the query's answer.
-                self.queries.push(Querying { number, answer: Box::pin(async move { query?.await }) });
+                self.queries.add(number, name, body, after, timeout_millis);
                 self.requests_read += 1;
             }
             Frame::Leave => {
                 self.has_pending_leave = true;
                 self.requests_read += 1;
             }
-            Frame::Cancel { number } => self.cancel_query(number),
+            Frame::Cancel { number } => self.queries.cancel(number),
             // The client confirms the private messages that the service has sent to its session.
             Frame::Received { below } => {
                 if let Ok(calls) = &self.calls {
@@ -331,7 +306,7 @@ impl<'a> Exchange<'a> {
         }
         // This is `>` and not `>=`: a client may run `MAX_QUERIES` queries, and still send calls and
         // cancellations.
-        let has_too_many_queries = self.queries.len() > MAX_QUERIES;
+        let has_too_many_queries = self.queries.unanswered() > MAX_QUERIES;
         // Only one refused call can be kept, so read no further call until its error is written.
         if has_too_many_queries || self.refused_call.is_some() {
             return false;
@@ -352,16 +327,6 @@ impl<'a> Exchange<'a> {
     #[inline]
     fn has_session(&self) -> bool {
         self.silence.of_client.is_some()
-    }
-
-    /// Drops a running query that the client has cancelled. Otherwise the query would still count towards
-    /// `MAX_QUERIES`, beyond which the server stops reading from this client.
-    fn cancel_query(&mut self, number: u64) {
-        if self.queries.iter().any(|query| query.number == number) {
-            // `FuturesUnordered` can't remove a single future, so rebuild it.
-            let all = std::mem::take(&mut self.queries);
-            self.queries = all.into_iter().filter(|query| query.number != number).collect();
-        }
     }
 
     /// Appends the staged calls to the log. Returns false if some remain, or the connection ends.
@@ -487,10 +452,7 @@ impl<'a> Exchange<'a> {
     /// Appends the answer to one query. Returns false if no query has finished.
     #[inline]
     fn write_answer(&mut self, context: &mut Context<'_>) -> bool {
-        if self.queries.is_empty() {
-            return false;
-        }
-        let Poll::Ready(Some((number, answer))) = self.queries.poll_next_unpin(context) else { return false };
+        let Some((number, answer)) = self.queries.poll_answer(context) else { return false };
         match answer {
             Ok(replied) => {
                 let outcome = Outcome::reply(number, replied.sequence, replied.value());
@@ -637,33 +599,4 @@ fn check_and_stage(
         return Err(if lacks_input { no_input() } else { too_large(input.len(), peer.max_body_bytes) });
     }
     calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
-}
-
-/// Checks a query and reserves its memory. Returns the future that runs it.
-fn start_query<'a>(
-    peer: &'a Peer,
-    name: &str,
-    body: &[u8],
-    after: i64,
-    timeout_millis: u32,
-) -> Result<impl Future<Output = Result<Replied, ApiError>> + use<'a>, ApiError> {
-    let timeout = check_timeout(f64::from(timeout_millis) / 1e3)?;
-    check_size(body, peer.max_body_bytes)?;
-    let memory = peer.account.try_reserve(Use::Requests, QUERY_BYTES + name.len() + COPIES * body.len());
-    let memory =
-        memory.ok_or_else(|| refuse_for_memory(&peer.app, "the server has no memory for this query now"))?;
-    let name = name.to_owned();
-    let body = body.to_vec();
-    let mut limits = QueryLimits { after, timeout, arrived: Instant::now() };
-    Ok(async move {
-        let _held = memory;
-        let name = if name.is_empty() { None } else { Some(&name[..]) };
-        // The query runs once the service has processed the sequence `limits.after`. `LINEARIZABLE` is only a
-        // placeholder, so ask the cluster for the real sequence.
-        if after == LINEARIZABLE {
-            limits.after = read_index(&peer.app, &peer.service, limits).await?.0;
-        }
-        let replied = run_query(&peer.app, &peer.service, name, peer.identity.as_ref(), &body, limits).await;
-        replied.map_err(|error| to_http_error(&peer.service, Route::Query(name), error))
-    })
 }

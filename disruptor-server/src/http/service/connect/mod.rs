@@ -8,6 +8,7 @@
 //! | `socket` | messages within the memory budget, and the closing handshake |
 //! | `inbox` | the order and the rate of a client's frames |
 //! | `exchange` | calls and queries from the inbox to the service, and their outcomes to the socket |
+//! | `queries` | runs similar queries together |
 //! | `leadership` | whether this server may still keep a connection with heartbeats |
 //! | `silence` | how soon each side needs a sign of life |
 //! | `patience` | when to give up on a client or on the service |
@@ -16,6 +17,7 @@ mod exchange;
 mod inbox;
 mod leadership;
 mod patience;
+mod queries;
 mod silence;
 mod socket;
 
