@@ -182,11 +182,21 @@ function join(parts) {
   return joined;
 }
 
+// A small array lives on the engine's heap, unless it gets an `ArrayBuffer`, which costs as much as a whole
+// call. So values are written here, and copied out.
+const scratch = new Uint8Array(4 << 10), scratchView = new DataView(scratch.buffer);
+
 /** @param {number} bytes @param {number | bigint} value */
 function int(bytes, value) {
-  const view = new DataView(new ArrayBuffer(8));
-  view.setBigInt64(0, BigInt(value), true);
-  return new Uint8Array(view.buffer, 0, bytes);
+  scratchView.setBigInt64(0, BigInt(value), true);
+  return scratch.slice(0, bytes);
+}
+
+/** @param {string} text */
+function utf8(text) {
+  // A code unit takes at most three bytes.
+  if (3 * text.length > scratch.length) return encoder.encode(text);
+  return scratch.slice(0, encoder.encodeInto(text, scratch).written);
 }
 
 /** @type {(kind: number, ...fields: Uint8Array[]) => Uint8Array<ArrayBuffer>} */
@@ -197,11 +207,10 @@ const frame = (kind, ...fields) =>
 
 /** @param {ArrayBuffer} message @returns {Frame[]} */
 function split(message) {
-  const frames = [];
+  const frames = [], heads = new DataView(message);
   for (let at = 0; at < message.byteLength; ) {
-    const head = new DataView(message, at);
-    const fields = new DataView(message, at + 5, head.getUint32(0, true) - 1);
-    frames.push({ kind: head.getUint8(4), fields });
+    const fields = new DataView(message, at + 5, heads.getUint32(at, true) - 1);
+    frames.push({ kind: heads.getUint8(at + 4), fields });
     at += 5 + fields.byteLength;
   }
   return frames;
@@ -265,11 +274,11 @@ class Requests {
    * @param {boolean} isCall @param {Uint8Array[]} fields
    * @param {Pick<Pending, "resolve" | "reject">} caller
    */
-  add(isCall, fields, caller) {
+  add(isCall, fields, { resolve, reject }) {
     const number = isCall ? this.#nextCall++ : this.#nextQuery++;
     const bytes = frame(isCall ? CALL : QUERY, int(8, number), ...fields);
     /** @type {Pending} */
-    const request = { number, isCall, bytes, offset: this.#callBytes, ...caller };
+    const request = { number, isCall, bytes, offset: this.#callBytes, resolve, reject };
     (isCall ? this.calls : this.queries).set(number, request);
     if (isCall) this.#callBytes += bytes.length;
     return request;
@@ -813,7 +822,7 @@ export class Connection {
    */
   query(name = "", body = undefined, { after = "linearizable", signal } = {}) {
     const fields = () => {
-      const text = encoder.encode(name), sequence = typeof after === "string" ? AFTER[after] : after;
+      const text = utf8(name), sequence = typeof after === "string" ? AFTER[after] : after;
       if (text.length > 0xffff) throw new RangeError("the name of a query has at most 65,535 bytes");
       return [int(8, sequence), int(4, QUERY_TIMEOUT_MILLIS), int(2, text.length), text, this.#encode(body)];
     };
@@ -842,7 +851,7 @@ export class Connection {
   /** @param {unknown} value */
   #encode(value) {
     if (value instanceof Uint8Array) return value;
-    return encoder.encode(value === undefined ? "" : this.#json.stringify(value));
+    return utf8(value === undefined ? "" : this.#json.stringify(value));
   }
 
   /**

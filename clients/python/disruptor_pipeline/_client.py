@@ -144,11 +144,10 @@ class Client:
 
     def read(self, message: bytes, server: str) -> None:
         """Handle a message. Raise the error with which it ends the connection."""
-        frames = list(wire.split(message))
         is_first = self.link is None
         if is_first:
-            self._read_welcome(frames)
-        for kind, fields in frames:
+            self._read_welcome(list(wire.split(message)))
+        for kind, fields in wire.split(message):
             if kind == wire.REPLY:
                 self._read_outcome(fields, is_call=True)
             else:

@@ -16,7 +16,6 @@ from . import _wire as wire
 from ._client import Client, Settings, State, Token
 from ._driver import Driver
 from ._errors import ServiceError
-from ._requests import Request
 
 T = TypeVar("T")
 InputT = TypeVar("InputT")
@@ -116,7 +115,18 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         A call may have been applied although it is cancelled, or fails with `outcome_unknown` or status 500.
         """
         client = self._enter_for_request()
-        return await self._ask(client, client.requests.add_call(values.encode(value)), self._reply_type)
+        call = client.requests.add_call(values.encode(value))
+        client.has_work.set()
+        try:
+            sequence, payload = await call.outcome
+        except BaseException:
+            client.withdraw(call)
+            raise
+        try:
+            return Replied(sequence, values.decode(payload, self._reply_type))
+        except ValueError as error:
+            what = f"the call was applied at sequence {sequence}, but its reply"
+            raise _wrong_type(what, error) from error
 
     @overload
     async def query(
@@ -138,7 +148,16 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         client = self._enter_for_request()
         sequence = wire.AFTER[after] if isinstance(after, str) else after
         query = client.requests.add_query(name.encode(), values.encode(body), sequence)
-        return await self._ask(client, query, answer_type)
+        client.has_work.set()
+        try:
+            sequence, payload = await query.outcome
+        finally:
+            client.withdraw(query)
+        try:
+            return Replied(sequence, values.decode(payload, answer_type))
+        except ValueError as error:
+            what = "the answer"
+            raise _wrong_type(what, error) from error
 
     async def close(self) -> None:
         """Wait for the requests in flight, and leave. If no server can be reached, the session expires.
@@ -186,19 +205,6 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
     def __reduce__(self) -> NoReturn:
         message = "a connection can't be copied or pickled: create one in each process"
         raise TypeError(message)
-
-    async def _ask(self, client: Client, request: Request, kind: object) -> Replied[Any]:
-        client.has_work.set()
-        try:
-            sequence, payload = await request.outcome
-        except BaseException:
-            client.withdraw(request)
-            raise
-        try:
-            return Replied(sequence, values.decode(payload, kind))
-        except ValueError as error:
-            what = f"the call was applied at sequence {sequence}, but its reply"
-            raise _wrong_type(what if request.is_call else "the answer", error) from error
 
     def _enter_for_request(self) -> Client:
         client = self._enter()

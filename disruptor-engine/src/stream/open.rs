@@ -213,6 +213,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         indexer: Default::default(),
         in_flight: Default::default(),
         has_lingered: Default::default(),
+        writer_polls: false.into(),
         latencies: Default::default(),
         this: this.clone(),
         directory,

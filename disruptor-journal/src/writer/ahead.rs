@@ -89,9 +89,7 @@ impl Writer {
         let (count, length) = self.batch.fit(self.segment.size - self.at);
         let from = self.at - self.at % BLOCK as u64;
         let end = self.at + length - (self.at + length) % BLOCK as u64;
-        if end > self.segment.filled {
-            self.segment.filled = self.helper.fill(end)?;
-        }
+        self.helper.fill(&mut self.segment, end)?;
         let buffer = if end > from { self.early_writer.buffer()? } else { None };
         self.batch.seal(count, Kind::Events, self.seal());
         match buffer {

@@ -12,6 +12,7 @@ use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
 use super::removal::{Removal, total_bytes};
+use super::segment::zeroes::PIECE;
 use super::segment::{Segment, SegmentFactory};
 use super::supply::{Ready, Supply};
 use crate::error::Error;
@@ -53,8 +54,8 @@ enum Task {
 /// What a helper knows about the segments.
 pub(super) struct Report {
     pub(super) full: Vec<SealedSegment>,
-    /// How far the current segment is filled, or `None` if it is filled to its end.
-    pub(super) filled: Option<u64>,
+    /// How far the current segment is filled.
+    pub(super) filled: u64,
 }
 
 /// A handle for sending requests to the helper from other threads.
@@ -88,6 +89,8 @@ impl HelperHandle {
 pub(crate) struct Helper {
     line: Option<HelperHandle>,
     ready: Ready,
+    /// The reply to the last request for zeroes that the writer hasn't waited for.
+    fill_ahead: Option<Receiver<Result<u64, Error>>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -112,7 +115,7 @@ impl Helper {
         let work = Work {
             options: options.clone(),
             shared: Arc::clone(shared),
-            supply: Supply::new(factory, current, ready.clone())?,
+            supply: Supply::new(factory, current, ready.clone()),
             unsynced: Vec::new(),
             current: current.clone(),
             full,
@@ -122,7 +125,7 @@ impl Helper {
         let thread = thread::Builder::new().name("journal-helper".to_owned()).stack_size(STACK_BYTES);
         let thread = background::spawn(thread, move || work.run(&tasks));
         let thread = thread.map_err(|error| Error::Helper(error.to_string()))?;
-        Ok(Self { line: Some(HelperHandle(line)), ready, thread: Some(thread) })
+        Ok(Self { line: Some(HelperHandle(line)), ready, fill_ahead: None, thread: Some(thread) })
     }
 
     /// A handle to the thread.
@@ -147,9 +150,26 @@ impl Helper {
         }
     }
 
-    /// Zeroes the current segment at least up to this offset. Returns the offset that was reached.
-    pub(crate) fn fill(&self, to: u64) -> Result<u64, Error> {
-        self.ask(|answer| Task::Fill(to, answer))
+    /// Waits until the current segment is zeroed up to `to`, and keeps a piece of zeroes ahead of that.
+    pub(crate) fn fill(&mut self, segment: &mut Segment, to: u64) -> Result<(), Error> {
+        if segment.filled >= (to + PIECE).min(segment.size) {
+            return Ok(());
+        }
+        // After a failure, the reply is left in place, so the next attempt is the one that the writer needs.
+        if let Some(Ok(Ok(filled))) = self.fill_ahead.as_ref().map(Receiver::try_recv) {
+            segment.filled = filled;
+            self.fill_ahead = None;
+        }
+        if segment.filled < to {
+            self.fill_ahead = None;
+            segment.filled = self.ask(|answer| Task::Fill(to, answer))?;
+        }
+        if self.fill_ahead.is_none() && segment.filled < (to + PIECE).min(segment.size) {
+            let (answer, answered) = mpsc::sync_channel(1);
+            self.handle()?.0.send(Task::Fill(segment.filled + 1, answer)).map_err(|_| gone())?;
+            self.fill_ahead = Some(answered);
+        }
+        Ok(())
     }
 
     /// Whether the thread is preparing a segment.
@@ -179,12 +199,13 @@ impl Helper {
 
     /// Tells the helper that a segment is full and that the writer has rolled to `current`.
     pub(crate) fn full(
-        &self,
+        &mut self,
         full: SealedSegment,
         (used, syncs): (u64, u64),
         index: Index,
         current: &Segment,
     ) -> Result<(), Error> {
+        self.fill_ahead = None;
         self.handle()?
             .0
             .send(Task::Full { full, used, syncs, index, current: current.clone() })
@@ -269,7 +290,7 @@ impl Work {
                 let _ = answer.send(self.supply.take_smallest());
             }
             Task::Fill(to, answer) => {
-                let _ = answer.send(self.supply.fill(to));
+                let _ = answer.send(self.supply.fill(&self.current, to));
             }
             Task::Full { full, used, syncs, index, current } => {
                 self.supply.factory.plan_fill(used, syncs);
@@ -304,7 +325,8 @@ impl Work {
                 let _ = answer.send(Ok(self.supply.is_busy()));
             }
             Task::Report(answer) => {
-                let _ = answer.send(Ok(Report { full: self.full.clone(), filled: self.supply.filled() }));
+                let _ = answer
+                    .send(Ok(Report { full: self.full.clone(), filled: self.supply.filled(&self.current) }));
             }
             Task::End => self.ended = true,
         }

@@ -243,19 +243,16 @@ impl Writer {
 
     /// Whether the current segment has no other name, and has allocated space for a mark.
     fn can_take_mark(&mut self) -> Result<bool, Error> {
-        let Segment { size, filled, .. } = self.segment;
+        let size = self.segment.size;
         if size - self.at < frame::HEAD || storage::has_other_name(&self.segment.file) {
             return Ok(false);
         }
         // The mark is followed by the zeroes for another head.
         let end = (self.at + 2 * frame::HEAD).next_multiple_of(BLOCK as u64).min(size);
-        if end > filled {
-            match self.helper.fill(end) {
-                Err(error) if error.is_disk_full() => return Ok(false),
-                filled => self.segment.filled = filled?,
-            }
+        match self.helper.fill(&mut self.segment, end) {
+            Err(error) if error.is_disk_full() => Ok(false),
+            filled => filled.map(|()| true),
         }
-        Ok(true)
     }
 
     /// Makes everything that is written durable.
@@ -303,9 +300,7 @@ impl Writer {
             // The padding may extend past the end of the segment.
             let bytes = &bytes[..bytes.len().min((lead + room) as usize)];
             let end = from + bytes.len() as u64;
-            if end > self.segment.filled {
-                self.segment.filled = self.helper.fill(end)?;
-            }
+            self.helper.fill(&mut self.segment, end)?;
             self.segment.write("frame", bytes, from)
         })?;
         self.place(count);
@@ -413,7 +408,7 @@ impl Writer {
             first: self.segment_first,
             next: self.next,
         };
-        let current = Segment { filled: report.filled.unwrap_or(self.segment.size), ..self.segment.clone() };
+        let current = Segment { filled: report.filled, ..self.segment.clone() };
         Ok((start, Segments { full: report.full, current, prepared: self.helper.take_prepared() }))
     }
 }

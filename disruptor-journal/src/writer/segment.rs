@@ -87,9 +87,9 @@ impl Segment {
         Self { id, file: file.into(), direct, path: path.clone(), size, filled: 0, fallocates: false }
     }
 
-    /// Opens an existing segment whose frames end at `end`. The file may have holes, if an earlier writer
-    /// didn't finish zeroing it. In that case, the helper thread zeroes all that follows the frames. A file
-    /// that has another name is left alone, because the writer continues in a new segment.
+    /// Opens an existing segment whose frames end at `end`. If the file has holes, nothing after the
+    /// frames counts as zeroed. A file that has another name is left alone, because the writer continues in a new
+    /// segment.
     pub(crate) fn open_filled(
         path: &Entry,
         head: &segment::SegmentHead,
@@ -262,7 +262,9 @@ impl SegmentFactory {
         path: &Entry,
         head: &segment::SegmentHead,
     ) -> Result<Option<Segment>, Error> {
-        (head.size <= self.largest).then(|| Segment::open(path, head, self.direct)).transpose()
+        (head.size <= self.largest)
+            .then(|| Segment::open_filled(path, head, segment::HEAD, self.direct))
+            .transpose()
     }
 
     /// The size of the segment that follows one of this size.
@@ -276,11 +278,12 @@ impl SegmentFactory {
             let file = storage::open(&path)?;
             let length = file.metadata().map_err(Error::io("look at", &path))?.len();
             let is_unused = || !storage::has_other_name(&file) && os::is_only_user(&file);
-            if (size..=self.usual).contains(&length) && is_unused() {
+            let lacks_zeroes = self.filled && zeroes::has_holes(&file, &path, length)?;
+            if (size..=self.usual).contains(&length) && !lacks_zeroes && is_unused() {
                 let segment = Segment::of(id, file, &path, length, self.direct);
                 return Ok(Draft { segment: Segment { filled: length, ..segment }, recycled: true });
             }
-            // The file has the wrong size, or a backup or a reader still relies on its contents.
+            // The file has holes or the wrong size, or a backup or a reader still relies on its contents.
             let _ = storage::remove(&path, "surplus");
         }
         self.create(id, size)

@@ -1,12 +1,11 @@
-//! Prepares the next segment while the current one is written.
+//! Prepares the next segment, and zeroes the current one ahead of the writer.
 //!
-//! Zeroes are written in pieces, so that the helper thread can handle requests between pieces. If the writer
-//! needs the next segment early, it gets a segment in which at least one piece is zeroed. The helper then
-//! zeroes the rest ahead of the writer.
+//! Zeroes slow down the syncs of frames. So a new segment gets only its first piece, and the others follow as
+//! the writer comes near them.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use super::segment::{Draft, FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
+use super::segment::{FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
 use crate::error::Error;
 use crate::options::Options;
 use crate::storage;
@@ -31,24 +30,14 @@ impl Ready {
     }
 }
 
-/// The state of the next segment.
-#[derive(Debug)]
-enum Next {
-    Due,
-    Begun(Draft),
-    /// The segment is ready, or won't be prepared ahead.
-    Done,
-}
-
 /// Creates segments in advance.
 #[derive(Debug)]
 pub(super) struct Supply {
     pub(super) factory: SegmentFactory,
-    /// The current segment, until it is completely zeroed.
+    /// The current segment, once it has needed more zeroes.
     filling: Option<Segment>,
-    /// True if zeroing in advance has failed. It is retried when the writer needs the space.
-    is_stuck: bool,
-    next: Next,
+    /// Whether the next segment is still to be prepared.
+    is_due: bool,
     /// The number of the next segment, and its size.
     id: u64,
     size: u64,
@@ -57,58 +46,49 @@ pub(super) struct Supply {
 
 impl Supply {
     /// Prepares the segment after `current`, unless `ready` holds it already.
-    pub(super) fn new(factory: SegmentFactory, current: &Segment, ready: Ready) -> Result<Self, Error> {
+    pub(super) fn new(factory: SegmentFactory, current: &Segment, ready: Ready) -> Self {
         let is_due = ready.lock().is_none() && factory.prepares_after(current);
-        let next = if is_due { Next::Due } else { Next::Done };
         let (id, size) = (current.id + 1, factory.size_after(current.size));
-        let mut supply = Self { factory, filling: None, is_stuck: false, next, id, size, ready };
-        supply.fill_behind(current)?;
-        Ok(supply)
+        Self { factory, filling: None, is_due, id, size, ready }
     }
 
     /// Called when the writer has rolled to another segment. `used` is given if the previous segment was
     /// sealed before it was full. The next segment is then limited to about twice that many bytes.
     pub(super) fn advance(&mut self, current: &Segment, used: Option<u64>) {
-        self.filling = self.filling.take().filter(|filling| filling.id == current.id);
+        self.filling = None;
         let enough = used.map_or(u64::MAX, |used| (2 * used).next_power_of_two().max(FIRST_SEGMENT_BYTES));
         (self.id, self.size) = (current.id + 1, self.factory.size_after(current.size).min(enough));
-        self.next = if self.factory.prepares_after(current) { Next::Due } else { Next::Done };
+        self.is_due = self.factory.prepares_after(current);
     }
 
-    /// Returns how far the current segment is filled, or `None` if it is filled to its end.
-    pub(super) fn filled(&self) -> Option<u64> {
-        self.filling.as_ref().map(|segment| segment.filled)
+    /// Returns how far the current segment is filled.
+    pub(super) fn filled(&self, current: &Segment) -> u64 {
+        self.filling.as_ref().unwrap_or(current).filled
     }
 
-    /// True if there is something to prepare.
     pub(super) fn is_busy(&self) -> bool {
-        (self.filling.is_some() && !self.is_stuck) || !matches!(self.next, Next::Done)
+        self.is_due
     }
 
-    /// Zeroes one piece. The current segment has priority over the next segment. A failed step is retried
-    /// when the writer needs the space.
+    /// Prepares the next segment. After a failure, that is tried again when the writer needs it.
     pub(super) fn work(&mut self) {
-        if let Some(segment) = self.filling.as_mut().filter(|_| !self.is_stuck) {
-            let to = segment.filled + 1;
-            self.is_stuck = self.fill(to).is_err();
-        } else if let Ok(Some(segment)) = self.make_ahead() {
+        if let Ok(segment) = self.make() {
             *self.ready.lock() = Some(segment);
         }
     }
 
     /// Zeroes the current segment at least up to this offset. Returns the offset that was reached.
-    pub(super) fn fill(&mut self, to: u64) -> Result<u64, Error> {
-        let Some(segment) = &mut self.filling else { return Ok(u64::MAX) };
+    pub(super) fn fill(&mut self, current: &Segment, to: u64) -> Result<u64, Error> {
+        let segment = match &mut self.filling {
+            Some(segment) => segment,
+            none => none.insert(current.reopened()?),
+        };
+        assert!(to <= segment.size, "the writer stays within its segment");
         while segment.filled < to {
             self.factory.check_room(segment.unfilled().min(self.factory.piece))?;
             segment.fill_piece(self.factory.piece)?;
         }
-        self.is_stuck = false;
-        let (filled, size) = (segment.filled, segment.size);
-        if filled == size {
-            self.filling = None;
-        }
-        Ok(filled)
+        Ok(segment.filled)
     }
 
     /// Returns the next segment at once, with at least `least` bytes.
@@ -116,18 +96,8 @@ impl Supply {
         if let Some(segment) = self.ready.take(least) {
             return Ok(segment);
         }
-        if self.size < least {
-            (self.size, self.next) = (least, Next::Due);
-        }
-        // Hand over a partly prepared segment as it is. Zeroing another piece would delay the writer, and the
-        // disk may not have space for it.
-        let draft = match std::mem::replace(&mut self.next, Next::Done) {
-            Next::Begun(draft) => draft,
-            Next::Due | Next::Done => self.make(self.factory.piece)?,
-        };
-        let segment = draft.finish(&self.factory)?;
-        self.fill_behind(&segment)?;
-        Ok(segment)
+        self.size = self.size.max(least);
+        self.make()
     }
 
     /// Returns the smallest possible next segment. Call this only after [`take`](Self::take) has failed.
@@ -135,36 +105,13 @@ impl Supply {
         self.factory.complete(self.id, Options::SMALLEST_SEGMENT)
     }
 
-    /// Prepares a piece of the next segment. Returns the segment when it is complete.
-    fn make_ahead(&mut self) -> Result<Option<Segment>, Error> {
-        // Don't begin what the disk has no room to finish.
-        let draft = self.make(u64::MAX)?;
-        if draft.is_filled() {
-            return draft.finish(&self.factory).map(Some);
-        }
-        self.next = Next::Begun(draft);
-        Ok(None)
-    }
-
-    /// Creates the next segment or continues preparing it, and zeroes at least one piece of it. The disk
-    /// must have room for the rest of the segment, or for `enough` bytes.
-    fn make(&mut self, enough: u64) -> Result<Draft, Error> {
-        let mut draft = match std::mem::replace(&mut self.next, Next::Done) {
-            Next::Begun(draft) => draft,
-            Next::Due | Next::Done => self.factory.begin(self.id, self.size)?,
-        };
-        self.factory.check_room(draft.unfilled().min(enough))?;
+    /// Creates the next segment, and zeroes its first piece.
+    fn make(&mut self) -> Result<Segment, Error> {
+        self.is_due = false;
+        let mut draft = self.factory.begin(self.id, self.size)?;
+        self.factory.check_room(draft.unfilled().min(self.factory.piece))?;
         draft.fill_piece(self.factory.piece)?;
-        Ok(draft)
-    }
-
-    /// Schedules zeroing for the rest of a segment that the writer is about to use.
-    fn fill_behind(&mut self, segment: &Segment) -> Result<(), Error> {
-        if segment.filled < segment.size {
-            self.filling = Some(segment.reopened()?);
-            self.is_stuck = false;
-        }
-        Ok(())
+        draft.finish(&self.factory)
     }
 }
 
@@ -175,17 +122,19 @@ mod tests {
     use crate::writer::segment::zeroes::PIECE;
 
     #[test]
-    fn the_writer_gets_a_begun_segment_without_another_piece() {
+    fn a_segment_gets_its_zeroes_only_as_they_are_needed() {
         let folder = tempfile::tempdir().expect("a folder");
         let directory = Directory::open(folder.path()).expect("it opens");
         let size = 3 * PIECE;
         let factory = SegmentFactory::new(&Options::new().segment_size(size), &directory, 1);
         let first = factory.first(0).expect("there is room");
-        let mut supply = Supply::new(factory, &first, Ready::default()).expect("it starts");
+        let mut supply = Supply::new(factory, &first, Ready::default());
         supply.size = size;
         supply.work();
+        assert!(!supply.is_busy());
         let next = supply.take(0).expect("there is room");
         assert_eq!((next.size, next.filled), (size, PIECE));
-        assert_eq!(supply.fill(size).expect("there is room"), size);
+        supply.advance(&next, None);
+        assert_eq!(supply.fill(&next, PIECE + 1).expect("there is room"), 2 * PIECE);
     }
 }

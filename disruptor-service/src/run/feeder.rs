@@ -170,6 +170,7 @@ impl<D: Declaration> Feeder<D> {
     pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>, mut guests: Option<&mut Guests<'_>>) {
         // Let the consumer also return entries that are synced, but not committed yet.
         self.consumer.read_ahead();
+        self.consumer.let_writer_poll(self.polling.is_some());
         if self.replicate.is_in_ring() {
             self.consumer.wake_at_syncs();
         }
