@@ -40,6 +40,9 @@ const PAYEE: &str = "ben";
 /// A disk may still be discarding the blocks of the previous run after the file system has synced.
 const SETTLING_TIME: Duration = Duration::from_millis(1_500);
 
+const MAX_STEAL_PERCENT: f64 = 1.0;
+const MAX_ATTEMPTS: usize = 3;
+
 fn main() -> Outcome<ExitCode> {
     // Our server reads all arguments itself, so its role can't be one of them.
     if let Ok(side) = std::env::var(ours::SERVE) {
@@ -62,13 +65,10 @@ fn compare(options: &Options) -> Outcome<()> {
     for round in 0..options.rounds {
         eprintln!("round {} of {}", round + 1, options.rounds);
         for case in plan::round(&options.nodes, &options.loads, &options.sides, round) {
-            let directory = tempfile::tempdir_in(&options.directory)?;
-            // Otherwise this run would pay for writing back and deleting the files of the previous one.
-            rustix::fs::syncfs(File::open(directory.path())?)?;
-            match measure(case, directory.path(), options) {
+            match measure_undisturbed(case, options) {
                 Ok(figures) => report.add(case, round, figures),
                 Err(error) => {
-                    eprintln!("{case} failed: {error}; the logs are in {}", directory.keep().display());
+                    eprintln!("{case} failed: {error}");
                     failures += 1;
                 }
             }
@@ -76,6 +76,27 @@ fn compare(options: &Options) -> Outcome<()> {
     }
     report.print();
     if failures == 0 { Ok(()) } else { Err(format!("{failures} runs failed").into()) }
+}
+
+/// Repeats a run during which the host has taken the cores away, and returns the least disturbed one. A host
+/// does that for seconds after an earlier run has freed much memory, and so would punish the wrong side.
+fn measure_undisturbed(case: Case, options: &Options) -> Outcome<Figures> {
+    let mut speeds = Vec::new();
+    for _ in 0..MAX_ATTEMPTS {
+        let directory = tempfile::tempdir_in(&options.directory)?;
+        // Otherwise this run would pay for writing back and deleting the files of the previous one.
+        rustix::fs::syncfs(File::open(directory.path())?)?;
+        match measure(case, directory.path(), options) {
+            Ok(Figures::Speed(speed)) if speed.steal_percent > MAX_STEAL_PERCENT => speeds.push(speed),
+            Ok(figures) => return Ok(figures),
+            Err(error) => {
+                return Err(format!("{error}; the logs are in {}", directory.keep().display()).into());
+            }
+        }
+    }
+    let least_disturbed =
+        speeds.into_iter().min_by(|one, other| one.steal_percent.total_cmp(&other.steal_percent));
+    Ok(Figures::Speed(least_disturbed.expect("there was an attempt")))
 }
 
 fn measure(case: Case, directory: &Path, options: &Options) -> Outcome<Figures> {
