@@ -10,9 +10,8 @@ import struct
 import sys
 import time
 
-from websockets.asyncio.client import connect
-
 from disruptor_pipeline import Connection
+from websockets.asyncio.client import connect
 
 DEPOSIT = {"account": 0, "amount": 1}
 HELLO, CALL, ACKNOWLEDGEMENT, REPLY = 1, 2, 4, 130
