@@ -148,7 +148,7 @@ pub(crate) struct StreamCore {
     indexer: lookup::Indexer,
     in_flight: in_flight::InFlight,
     has_lingered: waits::HasLingered,
-    /// Whether the journal's thread polls briefly before it sleeps. Relaxed: it guards no data.
+    /// Whether the journal's thread polls briefly before it sleeps.
     pub(crate) writer_polls: AtomicBool,
     latencies: latency::Latencies,
     /// A weak reference to `self`, so that any method can spawn threads that share ownership of the stream's

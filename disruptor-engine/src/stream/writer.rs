@@ -269,6 +269,7 @@ impl Writer {
         if !consumers_keep_up {
             return Ok(Taken::Nothing);
         }
+        // Relaxed: the flag guards no data.
         let polls = core.writer_polls.load(Ordering::Relaxed);
         let timed = polls.then(|| self.polling.poll(|| self.queue.is_urgent()));
         let taken = self.queue.take(&mut self.waiting, core.options.wait, deadline);

@@ -35,9 +35,9 @@ impl GroupState {
         let system_now = SystemTime::now();
         let head = self.head();
         // Since the last whole save, all saves of changes together may cost as much as that save. Beyond that,
-        // save the whole state again.
+        // save the whole state again. Later saves repeat these changes, so there must be room for several.
         if let Some((changes, cost)) = self.encode_changes(&head, dispatcher_now, system_now)
-            && cost <= self.change_bytes_left
+            && 4 * cost <= self.change_bytes_left
         {
             self.change_bytes_left -= cost;
             return Save::Changes(changes);
