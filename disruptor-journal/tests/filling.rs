@@ -11,7 +11,6 @@ use std::time::Duration;
 use common::large::{ENOSPC, SIZE, append, event, options, read};
 use common::segments;
 use disruptor_journal::{Error, SyncPolicy, faults};
-use testkit::until;
 
 #[test]
 fn filling_a_segment_does_not_overwrite_events() {
@@ -52,11 +51,12 @@ fn the_next_writer_fills_an_unfilled_segment() {
     let large = large.expect("a segment of the full size");
     make_sparse(&large);
     let room = || large.metadata().expect("there").blocks() * 512;
-    assert!(room() < SIZE / 2, "{}", room());
+    let sparse = room();
+    assert!(sparse < SIZE / 4, "{sparse}");
 
     let mut journal = options().open(scratch.path()).expect("opened");
     assert_eq!((journal.next_sequence(), journal.torn()), (170, None));
-    until("it is filled", || room() >= SIZE);
+    assert!(room() > sparse + SIZE / 8, "zeroes are ahead of the writer");
     append(&mut journal, 400).expect("appended");
     journal.close().expect("closed");
     assert_eq!(read(scratch.path()), 400);

@@ -272,7 +272,7 @@ impl Work {
             match task {
                 Ok(Task::End) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(task) => self.act(task, tasks),
-                Err(RecvTimeoutError::Timeout) if self.supply.is_busy() => self.supply.work(),
+                Err(RecvTimeoutError::Timeout) if self.supply.is_busy() => self.supply.work(&self.current),
                 Err(RecvTimeoutError::Timeout) => {}
             }
             if self.ended {

@@ -71,8 +71,13 @@ impl Supply {
     }
 
     /// Prepares the next segment. After a failure, that is tried again when the writer needs it.
-    pub(super) fn work(&mut self) {
-        if let Ok(segment) = self.make() {
+    pub(super) fn work(&mut self, current: &Segment) {
+        self.is_due = false;
+        // The current segment needs its space first.
+        let unfilled = current.size - self.filled(current);
+        if (unfilled == 0 || self.factory.has_room(unfilled + self.factory.piece))
+            && let Ok(segment) = self.make()
+        {
             *self.ready.lock() = Some(segment);
         }
     }
@@ -130,7 +135,7 @@ mod tests {
         let first = factory.first(0).expect("there is room");
         let mut supply = Supply::new(factory, &first, Ready::default());
         supply.size = size;
-        supply.work();
+        supply.work(&first);
         assert!(!supply.is_busy());
         let next = supply.take(0).expect("there is room");
         assert_eq!((next.size, next.filled), (size, PIECE));
