@@ -56,7 +56,8 @@ fn the_next_writer_fills_an_unfilled_segment() {
 
     let mut journal = options().open(scratch.path()).expect("opened");
     assert_eq!((journal.next_sequence(), journal.torn()), (170, None));
-    assert!(room() > sparse + SIZE / 8, "zeroes are ahead of the writer");
+    append(&mut journal, 171).expect("appended");
+    assert!(room() > sparse + SIZE / 8, "zeroes are ahead of the writer: {sparse}, {}", room());
     append(&mut journal, 400).expect("appended");
     journal.close().expect("closed");
     assert_eq!(read(scratch.path()), 400);
