@@ -16,7 +16,6 @@ from . import _wire as wire
 from ._client import Client, Settings, State, Token
 from ._driver import Driver
 from ._errors import ServiceError
-from ._requests import Request
 
 T = TypeVar("T")
 InputT = TypeVar("InputT")
@@ -56,12 +55,9 @@ def _urls_of(urls: str | Sequence[str], service: str) -> list[str]:
     return [f"{server}/api/v1/disruptor/{quote(service, safe='')}/connect" for server in servers]
 
 
-def _decode(payload: bytes, kind: object, what: str) -> Any:  # noqa: ANN401
-    try:
-        return values.decode(payload, kind)
-    except ValueError as error:
-        hint = "generate the types again from the service's contract"
-        raise ServiceError(500, "wrong_type", f"{what} can't be read: {error}", hint) from error
+def _wrong_type(what: str, error: ValueError) -> ServiceError:
+    hint = "generate the types again from the service's contract"
+    return ServiceError(500, "wrong_type", f"{what} can't be read: {error}", hint)
 
 
 class Connection(Generic[InputT, ReplyT, MessageT]):
@@ -119,7 +115,18 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         A call may have been applied although it is cancelled, or fails with `outcome_unknown` or status 500.
         """
         client = self._enter_for_request()
-        return await self._ask(client, client.requests.add_call(values.encode(value)), self._reply_type)
+        call = client.requests.add_call(values.encode(value))
+        client.has_work.set()
+        try:
+            sequence, payload = await call.outcome
+        except BaseException:
+            client.withdraw(call)
+            raise
+        try:
+            return Replied(sequence, values.decode(payload, self._reply_type))
+        except ValueError as error:
+            what = f"the call was applied at sequence {sequence}, but its reply"
+            raise _wrong_type(what, error) from error
 
     @overload
     async def query(
@@ -141,7 +148,16 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         client = self._enter_for_request()
         sequence = wire.AFTER[after] if isinstance(after, str) else after
         query = client.requests.add_query(name.encode(), values.encode(body), sequence)
-        return await self._ask(client, query, answer_type)
+        client.has_work.set()
+        try:
+            sequence, payload = await query.outcome
+        finally:
+            client.withdraw(query)
+        try:
+            return Replied(sequence, values.decode(payload, answer_type))
+        except ValueError as error:
+            what = "the answer"
+            raise _wrong_type(what, error) from error
 
     async def close(self) -> None:
         """Wait for the requests in flight, and leave. If no server can be reached, the session expires.
@@ -180,23 +196,15 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
             client.has_news.clear()
             await client.has_news.wait()
         client.has_work.set()
-        what = f"the message of sequence {message.sequence}"
-        return Message(message.sequence, _decode(message.payload, self._message_type, what))
+        try:
+            return Message(message.sequence, values.decode(message.payload, self._message_type))
+        except ValueError as error:
+            what = f"the message of sequence {message.sequence}"
+            raise _wrong_type(what, error) from error
 
     def __reduce__(self) -> NoReturn:
         message = "a connection can't be copied or pickled: create one in each process"
         raise TypeError(message)
-
-    async def _ask(self, client: Client, request: Request, kind: object) -> Replied[Any]:
-        client.has_work.set()
-        try:
-            outcome = await request.outcome
-        finally:
-            client.withdraw(request)
-        what = f"the call was applied at sequence {outcome.sequence}, but its reply"
-        return Replied(
-            outcome.sequence, _decode(outcome.payload, kind, what if request.is_call else "the answer")
-        )
 
     def _enter_for_request(self) -> Client:
         client = self._enter()
