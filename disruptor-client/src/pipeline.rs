@@ -135,8 +135,8 @@ impl Pipeline {
         self.client.http.fetch(&call.query(&[("format", Some("svg".to_owned()))]))
     }
 
-    /// Creates a ticket with which a browser can read this pipeline's events. The ticket opens connections
-    /// for `ttl`, which is rounded up to whole seconds and can be at most one day.
+    /// Creates a ticket with which a browser can read this pipeline's events. The ticket and its connections
+    /// last for `ttl`, which is rounded up to whole seconds and can be at most one day.
     pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
         self.create_ticket(ttl, None)
     }

@@ -67,9 +67,12 @@ pub struct Token {
     /// with the role `admin` always can.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) issuer: bool,
-    /// In a request with a user's ticket: that user, and when the ticket expires.
+    /// In a request with a user's ticket: that user.
     #[serde(skip)]
-    pub(crate) user: Option<(Caller, SystemTime)>,
+    pub(crate) user: Option<Caller>,
+    /// In a request with a ticket: when that expires.
+    #[serde(skip)]
+    pub(crate) expiry: Option<SystemTime>,
 }
 
 /// Deserializes a token's list of pipelines, and reads `null` as an empty list.
@@ -96,7 +99,7 @@ impl Token {
     /// Like every admin, it may issue tickets for users.
     pub(crate) fn open() -> Self {
         let (name, sha256) = Default::default();
-        Self { name, role: Role::Admin, sha256, pipelines: None, issuer: false, user: None }
+        Self { name, role: Role::Admin, sha256, pipelines: None, issuer: false, user: None, expiry: None }
     }
 
     /// Whether the holder may issue tickets for end users, and so act as any of them.
@@ -106,15 +109,15 @@ impl Token {
 
     /// Returns the token for an end user who presents a ticket. `self` is the token of the ticket's issuer.
     /// The user's token covers only `service`, has at most the role `write`, and can't issue user tickets.
-    pub(crate) fn for_user(&self, user: &str, service: &str, expiry: SystemTime) -> Self {
+    pub(crate) fn for_user(&self, user: &str, service: &str) -> Self {
         let pipelines = Some(vec![service.to_owned()]);
-        let user = Some((Caller::user(user), expiry));
+        let user = Some(Caller::user(user));
         Self { role: self.role.min(Role::Write), pipelines, issuer: false, user, ..self.clone() }
     }
 
     /// Returns the identity that a service gets: the user of a ticket, or else the token's holder.
     pub(crate) fn caller(&self) -> Caller {
-        self.user.as_ref().map_or_else(|| Caller::token(&self.name), |(user, _)| user.clone())
+        self.user.clone().unwrap_or_else(|| Caller::token(&self.name))
     }
 
     /// Whether the token may be used for the pipeline `name`. A token without a scope covers all pipelines.

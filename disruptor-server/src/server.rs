@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Code, Problem};
 use disruptor_cluster::{outside_runtime, unblock};
 use disruptor_runtime::Monitor;
 use sd_notify::NotifyState;
@@ -19,10 +18,8 @@ use crate::app::{App, Policy};
 use crate::builder::Builder;
 use crate::config::Config;
 use crate::observe::MonitoringThreads;
-use crate::pipeline::Pipeline;
 use crate::pipelines::Opener;
 use crate::signals::{HangUps, Request, Signals};
-use crate::stages::is_forbidden_stage;
 use crate::traces::Traces;
 use crate::util::log;
 use crate::{Error, memory, tls};
@@ -152,6 +149,12 @@ impl Server {
     /// must come first, so that a revoked token becomes invalid even if creating a pipeline fails, as on a
     /// full disk.
     fn reload_settings(&self) -> Result<Config, Error> {
+        let applied = self.apply_settings();
+        self.running().app.observer.report_reload(applied.is_ok());
+        applied
+    }
+
+    fn apply_settings(&self) -> Result<Config, Error> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
         config.server.check_exposure(self.address)?;
@@ -175,7 +178,7 @@ impl Server {
         app.pipelines.set_entries(&config);
         let created = with_default_consistency(app, config).and_then(|config| create_pipelines(app, config));
         log_failures(app);
-        created.and_then(|()| check_running_inputs(app))
+        created
     }
 
     /// Waits for SIGINT or SIGTERM, and then stops. SIGHUP reloads the configuration. A second signal ends
@@ -277,22 +280,6 @@ impl Running {
         }
         Ok(())
     }
-}
-
-/// Fails if an input uses something that the configuration no longer allows. Unlike a stage, it keeps the
-/// permissions with which its pipeline was opened.
-fn check_running_inputs(app: &App) -> Result<(), Error> {
-    let (kinds, mut forbidden) = (app.pipelines.kinds(), Vec::new());
-    for hosted in app.pipelines.list() {
-        let definition = hosted.pipeline.spec();
-        let problems = Pipeline::validate(definition, &kinds).err().unwrap_or_default();
-        let is_forbidden = |it: &&Problem| it.code == Code::NotAllowed && !is_forbidden_stage(it);
-        forbidden.extend(problems.iter().filter(is_forbidden).map(|problem| {
-            Problem::new(format!("`{}` still runs, although {}", definition.name, problem.text))
-                .help("change or delete the pipeline, or restart the server")
-        }));
-    }
-    if forbidden.is_empty() { Ok(()) } else { Err(forbidden.into()) }
 }
 
 /// Reports the server's state to systemd, if systemd started it. Errors are ignored.

@@ -65,13 +65,6 @@ impl<'a> Ticket<'a> {
     }
 }
 
-/// A ticket whose signature is right.
-struct Authentic {
-    /// What its holder may do.
-    grant: Arc<Token>,
-    expiry: SystemTime,
-}
-
 /// The keys that sign and verify tickets.
 pub(crate) struct TicketKeys {
     /// The first key signs. The list is empty until the secret has been read from `file`.
@@ -114,10 +107,10 @@ fn signed_text(expiry: u64, token: &Token, pipeline: &str, user: Option<&str>) -
 
 /// Returns the rights of a user's ticket that this token has issued. Returns `None` if the user's name can't
 /// be decoded, or if the token may no longer issue such a ticket.
-fn user_grant(token: &Token, user_base64: &str, pipeline: &str, expiry: SystemTime) -> Option<Token> {
+fn user_grant(token: &Token, user_base64: &str, pipeline: &str) -> Option<Token> {
     let user = String::from_utf8(URL_SAFE_NO_PAD.decode(user_base64).ok()?).ok()?;
     let may_issue = token.is_issuer() && token.covers(pipeline);
-    if may_issue { Some(token.for_user(&user, pipeline, expiry)) } else { None }
+    if may_issue { Some(token.for_user(&user, pipeline)) } else { None }
 }
 
 /// Whether a credential has the form of a user's ticket, `EXPIRY.TOKEN.SIGNATURE.USER`.
@@ -213,14 +206,13 @@ impl TicketKeys {
         pipeline: &str,
         now: SystemTime,
     ) -> Result<Arc<Token>, Rejection> {
-        let Authentic { grant, expiry } =
-            self.authenticate(ticket, tokens, pipeline).ok_or(Rejection::Invalid)?;
-        if now < expiry { Ok(grant) } else { Err(Rejection::Expired) }
+        let grant = self.authenticate(ticket, tokens, pipeline).ok_or(Rejection::Invalid)?;
+        if Some(now) < grant.expiry { Ok(Arc::new(grant)) } else { Err(Rejection::Expired) }
     }
 
     /// Returns a ticket's rights and expiry, if one of `tokens` has issued it for this pipeline. This doesn't
     /// check whether the ticket has expired.
-    fn authenticate(&self, ticket: &str, tokens: &[Arc<Token>], pipeline: &str) -> Option<Authentic> {
+    fn authenticate(&self, ticket: &str, tokens: &[Arc<Token>], pipeline: &str) -> Option<Token> {
         let ticket = Ticket::parse(ticket)?;
         // A server that has no secret has issued no ticket, so checking one never creates a secret.
         let may_create = false;
@@ -230,10 +222,10 @@ impl TicketKeys {
         // A ticket without a user gets the rights of its token. A ticket that names a user gets narrower
         // rights, for this pipeline only.
         let grant = match ticket.user {
-            None => Arc::clone(token),
-            Some(user) => Arc::new(user_grant(token, user, pipeline, expiry)?),
+            None => Token::clone(token),
+            Some(user) => user_grant(token, user, pipeline)?,
         };
-        Some(Authentic { grant, expiry })
+        Some(Token { expiry: Some(expiry), ..grant })
     }
 }
 

@@ -884,7 +884,7 @@ fn conditions_and_attributes_work_through_a_standby_and_after_a_failover() {
         let event =
             ["ce-specversion: 1.0", "ce-id: 7", "ce-source: /shop", "ce-type: t", "Idempotency-Key: k"];
         let appended = post("key=a&expect=none", &event).expect(200);
-        assert!(appended.header("etag").is_some_and(|tag| tag.starts_with("\"0~")));
+        assert!(appended.header("etag").is_some_and(|tag| tag.starts_with("\"0@")));
         assert_eq!(post("key=b", &["If-Match: \"-1\""]).expect(412).json()["actual"], 0);
         post("key=b", &["If-Match: \"0\""]).expect(200);
         let read = || call(b, &format!("GET {}?key=a", client::EVENTS), &[], "");

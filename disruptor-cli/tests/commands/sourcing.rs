@@ -67,6 +67,11 @@ fn a_condition_fails_if_a_restore_has_given_its_sequence_to_another_event() {
     assert!(refusal.contains("doesn't have the event"), "{refusal}");
     reader.read().page::<u32>().expect("a page");
     append(&reader, Expect::Last(1)).expect("it has read the new event");
+
+    let bare = ["event", "publish", "orders", "9", "--key", "a", "--expect", "2"];
+    assert!(server.fail(&bare, 2).contains("may name a lost event"));
+    server.run(&["pipeline", "start", "orders"]);
+    server.run(&bare);
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! Changes the number of a durable agent's workers without losing a message.
+//! Changes how a durable agent's workers share its messages, without losing one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::consumer::Start;
 use crate::error::Error;
+use crate::index::hash;
 use crate::registry::Named;
 use crate::stream::Stream;
 
@@ -28,20 +29,41 @@ fn former_workers(stream: &Stream, agent: &str, workers: &Workers) -> Vec<Arc<Na
     }
 }
 
-/// Adapts an agent's consumers to a changed number of workers: all workers resume at the slowest one's
-/// position, and the surplus workers are removed. Fails if the former workers have built up state.
-pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers) -> Result<(), Error> {
+/// Adapts an agent's consumers to a changed number of workers, or to another way to `share` its messages: all
+/// workers resume at the slowest one's position, and the surplus workers are removed. Fails if the former
+/// workers have built up state.
+pub(super) fn apply(stream: &Stream, agent: &str, workers: &Workers, share: &str) -> Result<(), Error> {
+    // An agent's name can be too long for a note.
+    let note = format!("share-{:016x}", hash(agent.as_bytes()));
+    let stored = stream.note(&note)?;
+    let old_share = stored.as_deref().map_or(share.into(), String::from_utf8_lossy);
+    redistribute(stream, agent, workers, &old_share, share)?;
+    // This comes last, so that the next start repeats an interrupted change.
+    if stored.as_deref() == Some(share.as_bytes()) {
+        Ok(())
+    } else {
+        stream.save_note(&note, share.as_bytes())
+    }
+}
+
+fn redistribute(
+    stream: &Stream,
+    agent: &str,
+    workers: &Workers,
+    old_share: &str,
+    share: &str,
+) -> Result<(), Error> {
     let names = &workers[agent];
     let old = former_workers(stream, agent, workers);
-    if old.len() == names.len() {
+    if old.len() == names.len() && (old_share == share || old.len() == 1) {
         return Ok(());
     }
     // Without former workers, as at the agent's first start, there is nothing to adapt.
     let Some(slowest) = old.iter().filter_map(|worker| worker.position()).min() else { return Ok(()) };
     if have_built_state(&old) {
         let problem = format!(
-            "its state is divided among {} workers: keep that number, or rename the agent to rebuild its \
-             state from the log",
+            "its state is divided among {} workers by `{old_share}`: keep that, or rename the agent to \
+             rebuild its state from the log",
             old.len()
         );
         return Err(Error::Agent { agent: agent.to_owned(), problem });

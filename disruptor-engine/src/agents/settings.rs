@@ -19,6 +19,15 @@ pub(super) enum Share<M> {
 }
 
 impl<M> Share<M> {
+    /// Returns the name of the option. It is stored.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::InTurns => "workers",
+            Self::ByKey(_) => "workers_by_key",
+            Self::ByLoad => "workers_by_load",
+        }
+    }
+
     pub(super) fn is_by_load(&self) -> bool {
         matches!(self, Self::ByLoad)
     }

@@ -43,8 +43,8 @@ fn open_consumers<M: MessageType>(
     workers: &Workers,
 ) -> Result<(Vec<Consumer>, Sequence), Error> {
     if settings.workers.is_some() {
-        // The number of workers may have changed since the last start.
-        resize::apply(stream, &settings.name, workers)?;
+        // The workers may have changed since the last start.
+        resize::apply(stream, &settings.name, workers, settings.share.name())?;
     }
     let consumers = workers[&settings.name].iter().map(|name| stream.named(name, Start::First));
     let mut consumers = consumers.collect::<Result<Vec<_>, _>>()?;

@@ -51,7 +51,7 @@ impl Filter {
     #[inline]
     pub(super) fn may_have(&self, hash: u64) -> bool {
         let block = self.0[self.index_of(hash)];
-        block.union(Block::of(hash)).0 == block.0
+        block.0.iter().zip(Block::of(hash).0).fold(0, |missing, (word, bit)| missing | (bit & !word)) == 0
     }
 
     pub(super) fn bytes(&self) -> usize {

@@ -225,7 +225,8 @@ impl IdIndex {
     #[inline]
     pub(crate) fn may_have(&self, key: &str) -> bool {
         let hash = hash(key.as_bytes());
-        lock(&self.runs).list.iter().any(|run| run.filter.may_have(hash))
+        // Each filter costs a cache miss. Without a branch between them, the misses overlap.
+        lock(&self.runs).list.iter().fold(false, |found, run| found | run.filter.may_have(hash))
     }
 
     /// Returns the sequences at which events with this id or idempotency key may begin, in ascending order.

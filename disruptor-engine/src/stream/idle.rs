@@ -278,6 +278,7 @@ impl StreamCore {
         self.update_retention();
         // Free memory and files. The hook from `Stream::on_idle` lets the stream's user do the same.
         self.window.clear();
+        std::mem::take(&mut *lock(&self.recent_times));
         self.in_flight.release_memory();
         self.consumers.close_files();
         if let Some(hook) = &*lock(&self.idleness.hook) {

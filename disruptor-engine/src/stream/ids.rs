@@ -10,12 +10,13 @@
 //! - The *window* is the number of recent sequences whose ids stay in this table.
 //! - Releases up to 63fbeac gave a request's events plain ids: `KEY`, `KEY/1`, and so on.
 
-use std::collections::{HashMap, VecDeque, hash_map};
+use std::collections::{VecDeque, hash_map};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use disruptor_runtime::Sequence;
+use foldhash::HashMap;
 
 use crate::envelope::{Event, Message};
 use crate::error::PublishError;
@@ -28,7 +29,7 @@ use crate::memory::{Account, Reservation, Use};
 const MAX_WINDOWS_KEPT: usize = 10;
 
 /// The memory overhead of a key, excluding its text and its events: one entry in the map, one entry in the
-/// queue, and two allocation headers.
+/// queue, and an allocation's header.
 const KEY_OVERHEAD_BYTES: usize = 192;
 
 /// The reservation changes in steps of this size, so that most events don't change it.
@@ -61,8 +62,9 @@ pub(crate) struct Ids {
 
 #[derive(Debug)]
 struct Entry {
-    /// The key's events, sorted by position. There is always at least one.
-    events: VecDeque<KnownEvent>,
+    /// The key's events before `last`, sorted by position. Most keys have none, and so allocate nothing here.
+    earlier: VecDeque<KnownEvent>,
+    last: KnownEvent,
     origin: Origin,
 }
 
@@ -143,30 +145,47 @@ impl KnownEvent {
 
 impl Entry {
     fn first(&self) -> &KnownEvent {
-        self.events.front().expect("an entry has events")
+        self.earlier.front().unwrap_or(&self.last)
     }
 
-    fn last(&self) -> &KnownEvent {
-        self.events.back().expect("an entry has events")
+    fn event_count(&self) -> usize {
+        self.earlier.len() + 1
     }
 
     fn at(&self, position: Position) -> Option<&KnownEvent> {
-        self.events.get(self.events.binary_search_by_key(&position, |known| known.position).ok()?)
+        if position == self.last.position {
+            return Some(&self.last);
+        }
+        self.earlier.get(self.earlier.binary_search_by_key(&position, |known| known.position).ok()?)
+    }
+
+    #[inline]
+    fn extend(&mut self, events: impl IntoIterator<Item = KnownEvent>) {
+        self.earlier.extend(events.into_iter().map(|event| std::mem::replace(&mut self.last, event)));
+    }
+
+    /// Forgets the events with this sequence or a later one. Returns whether any event is left.
+    fn forget_from(&mut self, next: Sequence) -> bool {
+        while self.last.sequence >= next {
+            let Some(previous) = self.earlier.pop_back() else { return false };
+            self.last = previous;
+        }
+        true
     }
 
     /// Forgets the oldest events while there are more than `max_events`. Never forgets an event that is
     /// within `window` sequences of the last one.
     #[inline]
     fn trim(&mut self, max_events: usize, window: Sequence) {
-        let last = self.last().sequence;
-        while self.events.len() > max_events && last - self.first().sequence >= window {
-            self.events.pop_front();
+        assert!(max_events > 0, "an entry keeps its last event");
+        while self.event_count() > max_events && self.last.sequence - self.first().sequence >= window {
+            self.earlier.pop_front();
         }
     }
 
     /// Checks that a new event may be added to this key at `position`, its place in the request.
     fn check_can_add_at(&self, position: Position) -> Result<(), PublishError> {
-        let last = self.last();
+        let last = self.last;
         // Earlier positions aren't remembered, so the event can't be compared with a stored one.
         if position < self.first().position {
             return Err(PublishError::KeyExpired {
@@ -193,7 +212,7 @@ impl Entry {
 impl Ids {
     pub(crate) fn new(window: Sequence) -> Self {
         Self {
-            keys: HashMap::new(),
+            keys: HashMap::default(),
             expiry_queue: VecDeque::new(),
             adopted: VecDeque::new(),
             indexed_end: Arc::new(Sequence::MAX.into()),
@@ -283,8 +302,8 @@ impl Ids {
     /// Takes over this key, which the table lacks, from a table of events that are in the index.
     pub(super) fn adopt(&mut self, key: &str, mut old: Self) {
         let Some((key, entry)) = old.keys.remove_entry(key) else { return };
-        self.event_count += entry.events.len();
-        self.adopted.push_back((entry.last().sequence, Arc::clone(&key)));
+        self.event_count += entry.event_count();
+        self.adopted.push_back((entry.last.sequence, Arc::clone(&key)));
         assert!(self.keys.insert(key, entry).is_none(), "the table's own events are newer");
         if self.adopted.len() > MAX_ADOPTED_KEYS {
             let (last, oldest) = self.adopted.pop_front().expect("there is one");
@@ -401,11 +420,10 @@ impl Ids {
     fn record_what_follows(&mut self, event: IdempotencyKey<'_>) {
         if let Some(entry) = self.keys.get_mut(event.key)
             && entry.origin == Origin::Key
-            && let Some(last) = entry.events.back_mut()
-            && last.position == event.position()
-            && last.next == Next::Unknown
+            && entry.last.position == event.position()
+            && entry.last.next == Next::Unknown
         {
-            last.next = event.next;
+            entry.last.next = event.next;
         }
     }
 
@@ -439,7 +457,7 @@ impl Ids {
     /// ignored, because it is one event of another request, and not a request of its own.
     #[inline]
     fn last_of_request(&mut self, key: &str) -> Option<&mut KnownEvent> {
-        self.keys.get_mut(key).filter(|entry| entry.origin != Origin::PlainInBatch)?.events.back_mut()
+        Some(&mut self.keys.get_mut(key).filter(|entry| entry.origin != Origin::PlainInBatch)?.last)
     }
 
     /// Adds an event from the journal or from the leader, if it has an id.
@@ -491,19 +509,20 @@ impl Ids {
     /// Returns the last event under `id`, if its entry has the origin `Plain`.
     #[inline]
     fn last_of_plain_id(&mut self, id: &str) -> Option<&mut KnownEvent> {
-        self.keys.get_mut(id).filter(|entry| entry.origin == Origin::Plain)?.events.back_mut()
+        Some(&mut self.keys.get_mut(id).filter(|entry| entry.origin == Origin::Plain)?.last)
     }
 
     /// Adds a key with its first events, which replace any events that the key had. Also evicts expired keys.
     fn insert(&mut self, key: &str, origin: Origin, events: impl IntoIterator<Item = KnownEvent>) {
-        let events = events.into_iter();
-        let mut entry = Entry { events: VecDeque::with_capacity(events.size_hint().0), origin };
-        entry.events.extend(events);
+        let mut events = events.into_iter();
+        let last = events.next().expect("a key has events");
+        let mut entry = Entry { earlier: VecDeque::with_capacity(events.size_hint().0), last, origin };
+        entry.extend(events);
         let key = Arc::<str>::from(key);
-        let last = entry.last().sequence;
-        self.event_count += entry.events.len();
+        let last = entry.last.sequence;
+        self.event_count += entry.event_count();
         if let Some(replaced) = self.keys.insert(Arc::clone(&key), entry) {
-            self.event_count -= replaced.events.len();
+            self.event_count -= replaced.event_count();
         }
         self.set_expiry(key, last);
         self.evict_expired(last);
@@ -514,16 +533,16 @@ impl Ids {
     fn extend(&mut self, key: &str, events: impl IntoIterator<Item = KnownEvent>) {
         // `remove_entry` also returns the key's `Arc`, which `set_expiry` can then share.
         let (key, mut entry) = self.keys.remove_entry(key).expect("the caller has found it");
-        let events_of_other_keys = self.event_count - entry.events.len();
-        entry.events.extend(events);
+        let events_of_other_keys = self.event_count - entry.event_count();
+        entry.extend(events);
 
         let max_total_events = MAX_WINDOWS_KEPT * self.window as usize;
         // An entry always keeps at least one event.
         let max_events_of_key = max_total_events.saturating_sub(events_of_other_keys).max(1);
         entry.trim(max_events_of_key, self.window);
-        self.event_count = events_of_other_keys + entry.events.len();
+        self.event_count = events_of_other_keys + entry.event_count();
 
-        let last = entry.last().sequence;
+        let last = entry.last.sequence;
         self.keys.insert(Arc::clone(&key), entry);
         self.set_expiry(key, last);
         self.evict_expired(last);
@@ -557,9 +576,9 @@ impl Ids {
     #[inline]
     fn evict(&mut self, key: Arc<str>, queued_sequence: Sequence) {
         if let hash_map::Entry::Occupied(found) = self.keys.entry(key)
-            && found.get().last().sequence == queued_sequence
+            && found.get().last.sequence == queued_sequence
         {
-            self.event_count -= found.remove().events.len();
+            self.event_count -= found.remove().event_count();
         }
     }
 
@@ -575,13 +594,10 @@ impl Ids {
 
     /// Forgets lost events: those with this sequence or a later one.
     pub(crate) fn forget_from(&mut self, next: Sequence) {
-        self.keys.retain(|_, entry| {
-            entry.events.retain(|known| known.sequence < next);
-            !entry.events.is_empty()
-        });
-        self.event_count = self.keys.values().map(|entry| entry.events.len()).sum();
+        self.keys.retain(|_, entry| entry.forget_from(next));
+        self.event_count = self.keys.values().map(Entry::event_count).sum();
         self.expiry_queue =
-            self.keys.iter().map(|(key, entry)| (entry.last().sequence, Arc::clone(key))).collect();
+            self.keys.iter().map(|(key, entry)| (entry.last.sequence, Arc::clone(key))).collect();
         self.expiry_queue.make_contiguous().sort_unstable();
         self.key_bytes = self.keys.keys().map(|key| key.len()).sum();
     }

@@ -32,6 +32,7 @@ pub(crate) mod retention;
 mod signal;
 mod state;
 pub(crate) mod timer;
+mod times;
 mod waits;
 mod window;
 pub(crate) mod write_ahead;
@@ -151,6 +152,7 @@ pub(crate) struct StreamCore {
     /// Whether the journal's thread polls briefly before it sleeps.
     pub(crate) writer_polls: AtomicBool,
     latencies: latency::Latencies,
+    recent_times: Mutex<times::RecentTimes>,
     /// A weak reference to `self`, so that any method can spawn threads that share ownership of the stream's
     /// state.
     this: Weak<Self>,

@@ -215,6 +215,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         has_lingered: Default::default(),
         writer_polls: false.into(),
         latencies: Default::default(),
+        recent_times: Mutex::default(),
         this: this.clone(),
         directory,
         options,

@@ -338,6 +338,7 @@ impl Writer {
         let mut ids = core.begin_indexing_ids(journal.next_sequence())?;
         for batch in &waiting.batches {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
+            lock(&core.recent_times).add(batch);
             for (sequence, event) in (batch.first()..).zip(batch.iter()) {
                 // A timer is an event that is due at a later time. On a leader, register the timer before the
                 // write, because even a failed write may store the event.
@@ -387,6 +388,7 @@ impl Writer {
         let Self { core, journal, index_trigger, .. } = self;
         let mut ids = core.begin_indexing_ids(journal.next_sequence())?;
         for batch in batches {
+            lock(&core.recent_times).add(batch);
             // If an earlier write of these batches has failed, the journal may already have some of their
             // events. Skip those.
             let stored_count =

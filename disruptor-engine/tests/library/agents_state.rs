@@ -275,9 +275,9 @@ fn a_consumer_of_a_closed_stream_writes_until_the_directory_has_another_owner() 
 }
 
 #[test]
-fn another_number_of_workers_loses_no_message_and_is_refused_with_state() {
+fn another_division_among_workers_loses_no_message_and_is_refused_with_state() {
     within("another number of workers loses no message", || {
-        for (before, after) in [(3, 2), (2, 3)] {
+        for (before, after) in [(3, 2), (2, 3), (3, 3)] {
             let scratch = tempfile::tempdir().expect("a directory");
             let (sender, handled) = channel();
             let check = |workers, fails_at| {
@@ -294,7 +294,11 @@ fn another_number_of_workers_loses_no_message_and_is_refused_with_state() {
             });
             engine.stop(LONG).expect("nobody is busy");
             drop(engine);
-            let engine = start(scratch.path(), Options::new(), check(after, None));
+            let mut changed = check(after, None);
+            if before == after {
+                changed = changed.workers_by_key(after, |_| 0);
+            }
+            let engine = start(scratch.path(), Options::new(), changed);
             assert_eq!(engine.stream().expect("it is durable").consumers().len(), after);
             finish(engine, 12..13);
             assert_eq!(handled.try_iter().collect::<BTreeSet<_>>(), (0..13).collect());
@@ -302,8 +306,11 @@ fn another_number_of_workers_loses_no_message_and_is_refused_with_state() {
         let scratch = tempfile::tempdir().expect("a directory");
         let agent = |workers| echo("echo", None).0.workers_by_key(workers, |number| *number);
         finish(start(scratch.path(), Options::new(), agent(2)), 0..5);
-        let error = Engine::builder().agent(agent(3)).durable(scratch.path()).start().expect_err("refused");
-        assert!(error.to_string().contains("divided among 2 workers"), "{error}");
+        for changed in [agent(3), agent(2).workers(2)] {
+            let error =
+                Engine::builder().agent(changed).durable(scratch.path()).start().expect_err("refused");
+            assert!(error.to_string().contains("divided among 2 workers by `workers_by_key`"), "{error}");
+        }
     });
 }
 

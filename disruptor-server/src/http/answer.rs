@@ -141,7 +141,7 @@ fn logged_line<B>(request: &Request<B>) -> String {
 fn logged_name(access: &Access) -> &str {
     let Some(grant) = &access.grant else { return "-" };
     match &grant.user {
-        Some((user, _)) => user.as_str(),
+        Some(user) => user.as_str(),
         None => &grant.name,
     }
 }

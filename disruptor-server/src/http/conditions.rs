@@ -13,6 +13,10 @@ use super::problem::ApiError;
 #[derive(Clone, Copy)]
 pub(super) struct Volatile;
 
+/// A sequence that a client may send in place of the response's `ETag`.
+#[derive(Clone, Copy)]
+pub(super) struct BareTag(pub(super) i64);
+
 /// The tags in `If-Match` and `If-None-Match`, separated by commas.
 pub(super) struct Conditions {
     if_match: Option<String>,
@@ -34,22 +38,16 @@ fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
-/// Whether a comma-separated list of tags has `*` or the current tag. If `current` is `None`, only `*`
-/// matches.
-fn has_tag(list: &str, current: Option<&str>, comparison: Comparison) -> bool {
-    let is_current = |listed: &str| current.is_some_and(|current| is_same_tag(listed, current, comparison));
-    list.split(',').map(str::trim).any(|listed| listed == "*" || is_current(listed))
-}
-
-/// Whether a tag in a request names the current tag. Quotes are optional, as they are in a publish request.
-fn is_same_tag(listed: &str, current: &str, comparison: Comparison) -> bool {
-    let listed = match comparison {
-        Comparison::Strong => listed,
-        Comparison::Weak => listed.strip_prefix("W/").unwrap_or(listed),
-    };
-    let (listed, current) = (listed.trim_matches('"'), current.trim_matches('"'));
-    // A client that writes a tag itself names only the sequence.
-    listed == current || current.split_once('~').is_some_and(|(sequence, _)| listed == sequence)
+/// Whether a comma-separated list of tags has `*` or one of the current tags. Quotes are optional, as they are
+/// in a publish request.
+fn has_tag(list: &str, current: &[&str], comparison: Comparison) -> bool {
+    list.split(',').map(str::trim).any(|listed| {
+        let listed = match comparison {
+            Comparison::Strong => listed,
+            Comparison::Weak => listed.strip_prefix("W/").unwrap_or(listed),
+        };
+        listed == "*" || current.iter().any(|tag| tag.trim_matches('"') == listed.trim_matches('"'))
+    })
 }
 
 /// Returns the response to a request whose `If-Match` doesn't have the current tag.
@@ -81,17 +79,19 @@ impl Conditions {
             return response;
         }
         let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
+        let bare = response.extensions().get().map(|BareTag(sequence)| sequence.to_string());
+        let tags: Vec<_> = tag.into_iter().chain(bare.as_deref()).collect();
         if let Some(required_tags) = &self.if_match
-            && !has_tag(required_tags, tag, Comparison::Strong)
+            && !has_tag(required_tags, &tags, Comparison::Strong)
         {
             return precondition_failed(tag);
         }
         // A response that is marked `Volatile` can change while its tag stays the same, so the client's copy
         // may be stale. Ignore the tag of such a response. `If-None-Match` then matches only with `*`.
         let is_volatile = response.extensions().get::<Volatile>().is_some();
-        let reliable_tag = if is_volatile { None } else { tag };
+        let reliable_tags = if is_volatile { &[] } else { &tags[..] };
         if let Some(cached_tags) = &self.if_none_match
-            && has_tag(cached_tags, reliable_tag, Comparison::Weak)
+            && has_tag(cached_tags, reliable_tags, Comparison::Weak)
         {
             // A 304 has no body, and so no content type. It keeps the other headers, such as `ETag`.
             response.headers_mut().remove(CONTENT_TYPE);

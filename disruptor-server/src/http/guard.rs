@@ -95,9 +95,8 @@ pub(super) fn check<B>(
         }
     }
     check_preconditions(method, path, headers)?;
-    // A long request, such as a read that follows a pipeline, may outlast a reload of the configuration.
-    // Close its connection if a reload takes away its permission. This applies to a request that this server
-    // forwards, too.
+    // A long request, such as a read that follows a pipeline, may outlast its permission. Close its connection
+    // then. This applies to a request that this server forwards, too.
     if let Some(connection) = request.extensions().get::<Connection>()
         && let Some(revocation) = revocation(app, access, method, path)
     {
@@ -175,9 +174,7 @@ impl Pass {
             let tickets = Tickets { plain_purpose: None, user_service: Some(service) };
             access.grant = Some(identify(&policy, credential, tickets).ok()?);
         }
-        // Only the grant of a user's ticket has a `user`.
-        let user_and_expiry = access.grant.as_ref().and_then(|grant| grant.user.as_ref());
-        let ticket_expiry = user_and_expiry.map(|(_user, expiry)| *expiry);
+        let ticket_expiry = access.grant.as_ref().and_then(|grant| grant.expiry);
         Some(Self { ticket_expiry, caller: access.caller(), policy })
     }
 
@@ -271,8 +268,8 @@ pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
     names.join(",").try_into().ok()
 }
 
-/// Returns a future that completes when a reload takes away a request's permission for its pipeline. Returns
-/// `None` for a request without a token or a pipeline.
+/// Returns a future that completes when a request's ticket expires, or a reload takes away its permission for
+/// its pipeline. Returns `None` for a request without a token or a pipeline.
 fn revocation(
     app: &Shared,
     access: &Access,
@@ -282,7 +279,14 @@ fn revocation(
     let grant = access.grant.clone()?;
     let (rule, pipeline) = RULES.find(method, path).ok()?;
     let pipeline = pipeline?.into_owned();
-    Some(loss_of_role(app, grant, role_to_keep(access, rule), pipeline))
+    // A call ends by itself, and closing its connection would only hide its outcome.
+    let expiry = grant.expiry.filter(|_| method.is_safe());
+    let loss_of_role = loss_of_role(app, grant, role_to_keep(access, rule), pipeline);
+    Some(async move {
+        let Some(expiry) = expiry else { return loss_of_role.await };
+        let time_left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
+        let _ = tokio::time::timeout(time_left, loss_of_role).await;
+    })
 }
 
 /// Returns the role that a request's token must keep for as long as the request lasts.

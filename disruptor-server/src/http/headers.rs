@@ -1,10 +1,9 @@
 //! The headers that the `http` crate has no names for.
 
-use axum::http::header::{ACCEPT, CONTENT_TYPE, ETAG};
+use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::content::JSON;
-use crate::pipelines::Instance;
 
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -103,11 +102,4 @@ pub(super) fn is_structured(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/cloudevents";
     let start = headers.get(CONTENT_TYPE).and_then(|media| media.as_bytes().get(..PREFIX.len()));
     start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
-}
-
-/// Returns the `ETag` of a pipeline whose last event has this sequence. A restored or recreated pipeline
-/// reuses sequences, but has another instance.
-pub(super) fn entity_tag(last: i64, instance: Option<Instance>) -> (HeaderName, HeaderValue) {
-    let tag = instance.map_or_else(|| format!("\"{last}\""), |instance| format!("\"{last}~{instance}\""));
-    (ETAG, HeaderValue::try_from(tag).expect("it is ASCII"))
 }

@@ -68,14 +68,22 @@ impl LastEvent {
         Self { sequence, time: hosted.time_of(sequence), instance: hosted.instance }
     }
 
-    /// Returns this event id as an `ETag` header. Besides the sequence, the tag has `time` and `instance` if
-    /// they are known, so that it doesn't match another event with the same sequence.
+    /// Returns this id as an `ETag` header. Unlike an id, a tag has its instance even without a time.
     pub(super) fn to_tag(self) -> (HeaderName, HeaderValue) {
-        (ETAG, HeaderValue::try_from(format!("\"{self}\"")).expect("it is ASCII"))
+        let tag = match (self.time, self.instance) {
+            (None, Some(instance)) => format!("\"{self}~{instance}\""),
+            _ => format!("\"{self}\""),
+        };
+        (ETAG, HeaderValue::try_from(tag).expect("it is ASCII"))
     }
 
-    /// Whether this id provably names an event that the pipeline doesn't have.
-    pub(super) fn is_foreign_to(self, hosted: &Hosted) -> bool {
+    /// Whether this is a bare sequence that a restore may have given to another event.
+    pub(super) fn is_ambiguous_in(self, hosted: &Hosted) -> bool {
+        self.time.is_none() && self.instance.is_none() && hosted.may_have_reused(self.sequence)
+    }
+
+    /// Whether this id provably names an event that the pipeline doesn't have. `key` is the event's.
+    pub(super) fn is_foreign_to(self, hosted: &Hosted, key: Option<&str>) -> bool {
         // The id's `instance` may show that the event is from another pipeline, such as a deleted one of the
         // same name.
         if self.instance.is_some_and(|instance| hosted.lacks_event_of(instance, self.sequence)) {
@@ -88,7 +96,7 @@ impl LastEvent {
         }
         // If the event at that sequence has another time, it is another event. If retention has removed that
         // event, its time is unknown, and nothing is proved.
-        hosted.time_of(self.sequence).is_some_and(|stored_time| stored_time != time)
+        hosted.time_of_keyed(self.sequence, key).is_some_and(|stored_time| stored_time != time)
     }
 
     pub(super) fn to_header(self) -> HeaderValue {

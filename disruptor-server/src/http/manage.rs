@@ -302,8 +302,8 @@ pub(super) async fn start(
     refuse_start_or_stop_of_service(&hosted)?;
     let status = blocking(move || {
         hosted
-            .pipeline
-            .start_and_save()
+            .confirm_restore()
+            .and_then(|()| hosted.pipeline.start_and_save())
             .map_err(|error| ApiError::later(format!("cannot store the stages' started state: {error}")))?;
         // `start_and_save` records the start in a note, a small value that is stored with the pipeline. Wait
         // until the note is replicated, so that the start survives a failover.

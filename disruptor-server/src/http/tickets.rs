@@ -32,7 +32,7 @@ const MAX_SUBJECT_BYTES: usize = 256;
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct TicketQuery {
-    /// For how many seconds the ticket can open connections. The default is 300.
+    /// For how many seconds the ticket and its connections last. The default is 300.
     #[param(required = false, value_type = i64, minimum = 1, maximum = 86400)]
     ttl: Option<Count>,
     /// Create a ticket for `GET …/connect` instead of the events. Its holder can query the service, and can

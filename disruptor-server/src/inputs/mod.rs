@@ -20,11 +20,11 @@ mod tcp;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{InputDefinition, InputStatus, Problem};
+use disruptor_api::{Code, InputDefinition, InputStatus, Problem};
 use disruptor_engine::Stream;
 use feed::{Feed, Progress};
 pub(crate) use file::{POSITIONS_NOTE_PREFIX, copy_positions_to_notes, export_positions, import_positions};
@@ -32,6 +32,7 @@ pub(crate) use sources::Sources;
 
 use crate::inlet::Inlet;
 use crate::stages::lease::Lease;
+use crate::util::lock;
 
 /// How long a stopping pipeline waits for an input to store its position.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -126,18 +127,21 @@ pub(crate) struct Inputs {
     directory: PathBuf,
     definitions: BTreeMap<String, InputDefinition>,
     is_replicated: bool,
-    sources: Sources,
     inlet: Inlet,
     lease: Lease,
-    /// In the order of the definitions.
-    started: OnceLock<Vec<Arc<Progress>>>,
+    state: Mutex<State>,
 }
 
-/// An input that has been started. It may have finished since.
-struct Started<'a> {
-    name: &'a str,
-    definition: &'a InputDefinition,
-    progress: &'a Progress,
+#[derive(Debug)]
+struct State {
+    sources: Sources,
+    /// The inputs that were started, including those that have finished. Empty before `start`.
+    started: BTreeMap<String, Arc<Progress>>,
+}
+
+/// Returns why the operator doesn't allow an input, if that is so.
+fn refusal(input: &InputDefinition, sources: &Sources) -> Option<String> {
+    kind(input).check(sources).into_iter().find(|it| it.code == Code::NotAllowed).map(|it| it.text)
 }
 
 impl Inputs {
@@ -150,20 +154,46 @@ impl Inputs {
         lease: Lease,
     ) -> Self {
         let directory = directory.to_owned();
-        Self { directory, definitions, is_replicated, sources, inlet, lease, started: OnceLock::new() }
+        let state = Mutex::new(State { sources, started: BTreeMap::new() });
+        Self { directory, definitions, is_replicated, inlet, lease, state }
     }
 
     /// Starts the inputs, unless they were started before.
     pub(crate) fn start(&self, stream: &Stream) {
-        let start = |(name, input): (&String, _)| self.start_one(name, input, stream);
-        self.started.get_or_init(|| self.definitions.iter().map(start).collect());
+        let State { sources, started } = &mut *lock(&self.state);
+        for name in self.definitions.keys() {
+            started.entry(name.clone()).or_insert_with(|| self.start_one(name, sources, stream));
+        }
+    }
+
+    /// Applies what the operator allows from now on. An input waits while it isn't allowed.
+    pub(crate) fn allow(&self, new: &Sources, stream: &Stream) {
+        let State { sources, started } = &mut *lock(&self.state);
+        if sources == new {
+            return;
+        }
+        let old = std::mem::replace(sources, new.clone());
+        for (name, progress) in started.iter_mut().filter(|(_, progress)| !progress.is_stopped()) {
+            let input = &self.definitions[name];
+            // A file input also checks each file that it finds. A restart loses nothing there.
+            if kind(input).stores_position() || refusal(input, &old) != refusal(input, new) {
+                progress.stop();
+                self.fence(name, progress, Instant::now() + STOP_TIMEOUT);
+                *progress = self.start_one(name, new, stream);
+            }
+        }
     }
 
     /// Starts an input on a new thread. Returns its `Progress`, through which other threads read its status
     /// and stop it. If the thread can't start, the status shows that failure.
-    fn start_one(&self, name: &str, input: &InputDefinition, stream: &Stream) -> Arc<Progress> {
-        let Self { directory, is_replicated, sources, .. } = self;
-        let progress = Arc::new(Progress::default());
+    fn start_one(&self, name: &str, sources: &Sources, stream: &Stream) -> Arc<Progress> {
+        let Self { directory, is_replicated, .. } = self;
+        let (input, progress) = (&self.definitions[name], Arc::new(Progress::default()));
+        if let Some(reason) = refusal(input, sources) {
+            progress.show_waiting(reason);
+            progress.finish();
+            return progress;
+        }
         let feed = Feed::new(self.inlet.clone(), stream.ring_size(), Arc::clone(&progress));
         let context = Context { name, directory, stream, is_replicated: *is_replicated, sources };
         let run = kind(input).build(&context, feed);
@@ -187,42 +217,30 @@ impl Inputs {
         progress
     }
 
-    /// Returns the inputs that were started, including those that have finished. Returns none before `start`.
-    fn started(&self) -> impl Iterator<Item = Started<'_>> {
-        let started: &[Arc<Progress>] = match self.started.get() {
-            Some(in_definition_order) => in_definition_order.as_slice(),
-            None => &[],
-        };
-        let pairs = self.definitions.iter().zip(started);
-        pairs.map(|((name, definition), progress)| Started { name, definition, progress })
-    }
-
     /// Tells all inputs to stop. No input writes to the pipeline's directory after this returns, even if its
     /// thread still runs.
     pub(crate) fn stop(&self) {
-        for input in self.started() {
-            input.progress.stop();
-        }
-        // Give the inputs a limited time to store their positions, and then forbid further writes. `fence`
-        // waits without a timeout for a write in progress.
-        self.wait_for_positions();
-        for input in self.started() {
-            input.progress.fence();
-        }
+        let state = lock(&self.state);
+        state.started.values().for_each(|progress| progress.stop());
+        let started = state.started.clone();
+        drop(state);
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        started.iter().for_each(|(name, progress)| self.fence(name, progress, deadline));
     }
 
-    /// Waits up to [`STOP_TIMEOUT`] until the inputs that store their positions have finished.
-    fn wait_for_positions(&self) {
-        let deadline = Instant::now() + STOP_TIMEOUT;
-        let may_still_store =
-            |input: Started<'_>| kind(input.definition).stores_position() && !input.progress.has_finished();
-        while self.started().any(may_still_store) && Instant::now() < deadline {
+    /// Lets a stopped input store its position until the deadline, and then forbids further writes. This
+    /// waits without a timeout for a write in progress.
+    fn fence(&self, name: &str, progress: &Progress, deadline: Instant) {
+        let stores_position = kind(&self.definitions[name]).stores_position();
+        while stores_position && !progress.has_finished() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
         }
+        progress.fence();
     }
 
     pub(crate) fn status(&self) -> Vec<InputStatus> {
-        self.started().map(|it| it.progress.status(it.name, it.definition.kind())).collect()
+        let started = &lock(&self.state).started;
+        started.iter().map(|(name, progress)| progress.status(name, self.definitions[name].kind())).collect()
     }
 }
 

@@ -8,7 +8,7 @@ use disruptor_api::Problem;
 use crate::stages::is_below_any;
 
 /// What inputs may use.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Sources {
     directories: Vec<PathBuf>,
     addresses: Vec<SocketAddr>,

@@ -70,6 +70,7 @@ pub(crate) struct Observer {
     disk: Mutex<DiskUse>,
     /// The last measurement of how close the process is to the limits of the OS.
     limits: Mutex<Vec<LimitUse>>,
+    has_failed_reload: Mutex<bool>,
 }
 
 /// The part of [`Observed`] about dead letters, by pipeline.
@@ -105,7 +106,12 @@ impl Observer {
             last_alerts: Mutex::default(),
             disk: Mutex::default(),
             limits: Mutex::default(),
+            has_failed_reload: Mutex::default(),
         }
+    }
+
+    pub(crate) fn report_reload(&self, has_succeeded: bool) {
+        *lock(&self.has_failed_reload) = !has_succeeded;
     }
 
     /// Returns the served pipelines that take no events.
@@ -209,6 +215,7 @@ impl Observer {
             space,
             limits,
             configuration: self.pipelines.configuration_problems(),
+            has_failed_reload: *lock(&self.has_failed_reload),
             standbys: cluster.standbys,
             warnings: cluster.warnings,
             moved_aside: cluster.moved_aside,

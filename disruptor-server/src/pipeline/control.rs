@@ -125,6 +125,11 @@ impl Pipeline {
         }
     }
 
+    /// Applies new permissions to the inputs.
+    pub(crate) fn allow_inputs(&self, kinds: &super::StageKinds) {
+        self.inputs.allow(&kinds.sources, &self.stream);
+    }
+
     /// Stops the inputs permanently, before the stream is closed or another server takes it over. If the
     /// pipeline has a `link` to a service, this stops the service too.
     pub(crate) fn stop_inputs(&self) {

@@ -27,7 +27,7 @@ impl Plan {
         Self::build(definition, kinds, false)
     }
 
-    /// Like [`new`](Self::new). A definition that `was_accepted` may have stages that are no longer allowed.
+    /// Like [`new`](Self::new). A definition that `was_accepted` may have parts that are no longer allowed.
     pub(super) fn build(
         definition: &Definition,
         kinds: &StageKinds,
@@ -47,9 +47,9 @@ impl Plan {
             );
         }
         let (stage_problems, filters_and_maps) = stages::check(definition, &kinds.stages);
-        problems.extend(
-            stage_problems.into_iter().filter(|it| !(was_accepted && stages::is_forbidden_stage(it))),
-        );
+        problems.extend(stage_problems);
+        // Such a stage or input waits until it is allowed again.
+        problems.retain(|it| !(was_accepted && it.code == disruptor_api::Code::NotAllowed));
         match Flow::read(definition, &kinds.stages.custom, &filters_and_maps) {
             Ok(flow) => {
                 problems.extend(example_problems(definition, &flow));

@@ -37,11 +37,29 @@ fn refuse(name: &str, reason: &str) -> Refusal {
     Refusal::Conflict(Problem::new(text).help(help))
 }
 
+/// A pipeline can't become local again, and only an operator can choose the server whose events are replicated.
+/// So an entry never changes which of the two a pipeline is.
+fn consistency_mismatch(entry: &Definition, stored: &Definition) -> Option<Problem> {
+    let name = &entry.name;
+    if entry.consistency.is_none()
+        || stored.service.is_some()
+        || entry.is_replicated() == stored.is_replicated()
+    {
+        return None;
+    }
+    let (is, help) = if stored.is_replicated() {
+        ("replicated", "remove `consistency` from its entry".to_owned())
+    } else {
+        ("local", format!("run `disruptor cluster replicate {name}` against this server"))
+    };
+    Some(Problem::new(format!("`{name}` is {is}, against its `consistency` in the configuration")).help(help))
+}
+
 impl Pipelines {
     /// Replaces the entries, and forgets the refusals of the old ones.
     pub(crate) fn set_entries(&self, config: &Config) {
         let defined = config.pipelines.iter().filter(|it| config.defined.contains(&it.name));
-        *lock(&self.entries) = defined.map(|it| (it.name.clone(), settings_of(it))).collect();
+        *lock(&self.entries) = defined.map(|it| (it.name.clone(), it.clone())).collect();
         lock(&self.refused_entries).clear();
     }
 
@@ -59,8 +77,11 @@ impl Pipelines {
     pub(crate) fn configuration_problems(&self) -> Vec<(String, Problem)> {
         let mut all = lock(&self.refused_entries).clone();
         for hosted in self.list() {
-            for problem in hosted.pipeline.forbidden_stages() {
-                all.entry(hosted.pipeline.spec().name.clone()).or_default().push(problem);
+            let stored = hosted.pipeline.spec();
+            let mismatch =
+                lock(&self.entries).get(&stored.name).and_then(|it| consistency_mismatch(it, stored));
+            for problem in hosted.pipeline.forbidden_stages().chain(mismatch) {
+                all.entry(stored.name.clone()).or_default().push(problem);
             }
         }
         all.into_iter().flat_map(|(name, all)| all.into_iter().map(move |it| (name.clone(), it))).collect()
@@ -69,7 +90,7 @@ impl Pipelines {
     /// Records a pipeline's entry if the pipeline has just been opened with that definition.
     pub(super) fn note_if_configured(&self, opened: &Definition) {
         let settings = settings_of(opened);
-        if lock(&self.entries).get(&opened.name) == Some(&settings) {
+        if lock(&self.entries).get(&opened.name).map(settings_of).as_ref() == Some(&settings) {
             self.record(&settings);
             self.report_entry(&opened.name, Vec::new());
         }

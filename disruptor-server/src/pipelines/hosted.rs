@@ -211,9 +211,17 @@ impl Hosted {
 
     /// Returns the time of a committed event, unless retention has removed it.
     pub(crate) fn time_of(&self, sequence: Sequence) -> Option<SystemTime> {
+        self.time_of_keyed(sequence, None)
+    }
+
+    /// Like `time_of`. With a `key`, this finds only an event with that key, but through the index.
+    pub(crate) fn time_of_keyed(&self, sequence: Sequence, key: Option<&str>) -> Option<SystemTime> {
         let stream = self.pipeline.stream();
         if !(0..stream.committed()).contains(&sequence) {
             return None;
+        }
+        if let Some(time) = stream.recent_time_of(sequence) {
+            return Some(time);
         }
         if let Some((cached_sequence, time)) = *lock(&self.cached_time)
             && cached_sequence == sequence
@@ -224,6 +232,9 @@ impl Hosted {
         // segment.
         let time = tokio::task::block_in_place(|| {
             let mut consumer = stream.consumer(Start::At(sequence));
+            if let Some(key) = key {
+                consumer = consumer.with_key(key);
+            }
             match consumer.try_next() {
                 Ok(Some(event)) if event.sequence == sequence => Some(event.time()),
                 _ => None,

@@ -135,9 +135,10 @@ impl Pipelines {
         self.kinds.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Sets the stage kinds and permissions. The permissions also apply to the stages that already run.
+    /// Sets the stage kinds and permissions. The permissions also apply to the stages and inputs that run.
     pub(crate) fn set_kinds(&self, kinds: StageKinds) {
-        self.kinds.write().unwrap_or_else(PoisonError::into_inner).replace(kinds);
+        self.kinds.write().unwrap_or_else(PoisonError::into_inner).replace(kinds.clone());
+        self.list().iter().for_each(|hosted| hosted.pipeline.allow_inputs(&kinds));
     }
 
     /// Returns a pipeline. While the server is starting, this may open the pipeline first.

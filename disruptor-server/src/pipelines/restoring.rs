@@ -34,6 +34,9 @@ pub(crate) const UNPACKING_DIRECTORY: &str = ".restoring";
 /// The name of the note that records from which pipelines a pipeline was restored.
 pub(crate) const RESTORED_NOTE: &str = "restored";
 
+/// A copy of [`RESTORED_NOTE`], made when an operator starts the pipeline.
+const CONFIRMED_NOTE: &str = "restore-confirmed";
+
 /// How many earlier pipelines a restored pipeline remembers.
 const MAX_ORIGINS: usize = 100;
 
@@ -72,6 +75,24 @@ pub(crate) fn restored_note(instance: &str, backup_end: Sequence, earlier_note: 
 }
 
 impl Hosted {
+    /// Returns the note of a restore that no operator has confirmed.
+    fn unconfirmed_restore(&self) -> Option<Vec<u8>> {
+        let note = |name| self.pipeline.stream().note(name).unwrap_or(None);
+        note(RESTORED_NOTE).filter(|restored| note(CONFIRMED_NOTE).as_ref() != Some(restored))
+    }
+
+    /// Whether a client may know this sequence from an event that a restore has lost.
+    pub(crate) fn may_have_reused(&self, sequence: Sequence) -> bool {
+        let note = self.unconfirmed_restore().unwrap_or_default();
+        parse_origins(&note).next().is_some_and(|newest| sequence >= newest.end)
+    }
+
+    /// Records that no client holds a sequence from before a restore any more.
+    pub(crate) fn confirm_restore(&self) -> Result<(), disruptor_engine::Error> {
+        let save = |note: Vec<u8>| self.pipeline.stream().save_note(CONFIRMED_NOTE, &note);
+        self.unconfirmed_restore().map_or(Ok(()), save)
+    }
+
     /// A reader has received the event at `sequence` from a pipeline with the id `instance`. Returns whether
     /// this pipeline certainly lacks that event, and false if the server can't tell.
     pub(crate) fn lacks_event_of(&self, instance: Instance, sequence: Sequence) -> bool {

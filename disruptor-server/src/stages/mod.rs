@@ -53,7 +53,7 @@ use disruptor_engine::Stream;
 use handler::Recipe;
 pub(crate) use neighbours::{Membership, Neighbours, Relay, check_together};
 pub use permissions::Allowed;
-pub(crate) use permissions::{LivePermissions, Permissions, is_below_any, is_forbidden_stage};
+pub(crate) use permissions::{LivePermissions, Permissions, is_below_any};
 pub(crate) use permit::Permit;
 pub(crate) use stored::{from_stored, to_stored};
 use view::PureStage;

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use disruptor_api::{Code, Problem};
+use disruptor_api::Problem;
 use rustls::pki_types::CertificateDer;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -90,11 +90,6 @@ impl LivePermissions {
     pub(crate) fn set(&self, permissions: Arc<Permissions>) {
         *lock(&self.0) = permissions;
     }
-}
-
-/// Whether a problem says only that the operator doesn't allow a stage.
-pub(crate) fn is_forbidden_stage(problem: &Problem) -> bool {
-    problem.code == Code::NotAllowed && problem.pointer.as_ref().is_some_and(|it| it.starts_with("/stages/"))
 }
 
 /// Adds a problem for each directory that isn't an absolute path. `key` names the list in the configuration.

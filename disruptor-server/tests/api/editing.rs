@@ -273,6 +273,38 @@ fn a_stage_holds_its_events_back_while_its_target_is_not_allowed() {
 }
 
 #[test]
+fn an_input_waits_while_its_directory_is_not_allowed() {
+    let logs = tempfile::tempdir().expect("a directory");
+    let allowed = json!({"allow": {"read": [logs.path()]}});
+    let write = |name: &str| std::fs::write(logs.path().join(name), format!("{name}\n")).expect("written");
+    let events = |site: &Site| site.send("GET", "/logs/events", &Value::Null).text().lines().count();
+    let site = Site::new(&allowed);
+    let inputs = json!({"all": {"file": {"path": logs.path().join("*.log")}}});
+    site.send("POST", "", &json!({"name": "logs", "inputs": inputs})).expect(201);
+    write("a.log");
+    until("the first file is read", || events(&site) == 1);
+
+    site.reload(&json!({})).expect("reloaded");
+    write("b.log");
+    until("the alert", || site.has_alert("The input all is blocked"));
+    site.server.stop(testkit::LONG).expect("stopped");
+    let site = Site::start(site.scratch, &json!({}));
+    until("the alert after a restart", || site.has_alert("The input all is blocked"));
+    assert_eq!(events(&site), 1);
+    site.reload(&allowed).expect("reloaded");
+    until("the second file is read", || events(&site) == 2);
+}
+
+#[test]
+fn a_failed_reload_raises_an_alert_until_one_succeeds() {
+    let site = Site::new(&json!({}));
+    site.reload(&json!({"server": {"tokens": 1}})).expect_err("invalid");
+    until("the alert", || site.has_alert("old configuration is still in effect"));
+    site.reload(&json!({})).expect("reloaded");
+    until("the alert to end", || !site.has_alert("old configuration"));
+}
+
+#[test]
 fn the_tag_of_a_read_after_a_stage_covers_only_what_the_stage_has_handled() {
     let site = Site::new(&json!({"pipelines": [{"name": "orders", "stages": {"hide": {"map": "."}}}]}));
     let append_after_read = || {

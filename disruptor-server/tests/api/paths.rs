@@ -91,8 +91,9 @@ fn exchange(mut stream: TcpStream, bytes: &[u8], cut: usize) -> Vec<Vec<String>>
     let response = |response: &str| {
         let lines = response.lines().map(|line| if line.starts_with("date: ") { "date" } else { line });
         // Each server's pipeline has another instance.
-        let lines = lines
-            .map(|line| line.split_once('~').filter(|_| line.starts_with("etag: ")).map_or(line, |it| it.0));
+        let lines = lines.map(|line| {
+            line.split_once(['@', '~']).filter(|_| line.starts_with("etag: ")).map_or(line, |it| it.0)
+        });
         // Whether hyper closes the connection depends on when the second write arrives.
         let lines = lines.filter(|line| cut == 0 || *line != "connection: close");
         let mut lines: Vec<_> = lines.map(str::to_owned).collect();

@@ -129,14 +129,15 @@ fn if_match_compares_the_entity_tag_of_the_whole_pipeline() {
     let address = server.address();
     let publish = |tag: &str| call(address, &format!("POST {EVENTS}"), &[&format!("If-Match: {tag}")], b"1");
     let empty = get(address, EVENTS).header("etag").expect("a tag").to_owned();
-    let tag_of = |sequence: usize| empty.replacen("-1~", &format!("{sequence}~"), 1);
+    let mut last = String::new();
     for (sequence, tag) in [&empty, "0", "W/\"1\"", "\"7\", \"2\"", "*"].into_iter().enumerate() {
-        assert_eq!(publish(tag).expect(200).header("etag"), Some(&*tag_of(sequence)));
+        last = publish(tag).expect(200).header("etag").expect("a tag").to_owned();
+        assert!(last.starts_with(&format!("\"{sequence}@")) && last.ends_with(&empty[3..]), "{last}");
     }
     for tag in ["\"3\"", "\"5\"", "\"-1\"", "\"other\""] {
         assert_conflict(publish(tag), 4);
     }
-    assert_eq!(get(address, &format!("{EVENTS}?limit=1")).header("etag"), Some(&*tag_of(4)));
+    assert_eq!(get(address, &format!("{EVENTS}?limit=1")).header("etag"), Some(&*last));
     call(address, "POST /api/v1/events/batch", &["If-Match: 4"], br#"{"orders": [1]}"#).expect(412);
     call(address, "POST /api/v1/events/batch?key=a&expect=4", &[], br#"{"orders": [1]}"#).expect(400);
     call(address, "DELETE /api/v1/disruptor/orders", &[], b"").expect(204);
@@ -144,8 +145,8 @@ fn if_match_compares_the_entity_tag_of_the_whole_pipeline() {
     assert_conflict(publish("4"), -1);
     // The new pipeline reaches the same sequence with other events.
     curl(address, EVENTS, "[5, 6, 7, 8, 9]").expect(200);
-    call(address, &format!("GET {EVENTS}"), &[&format!("If-None-Match: {}", tag_of(4))], b"").expect(200);
-    publish(&tag_of(4)).expect(412);
+    call(address, &format!("GET {EVENTS}"), &[&format!("If-None-Match: {last}")], b"").expect(200);
+    publish(&last).expect(412);
 }
 
 #[test]
@@ -168,10 +169,9 @@ fn exactly_one_of_several_racing_appends_succeeds() {
 }
 
 #[test]
-fn a_strict_tag_does_not_match_another_event_with_the_same_sequence() {
+fn a_tag_does_not_match_another_event_with_the_same_sequence() {
     let scratch = tempfile::tempdir().expect("a directory");
-    let strict = format!("{EVENTS}?strict_etag=true");
-    let tag_of = |address| get(address, &strict).header("etag").expect("a tag").to_owned();
+    let tag_of = |address| get(address, EVENTS).header("etag").expect("a tag").to_owned();
     let server = start(scratch.path());
     post(server.address(), "key=a", &[], "1").expect(200);
     let kept = tag_of(server.address());
@@ -185,7 +185,7 @@ fn a_strict_tag_does_not_match_another_event_with_the_same_sequence() {
     let server = start(scratch.path());
     let address = server.address();
     post(address, &format!("key=a&expect={}", kept.trim_matches('"')), &[], "3").expect(200);
-    let read = |header: String| call(address, &format!("GET {strict}"), &[&header], b"").status;
+    let read = |header: String| call(address, &format!("GET {EVENTS}"), &[&header], b"").status;
     assert_eq!([read(format!("If-None-Match: {lost}")), read(format!("If-Match: {lost}"))], [200, 412]);
     assert_eq!(read(format!("If-None-Match: {}", tag_of(address))), 304);
     post(address, "key=a", &[&format!("If-Match: {lost}")], "4").expect(412);

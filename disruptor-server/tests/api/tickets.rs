@@ -76,7 +76,7 @@ fn a_ticket_only_reads_the_events_of_its_pipeline() {
 }
 
 #[test]
-fn an_expired_ticket_opens_no_connection_and_an_open_stream_continues() {
+fn an_expired_ticket_opens_no_connection_and_ends_its_stream() {
     let (scratch, (header, token)) = (tempfile::tempdir().expect("a directory"), token());
     configure(scratch.path(), json!({"tokens": [token]}));
     let server = start(scratch.path(), "data");
@@ -88,9 +88,7 @@ fn an_expired_ticket_opens_no_connection_and_an_open_stream_continues() {
     let (mut live, path) = opened.expect("it was set");
     let path = path.replace("follow=true", "follow=false");
     until("the ticket expires", || get(server.address(), &path).text().contains("has expired"));
-    server.reload().expect("reloaded");
-    call(server.address(), &format!("POST {EVENTS}"), &[&header], b"7").expect(200);
-    until("the event arrives", || live.lines().concat().trim() == "7");
+    until("the stream ends", || live.part().is_err());
 }
 
 #[test]

@@ -75,12 +75,6 @@ impl Expectation {
         }
     }
 
-    /// Whether the condition names an event as `SEQUENCE@TIME`, and not by its sequence alone. A recreated
-    /// pipeline reuses the sequences, so the time is needed to identify the event.
-    pub(super) fn names_timed_event(&self) -> bool {
-        self.events().iter().any(|event| event.time.is_some())
-    }
-
     /// Whether the condition names an event as `SEQUENCE@TIME`, and this server hasn't committed that
     /// sequence. A newer leader may have the event, so the caller then checks that this server still leads.
     pub(super) fn names_timed_event_ahead_of(&self, hosted: &Hosted) -> bool {
@@ -95,7 +89,7 @@ impl Expectation {
         // A request may name an event as `SEQUENCE@TIME`, but the stream compares only sequences. So check
         // the times here. This check still holds at the append, because a committed event never changes while
         // its pipeline is open.
-        let sequences = self.check_named_events(hosted)?;
+        let sequences = self.check_named_events(matches!(self, Self::Key(_)).then_some(key), hosted)?;
         Ok(match self {
             Self::Key(last) => Condition::key(key, event_or_none(last.sequence)),
             Self::NoRetainedEvent => Condition::no_retained_event(key),
@@ -105,10 +99,16 @@ impl Expectation {
 
     /// Returns the sequences of the events that the condition names. Leaves out each event that this pipeline
     /// provably doesn't have, and fails with 412 if it leaves out all of them.
-    fn check_named_events(&self, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
+    fn check_named_events(&self, key: Option<&str>, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
         let Some(first_named) = self.events().first() else { return Ok(Vec::new()) };
+        if let Some(bare) = self.events().iter().find(|event| event.is_ambiguous_in(hosted)) {
+            let detail = format!("the pipeline was restored, so the sequence {bare} may name a lost event");
+            let help = "name the event by its ETag or as SEQUENCE@TIME. Or, once all clients have read the \
+                        pipeline again, run `disruptor pipeline start`";
+            return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
+        }
         // For example, `SEQUENCE@TIME` is foreign if this pipeline's event at `SEQUENCE` has another time.
-        let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted));
+        let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted, key));
         let sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
         if sequences.is_empty() {
             let detail = format!("the pipeline doesn't have the event {first_named}");

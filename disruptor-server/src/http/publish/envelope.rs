@@ -429,11 +429,6 @@ impl Envelope {
         Ok(hosted.publish_if(condition, idempotency_key, &messages).await?)
     }
 
-    /// Whether the request's condition names an event as `SEQUENCE@TIME`, and not by its sequence alone.
-    pub(super) fn expects_timed_event(&self) -> bool {
-        self.expectation.as_ref().is_some_and(Expectation::names_timed_event)
-    }
-
     /// Whether the request's condition names an event as `SEQUENCE@TIME`, and this server hasn't committed
     /// that sequence.
     pub(super) fn expects_later_event(&self, hosted: &Hosted) -> bool {

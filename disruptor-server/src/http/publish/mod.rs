@@ -35,7 +35,6 @@ use super::commits::catch_up_with_leader;
 use super::encoding::BodyDecompressor;
 use super::extract::{Path, Query};
 use super::headers::{DRY_RUN, prefers_ndjson};
-use super::last_event::LastEvent;
 use super::ownership::find_writable;
 use super::problem::{ApiError, OtherResponses};
 use super::{IGNORE_LOGGED, OnLogged, Shared};
@@ -141,7 +140,7 @@ pub(super) async fn publish_to(
     }
     let claim = envelope.claim_idempotency_key(&hosted).await;
     let published = store(&hosted, &envelope, &events, claim, on_logged).await?;
-    Ok(response_for(&hosted, &envelope, &published))
+    Ok(acknowledge(&hosted, &published))
 }
 
 /// Returns the error for a CloudEvent in binary mode that comes with `format=csv`.
@@ -202,18 +201,6 @@ async fn split_body(
 fn queued_field_bytes(hosted: &Hosted, envelope: &Envelope, events: &Events) -> usize {
     let queued_events = events.len().min(hosted.pipeline.stream().ring_size());
     envelope.field_bytes(queued_events)
-}
-
-/// Returns the response that acknowledges the published events. If the request's condition names an event as
-/// `SEQUENCE@TIME`, the response's `ETag` names the last published event in that form too.
-#[inline]
-fn response_for(hosted: &Hosted, envelope: &Envelope, published: &Published) -> Response {
-    let mut response = acknowledge(published, hosted.instance);
-    if envelope.expects_timed_event() {
-        let (header_name, etag) = LastEvent::of(hosted, published.sequence).to_tag();
-        response.headers_mut().insert(header_name, etag);
-    }
-    response
 }
 
 /// Returns how a body that isn't CSV is split into events.

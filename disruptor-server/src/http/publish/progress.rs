@@ -7,9 +7,9 @@ use axum::response::Response;
 use disruptor_api::{Code, Published, build};
 use disruptor_engine::{CommitError, Receipt};
 
-use crate::http::headers::entity_tag;
+use crate::http::last_event::LastEvent;
 use crate::http::problem::{ApiError, json};
-use crate::pipelines::{Hosted, Instance};
+use crate::pipelines::Hosted;
 
 /// How long a request waits for its events to be replicated.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,9 +98,9 @@ fn explain_failed_commit(error: CommitError, is_replicated: bool, is_idempotent:
 }
 
 /// Returns the response to a request whose events are committed.
-pub(super) fn acknowledge(published: &Published, instance: Option<Instance>) -> Response {
+pub(super) fn acknowledge(hosted: &Hosted, published: &Published) -> Response {
     let mut response = json(StatusCode::OK, published);
-    let (name, tag) = entity_tag(published.sequence, instance);
+    let (name, tag) = LastEvent::of(hosted, published.sequence).to_tag();
     response.headers_mut().insert(name, tag);
     response
 }

@@ -18,7 +18,7 @@ pub(in crate::http) struct PublishQuery {
     /// Publish only if the last event with this `key` has this sequence. Otherwise the status is 412. `none`
     /// expects that the key has never had an event, and `none-retained` that it has no retained event.
     /// Append `@` and the event's time, so that no other event with the same sequence matches.
-    #[param(required = false, pattern = "^(none|none-retained|-1|[0-9]{1,18}(@[0-9T:.-]+Z(~[0-9a-z]+)?)?)$")]
+    #[param(required = false, pattern = "^(none|none-retained|-1|[0-9]{1,18}(@[0-9T:.-]+Z)?(~[0-9a-z]+)?)$")]
     pub(super) expect: Option<String>,
     /// The kind of the events, such as `order`.
     #[param(required = false, max_length = 1000)]
@@ -115,8 +115,7 @@ pub(super) struct PublishHeaders {
 #[expect(dead_code, reason = "this is only the schema of a header")]
 pub(super) struct ConditionHeaders {
     /// Publish only if the pipeline's last event has this sequence, such as `"41"`, or `"-1"` for an empty
-    /// pipeline. Otherwise the status is 412. Reads and publish requests return this value as their `ETag`.
-    /// The tag of a read with `strict_etag` works too.
+    /// pipeline. Otherwise the status is 412. Reads and publish requests return an `ETag` for this header.
     #[param(rename = "If-Match", required = false, value_type = String)]
     if_match: Option<String>,
 }

@@ -70,7 +70,7 @@ pub(super) async fn publish_lines(
     // Lines with an idempotency key are held back for `linger`, to see whether more follow. Don't delay them
     // if the client is waiting for their acks.
     let linger = if streams_acks { Duration::ZERO } else { LINGER };
-    let (app, instance) = (Arc::clone(app), hosted.instance);
+    let (app, target) = (Arc::clone(app), Arc::clone(&hosted));
     let work = async move {
         let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller).decompressing(decompressor);
         let result =
@@ -85,7 +85,7 @@ pub(super) async fn publish_lines(
     }
     work.await;
     let progress = progress_or_failure(&state.borrow())?;
-    Ok(acknowledge(&progress.to_published(), instance))
+    Ok(acknowledge(&target, &progress.to_published()))
 }
 
 /// Returns a response that streams the request's progress, or the error of a request that has failed early.

@@ -14,7 +14,7 @@ use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::{State, WebSocketUpgrade};
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue, SEC_WEBSOCKET_KEY, VARY};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, VARY};
 use axum::http::{HeaderMap, Request, Uri};
 use axum::response::{IntoResponse, Response};
 use disruptor_engine::{Sequence, Start};
@@ -26,11 +26,11 @@ use utoipa::{IntoParams, ToSchema};
 use super::Shared;
 use super::access::Caller;
 use super::commits::make_linearizable;
-use super::conditions::Volatile;
+use super::conditions::{BareTag, Volatile};
 use super::connection::Connection;
 use super::extract::{Count, Path, Query};
 use super::forward::Leader;
-use super::headers::{INSTANCE, RESUME_ID, UNBUFFERED, entity_tag, prefers_event_stream, prefers_json};
+use super::headers::{INSTANCE, RESUME_ID, UNBUFFERED, prefers_event_stream, prefers_json};
 use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
 use super::problem::{ApiError, OtherResponses};
@@ -79,10 +79,6 @@ pub(super) struct ReadQuery {
     /// status is 410. It overrides `from`.
     #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z(~[0-9a-z]+)?)?$")]
     last_event_id: Option<String>,
-    /// Add the last event's time to the `ETag`, so that it doesn't match again after a lost majority or a
-    /// truncation either. Looking that time up can be slow.
-    #[param(required = false)]
-    strict_etag: Option<bool>,
 }
 
 impl ReadQuery {
@@ -311,8 +307,11 @@ impl<'a> ReadPlan<'a> {
         // The instance id tells this pipeline from earlier and later ones with the same name.
         let instance = self.hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
         // A response that follows new events has no `ETag`, because the pipeline's last event keeps changing.
-        let tag = if self.follows { None } else { Some([self.etag_header()]) };
-        (headers, instance, volatile, tag, body).into_response()
+        let last = self.tag_end - 1;
+        let tag = (!self.follows).then(|| [LastEvent::of(self.hosted, last).to_tag()]);
+        let is_unique = !self.follows && !self.hosted.may_have_reused(last);
+        (headers, instance, volatile, is_unique.then_some(Extension(BareTag(last))), tag, body)
+            .into_response()
     }
 
     /// Whether the same request may get another response although the pipeline has no new event.
@@ -323,15 +322,6 @@ impl<'a> ReadPlan<'a> {
         // A request that names no exact first event gets what retention has left, which can shrink.
         let depends_on_retention = has_removed_events && !self.beginning.must_be_exact;
         depends_on_stage || depends_on_retention
-    }
-
-    /// Returns the `ETag`: the last event's sequence and instance, and with `strict_etag` its time too.
-    fn etag_header(&self) -> (HeaderName, HeaderValue) {
-        let last = self.tag_end - 1;
-        match self.query.strict_etag {
-            Some(true) => LastEvent::of(self.hosted, last).to_tag(),
-            _ => entity_tag(last, self.hosted.instance),
-        }
     }
 }
 

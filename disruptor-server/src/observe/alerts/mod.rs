@@ -45,6 +45,7 @@ pub(super) struct Observed {
     pub(super) limits: Vec<LimitUse>,
     /// Where pipelines conflict with the configuration.
     pub(super) configuration: Vec<(String, Problem)>,
+    pub(super) has_failed_reload: bool,
     /// The pipelines that another server leads. The leader runs their stages and raises the stages' alerts.
     pub(super) standbys: BTreeSet<String>,
     /// Problems that don't prevent publishing. Each problem comes with its pipeline, or with `None` if it
@@ -322,6 +323,7 @@ fn find_in_server(observed: &Observed, found: &mut Vec<Finding>) {
     found.extend(observed.space.and_then(rules::disk));
     found.extend(observed.limits.iter().filter_map(rules::system_limit));
     found.extend(observed.configuration.iter().map(|(name, it)| rules::configuration(it).of(name)));
+    found.extend(observed.has_failed_reload.then(rules::failed_reload));
     found.extend(rules::servers_down(&observed.down));
     // An outage under the name `CLUSTER` affects all replicated pipelines, and is reported below as critical.
     // The warning that a part of the cluster is unreachable would then add nothing.

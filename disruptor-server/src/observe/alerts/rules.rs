@@ -186,6 +186,12 @@ pub(super) fn configuration(problem: &Problem) -> Finding {
         .with_key(&problem.text)
 }
 
+/// The error itself may quote a secret, so only the log has it.
+pub(super) fn failed_reload() -> Finding {
+    let problem = Problem::new("the last reload has failed, so the old configuration is still in effect");
+    configuration(&problem.help("fix the error in the server's log, and reload the configuration"))
+}
+
 /// Reports a replica that was moved to `path` instead of being erased.
 pub(super) fn moved_aside(path: &Path) -> Finding {
     let text = format!(
